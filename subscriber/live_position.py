@@ -3,8 +3,13 @@
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cache
+from itertools import accumulate, repeat
 from typing import Literal, NamedTuple, Self, cast
 from zlib import crc32
+
+import numpy as np
+import numpy.typing as npt
 
 from totalorder.errors import Contradiction, SettingsError
 from totalorder.sequencer.wire.limits import MAX_COUNT
@@ -16,6 +21,8 @@ MAX_DOMAIN_CHARS = 100
 MAX_TEXT_CHARS = 300
 UNBOUNDED = 0xFFFF_FFFF
 """The `span` of a window whose upper bound on g is unknown."""
+_Ints = npt.NDArray[np.int64]
+_FOLDED = 1_024
 _PRIME, _BASE, _SPREAD = 4_294_967_291, 2_654_435_761, 2_246_822_519
 
 Kind = Literal["e", "k", "s", "b", "p", "f"]
@@ -296,9 +303,25 @@ def fold(checksum: int, topic: int, partition: int, offset: int, crc: int) -> in
     return (checksum * _BASE + topic + (partition << 16) + offset * _SPREAD + crc) % _PRIME
 
 
-def fold_all(checksum: int, events: Iterable[tuple[int, int, int]]) -> list[int]:
-    """Return the checksum after each event. Its parts are `fold(0, topic, partition, 0, 0)`, its offset and crc32."""
-    return [checksum := (checksum * _BASE + at + offset * _SPREAD + crc) % _PRIME for at, offset, crc in events]
+def fold_all(checksum: int, places: _Ints, offsets: _Ints, crcs: _Ints) -> list[int]:
+    """Return the checksum after each event. Its place is `fold(0, topic, partition, 0, 0)`.
+
+    Dividing each event's term by its power of the base turns the recurrence into a sum. No product exceeds 64 bits.
+    """
+    terms = ((offsets % _PRIME).view(np.uint64) * _SPREAD + (places + crcs).view(np.uint64)) % _PRIME
+    found: list[int] = []
+    for start in range(0, len(terms), _FOLDED):
+        some = terms[start : start + _FOLDED]
+        sums = (some * _powers(-1)[: len(some)] % _PRIME).cumsum() + (found[-1] if found else checksum)
+        found += (sums % _PRIME * _powers(1)[: len(some)] % _PRIME).tolist()
+    return found
+
+
+@cache
+def _powers(sign: int) -> npt.NDArray[np.uint64]:
+    """Return the first powers of the base or of its inverse."""
+    factors = repeat(pow(_BASE, sign, _PRIME), _FOLDED)
+    return np.fromiter(accumulate(factors, lambda power, factor: power * factor % _PRIME), np.uint64)
 
 
 def without_prefix(checksum: int, prefix: int, events: int) -> int:

@@ -193,7 +193,7 @@ class AsyncStream(Generic[S, Handed]):
             return None
         now = self._clock()
         self._yield_at = min(self._yield_at, now + _TURN_S)
-        item: Handed | None = self._started._poll(None) if now < self._yield_at else None
+        item: Handed | None = self._started._poll_at_once() if now < self._yield_at else None
         if item is None:
             self._yield_at = math.inf
         return item

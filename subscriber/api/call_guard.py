@@ -66,7 +66,11 @@ class CallGuard:
             raise self._misused() from None
         self._thread = threading.get_ident()
 
-    def attempt(self, step: Callable[..., T], argument: object = None) -> T | None:
+    def is_free(self) -> bool:
+        """Return whether a call would be admitted. A step that makes a single assignment needs no more than that."""
+        return self.failure is None and self._process == _Here.id and self._vacancy != []
+
+    def attempt(self, step: Callable[[], T]) -> T | None:
         """Run a step as `with` would, with fewer calls. Return None instead if `with` would raise, or has."""
         if self.failure is not None or self._process != _Here.id:
             return None
@@ -76,7 +80,7 @@ class CallGuard:
             return None
         try:
             self._thread = threading.get_ident()
-            result = step() if argument is None else step(argument)
+            result = step()
         except BaseException as error:
             self.__exit__(type(error), error, None)
             raise

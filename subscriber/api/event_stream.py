@@ -91,15 +91,21 @@ class EventStream(ABC, Generic[Handed]):
         """
         if timeout_s is not ITERATE_S:
             check_timeout(timeout_s)
-        return self._poll(timeout_s)  # type: ignore[no-any-return]
+        source = self._source  # This repeats `_poll_at_once`, because it runs for every event.
+        item: Any = self._guard.attempt(source.take_at_once) if source.has_fast_path and not self._closed else None
+        if item is None:
+            self._check()
+            item = self._await(source.take, timeout_s)
+        if self._deserializer is not None:
+            item = with_payload(item, self._deserializer)
+        return item  # type: ignore[no-any-return]
 
-    def _poll(self, timeout_s: float | None) -> Any:
-        """Return the next item. With None as the timeout, return it only if that needs no I/O and no callback."""
+    def _poll_at_once(self) -> Any:
+        """Return the next item if that needs no I/O and no callback."""
         source = self._source
         item: Any = self._guard.attempt(source.take_at_once) if source.has_fast_path and not self._closed else None
         if item is None:
             self._check()
-            item = None if timeout_s is None else self._await(source.take, timeout_s)
         return item if self._deserializer is None else with_payload(item, self._deserializer)
 
     def _poll_batch(self, max_events: int, timeout_s: float, *, progress: bool = False) -> EventBatch[Handed]:

@@ -247,7 +247,8 @@ class Subscriber(EventStream[Handed]):
             and within is None
             and event is not None
             and not self._closed
-            and self._guard.attempt(at_once, event)
+            and self._guard.is_free()
+            and at_once(event)
         ):
             return
         self._check()

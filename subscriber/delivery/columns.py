@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -10,6 +9,9 @@ import numpy.typing as npt
 
 from totalorder.kafka.block import Ints, RecordBlock
 from totalorder.sequencer.wire.stamps import Source
+
+_REPEATS = 16
+"""With this many events per partition, NumPy repeats the partitions' fields faster than a loop."""
 
 
 @dataclass(slots=True, eq=False)
@@ -57,7 +59,10 @@ class EventColumns:
 
     def fields(self) -> list[Sequence[Any]]:
         """Return the columns of Event from `topic` to `timestamp_ms`. There must be an event."""
-        records, sources = self.records, self.each_source()
-        places = [list(map(itemgetter(field), sources)) for field in range(len(Source._fields))]
+        records = self.records
+        if len(self) < _REPEATS * len(self.sources):
+            places = list(zip(*self.each_source(), strict=True))
+        else:
+            places = np.array(self.sources, object).T.take(self.source, axis=1).tolist()
         payloads = records.keys(), records.values(), records.headers()
         return [self.topics(), *places, records.offsets.tolist(), *payloads, records.timestamps.tolist()]

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, count, repeat
-from typing import Any, NamedTuple, NoReturn, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from totalorder.errors import Error
 from totalorder.kafka.transport import Record
@@ -11,7 +11,7 @@ from totalorder.subscriber.batch import RowBatch, stamped_texts
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.effects import Tag
 from totalorder.subscriber.event import Event, Handed, Lost, TypedEvent, with_payload as with_payload
-from totalorder.subscriber.live.places import LivePlaces, Place, StampedPlaces
+from totalorder.subscriber.live.places import LivePlaces, Place, StampedPlaces, expanded
 from totalorder.subscriber.live_position import LivePosition, event_texts
 from totalorder.subscriber.position import Position
 
@@ -20,7 +20,7 @@ _STEP = 512
 """The number of events that a batch builds at a time."""
 _STAMP_FIELDS = ("n", "g", "entries")
 _PLACE = Event._fields.index("entries")
-"""The field in which a LiveEvent keeps its Place."""
+"""The field in which a LiveEvent keeps its Place or FlatPlace."""
 
 
 def _no_stamp(name: str) -> Error:
@@ -37,8 +37,8 @@ def _without_place(event: tuple[object, ...]) -> tuple[object, ...]:
 
 def place_in(event: Event) -> Place | None:
     """Return the Place of a LiveEvent, if it has one."""
-    place: object = event[_PLACE]
-    return place if isinstance(place, Place) else None
+    place: Any = event[_PLACE]
+    return expanded(place) if isinstance(place, tuple) else None
 
 
 class LiveEvent(Event):
@@ -98,7 +98,7 @@ class LiveEvent(Event):
         Raises:
             Error: The reader has `max_wait_ms` or `max_buffered_events`, or the domain's name is too long.
         """
-        place = cast("Place | None", self[_PLACE])
+        place = place_in(self)
         if place is None or self.origin is None:
             raise Error(
                 "This live event has no position: with max_wait_ms or max_buffered_events, an earlier event may still "
@@ -152,7 +152,7 @@ class LivePart(NamedTuple):
     def made(self, rows: range) -> Iterator[LiveEvent]:
         """Build some of the events."""
         fields = self.events[some := slice(rows.start, rows.stop)].fields()
-        places = repeat(None) if self.places is None else self.places.of(some, zip(*fields[2:5], strict=True))
+        places = repeat(None) if self.places is None else self.places.of(some, fields[2:5])
         tags = chain(repeat("redelivered", self.redelivered - rows.start), repeat(None))
         rest = repeat(None), repeat(None), places, tags, count(self.first + rows.start), repeat(self.origin)
         return map(tuple.__new__, repeat(LiveEvent), zip(*fields, *rest, strict=False))

@@ -29,8 +29,8 @@ def key_in(row: list[int]) -> Key:
 def greatest(keys: Ints) -> Key:
     """Return the greatest key of a table."""
     for column in (TIME, TAU, RANK, PARTITION, OFFSET):
-        if len(keys) > 1:
-            keys = keys[keys[:, column] == keys[:, column].max()]
+        if len(keys) > 1 and not (is_greatest := keys[:, column] == keys[:, column].max()).all():
+            keys = keys.compress(is_greatest, axis=0)
     return key_in(keys[0].tolist()) if len(keys) else ()
 
 

@@ -7,6 +7,8 @@ from operator import eq
 from typing import NamedTuple
 from zlib import crc32
 
+import numpy as np
+
 from totalorder.errors import LimitExceeded
 from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.slices.records import topic_ref
@@ -56,14 +58,13 @@ class Unconfirmed:
 
     def extend(self, sequences: range, events: EventColumns) -> None:
         """Add a run."""
-        offsets, crcs = events.records.offsets.tolist(), events.records.crcs.tolist()
+        offsets, crcs = events.records.offsets, events.records.crcs
         self.sequences += sequences
         self._sources += events.each_source()
-        self._offsets += offsets
-        self._crcs += crcs
+        self._offsets += offsets.tolist()
+        self._crcs += crcs.tolist()
         terms = [fold(0, topic_ref(source.topic_id), source.partition, 0, 0) for source in events.sources]
-        parts = zip(map(terms.__getitem__, events.source.tolist()), offsets, crcs, strict=True)
-        self.checksums += fold_all(self.checksums[-1], parts)
+        self.checksums += fold_all(self.checksums[-1], np.array(terms)[events.source], offsets, crcs)
 
     def count_equal(self, events: EventColumns) -> int:
         """Return how many of the first events are the oldest deliveries. They must not be more than those."""

@@ -1,13 +1,13 @@
 """Gives each item of live delivery its LivePosition. An event carries only the numbers, until it is asked for one."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import repeat
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.subscriber.delivery.columns import EventColumns
-from totalorder.subscriber.live.keys import greatest, key_in
+from totalorder.subscriber.live.keys import PARTITION, RANK, TIME, UNKNOWN, greatest, key_in
 from totalorder.subscriber.live.ledger import Ledger
 from totalorder.subscriber.live_position import (
     UNBOUNDED,
@@ -43,6 +43,13 @@ class Place(NamedTuple):
 
 Located = tuple[str, int, int]
 """A record's topic id, partition and offset."""
+FlatPlace = tuple[int, int, int, int, str, int, int]
+"""The usual Place of a stamped event, at a fraction of the cost: g, slice time, τ, rank, and the parts of Located."""
+
+
+def expanded(place: Place | FlatPlace) -> Place:
+    """Return either form as a Place."""
+    return place if isinstance(place, Place) else Place(place[0], "k", (*place[1:4], *place[5:]), place[4:], None)
 
 
 def _stamped(before: Key, g: int, record: Located, key: Key) -> Place:
@@ -62,14 +69,17 @@ class StampedPlaces(NamedTuple):
     keys: Ints
     are_ascending: bool
 
-    def of(self, rows: slice, records: Iterable[Located]) -> Iterable[Place]:
-        """Return the places of some of the events."""
+    def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[Place | FlatPlace]:
+        """Return the places of some of the events. `located` has their topic ids, partitions and offsets."""
+        keys, stamps = self.keys[rows], self.g[rows].tolist()
         if self.are_ascending and tuple(self.keys[0].tolist()) > self.before:
-            keys = zip(*self.keys[rows].T.tolist(), strict=True)
-            fields = zip(self.g[rows].tolist(), repeat("k"), keys, records, repeat(None))
-            return map(tuple.__new__, repeat(Place), fields)  # the usual case, without a call of Python code
+            return zip(stamps, *keys[:, :PARTITION].T.tolist(), *located, strict=True)
         found, before = [], max(self.before, greatest(self.keys[: rows.start]))
-        for g, record, row in zip(self.g[rows].tolist(), records, self.keys[rows].tolist(), strict=True):
+        records = zip(*located, strict=True)
+        if (keys[:, RANK] == UNKNOWN).all() and (keys[:, TIME] == keys[0, TIME]).all():  # a backlog, or no slice
+            _, kind, key, _, _ = _stamped(before, 0, ("", 0, 0), key_in(keys[0].tolist()))
+            return map(tuple.__new__, repeat(Place), zip(stamps, repeat(kind), repeat(key), records, repeat(None)))
+        for g, record, row in zip(stamps, records, keys.tolist(), strict=True):
             found.append(place := _stamped(before, g, record, key_in(row)))
             before = place.key
         return found
@@ -86,8 +96,9 @@ class LivePlaces(NamedTuple):
     last_g: Ints
     keys: Ints
 
-    def of(self, rows: slice, records: Iterable[Located]) -> Iterable[Place]:
+    def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[Place]:
         """See StampedPlaces."""
+        records = zip(*located, strict=True)
         g, scope, prefix, earlier = self[:4]
         each = zip(self.keys[rows].tolist(), records, self.last_g[rows].tolist(), self.checksums[rows], strict=True)
         return [
@@ -137,7 +148,8 @@ class Places:
 
     def stamped_block(self, events: EventColumns, places: StampedPlaces) -> None:
         """Note that the places of a block were issued."""
-        (self.last,) = places.of(slice(len(events) - 1, None), [_last_record(events)])
+        (last,) = places.of(slice(len(events) - 1, None), list(zip(_last_record(events))))
+        self.last = expanded(last)
 
     def progress(self, time_ms: int | None, unstamped: tuple[str, int, int] | None, last_g: int) -> Place:
         """Return the furthest place through which everything is delivered.

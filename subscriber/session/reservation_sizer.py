@@ -7,14 +7,16 @@ Otherwise, if a write took longer than that interval, each reservation would shr
 
 import math
 
-_RESERVE_S = 0.1
+_RESERVE_S, _LIVE_RESERVE_S = 0.1, 1.0
+"""That interval. A live subscriber reserves seconds ahead anyway once it has caught up."""
 _MOST_AHEAD = 1 << 20
 
 
 class ReservationSizer:
     """Measures how fast the application has consumed events since the last reservation. Times are in seconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_live: bool = False) -> None:
+        self._interval_s = _LIVE_RESERVE_S if is_live else _RESERVE_S
         self.ahead = 1
         """The number of ready events that the next reservation covers."""
         self._reserved_at, self._delivered_before, self._waited_s = -math.inf, 0, 0.0
@@ -28,7 +30,7 @@ class ReservationSizer:
         took_s, taken = now - self._reserved_at - self._waited_s, last_delivered - self._delivered_before
         if taken:
             most = min(_MOST_AHEAD, 2 * max(self.ahead, taken))
-            self.ahead = math.ceil(min(most, taken * _RESERVE_S / took_s)) if took_s > 0 else most
+            self.ahead = math.ceil(min(most, taken * self._interval_s / took_s)) if took_s > 0 else most
         self.ahead = max(least, self.ahead)
 
     def reserved(self, now: float, last_delivered: int) -> None:

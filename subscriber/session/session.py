@@ -97,7 +97,7 @@ class Session(StampedSession[DeliveryMachine]):
         self._at_once_until = -math.inf
         """`at_once` may deliver events until this time."""
         self._ownership = OwnershipCheck(transport, options, self.pump, self._feed.given)
-        self._pace = ReservationSizer()
+        self._pace = ReservationSizer(is_live=options.live)
 
     # --- start --------------------------------------------------------------------------------------------------------
 

@@ -5,17 +5,19 @@ docs/reference/formats.md specifies them.
 
 import json
 from collections.abc import Iterable, Sequence
-from itertools import repeat, starmap, takewhile
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 import numpy as np
 from kafka.partitioner import murmur2
 
 from totalorder.export.hashing import MAX_KEY_BYTES, murmur2_all
-from totalorder.kafka.block import Ints
-from totalorder.kafka.headers import encode_headers
-from totalorder.kafka.producing.encoding import bodies_of, varint
-from totalorder.subscriber.batch import EventBatch
+from totalorder.kafka.block import END_AT, HEADERS_AT, KEY_AT, KEY_SIZE, VALUE_AT, VALUE_SIZE, Ints
+from totalorder.kafka.headers import encode_headers, encode_varint, read_varints
+from totalorder.kafka.producing.encoding import bodies_of
+from totalorder.kafka.producing.spans import Spans, concatenated, decimals, sized, varints
+from totalorder.subscriber.batch import EventBatch, columns_of
+from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.events import LiveBatch, position_text
 from totalorder.subscriber.live_position import LivePosition, RecordRef
@@ -25,16 +27,16 @@ POSITION, SEQUENCE, SITE, LOST = "totalorder.position", "totalorder.sequence", "
 _ADDED = TOPIC, PARTITION, OFFSET, POSITION, SEQUENCE
 VERSION = 1
 Headers = Sequence[tuple[str, bytes | None]]
-_FEW_KEYS = 8
+_FEW_KEYS, _PART_EVENTS = 8, 100
 
 
 class Records(NamedTuple):
     """The records of one batch, as columns of equal length. A timestamp of 0 stands for the current time."""
 
-    body: list[bytes]
+    body: Spans
     partition: Ints
     timestamp_ms: Ints
-    sequence: Sequence[int]
+    sequence: Ints
 
 
 def as_batch(items: Iterable[Event | Lost]) -> EventBatch[Any]:
@@ -48,20 +50,36 @@ def as_batch(items: Iterable[Event | Lost]) -> EventBatch[Any]:
 
 def records_of(batch: EventBatch[Any], first: int, place: "Placement") -> Records:
     """Returns a marker in every partition for each loss, and a record for each event, numbered from `first`."""
-    numbers = range(first + len(batch.lost), first + len(batch.lost) + len(batch))
-    bodies, times = bodies_of(batch.key, batch.value, *_headers(batch, numbers)), batch.timestamp_ms
-    found = Records(bodies, np.array(place.of_batch(batch), np.int64), times + (times == 0), numbers)
+    numbers = np.arange(len(batch)) + first + len(batch.lost)
+    keys, values, own = _payload(batch)
+    bodies, times = bodies_of(keys, values, *_headers(batch, own, numbers)), batch.timestamp_ms
+    found = Records(bodies, place.of_batch(batch, keys), times + (times == 0), numbers)
     if not batch.lost:
         return found
-    marked = np.arange(first, numbers.start).repeat(place.partitions).tolist()
+    marked, nulls = np.arange(len(batch.lost)).repeat(place.partitions), Spans.of([None] * len(batch.lost))
     headers = [encode_headers(marker_headers(lost, number)) for number, lost in enumerate(batch.lost, first)]
-    markers = bodies_of([None] * len(headers), [None] * len(headers), headers)
     return Records(
-        [*(markers[number - first] for number in marked), *bodies],
+        concatenated([bodies_of(nulls, nulls, Spans.of(headers))[marked], bodies]),
         np.append(np.arange(len(marked)) % place.partitions, found.partition),
         np.append(np.zeros(len(marked), np.int64), found.timestamp_ms),
-        [*marked, *numbers],
+        np.append(marked + first, numbers),
     )
+
+
+def _large_parts(batch: EventBatch[Any]) -> list[EventColumns]:
+    """Returns the batch's columns, or nothing if lists of its few or scattered events cost less."""
+    parts = columns_of(batch)
+    return parts if len(batch) >= _PART_EVENTS * len(parts) else []
+
+
+def _payload(batch: EventBatch[Any]) -> tuple[Spans, Spans, Spans]:
+    """Returns the keys, the values and the encoded headers."""
+    if not (blocks := [part.records for part in _large_parts(batch)]):
+        return Spans.of(batch.key), Spans.of(batch.value), Spans.of(list(map(encode_headers, batch.headers)))
+    data, table = b"".join(each.data for each in blocks), np.concatenate([each.table for each in blocks]).T.copy()
+    table[KEY_AT:] += np.cumsum([0, *(len(each.data) for each in blocks[:-1])]).repeat(list(map(len, blocks)))
+    headers = Spans(data, table[HEADERS_AT], table[END_AT] - table[HEADERS_AT])
+    return Spans(data, table[KEY_AT], table[KEY_SIZE]), Spans(data, table[VALUE_AT], table[VALUE_SIZE]), headers
 
 
 def header(headers: Headers, name: str) -> bytes | None:
@@ -95,16 +113,18 @@ class Placement:
     def _of_key(self, key: bytes | None) -> int:
         return 0 if key is None or self.partitions == 1 else int(murmur2(key) & 0x7FFF_FFFF) % self.partitions
 
-    def of_batch(self, batch: EventBatch[Any]) -> list[int]:
-        """Returns the partition of each event."""
-        keys = batch.key if self._name is None else [header(headers, self._name) for headers in batch.headers]
-        short = [key for key in keys if key is not None and len(key) <= MAX_KEY_BYTES]
-        if len(short) < _FEW_KEYS or self.partitions == 1:
-            return list(map(self._of_key, keys))
-        found = iter(((murmur2_all(short) & 0x7FFF_FFFF) % self.partitions).tolist())
-        if len(short) == len(keys):
-            return list(found)
-        return [next(found) if key is not None and len(key) <= MAX_KEY_BYTES else self._of_key(key) for key in keys]
+    def of_batch(self, batch: EventBatch[Any], keys: Spans) -> Ints:
+        """Returns the partition of each event. `keys` are the events' own."""
+        found = np.zeros(len(keys), np.int64)
+        if self.partitions == 1:
+            return found
+        if self._name is not None:
+            keys = Spans.of([header(headers, self._name) for headers in batch.headers])
+        is_single = keys.sizes > (MAX_KEY_BYTES if len(keys) >= _FEW_KEYS else -1)
+        found[is_single] = list(map(self._of_key, keys[is_single].items()))
+        if (is_short := (keys.sizes >= 0) & ~is_single).any():
+            found[is_short] = (murmur2_all(keys[is_short]) & 0x7FFF_FFFF) % self.partitions
+        return found
 
 
 def headers_of(event: Event, sequence: int) -> list[tuple[str, Any]]:
@@ -114,41 +134,36 @@ def headers_of(event: Event, sequence: int) -> list[tuple[str, Any]]:
     return [*own, *zip(_ADDED, map(str, values), strict=True)]
 
 
-def _headers(batch: EventBatch[Any], numbers: range) -> list[Iterable[bytes]]:
+def _headers(batch: EventBatch[Any], own: Spans, numbers: Ints) -> list[Spans | bytes]:
     """Returns `headers_of` for a batch, as the columns that `bodies_of` takes."""
-    sites = getattr(batch, "site", None)
-    count = len(_ADDED) + bool(sites)
-    own: Iterable[bytes] = repeat(varint(count))
-    if any(batch.headers):
-        own = [b"".join([varint(count + len(headers)), *starmap(_encoded, headers)]) for headers in batch.headers]
-    return [
-        own,
-        *([_repeating(SITE, sites)] if sites else []),
-        _repeating(TOPIC, batch.kafka_topic),
-        _repeating(PARTITION, batch.partition.tolist()),
-        *_distinct(OFFSET, _decimals(batch.offset.tolist())),
-        *_distinct(POSITION, list(map(str.encode, batch.position_texts()))),
-        *_distinct(SEQUENCE, _decimals(numbers)),
-    ]
+    added = {SITE: _texts(sites)} if (sites := getattr(batch, "site", None)) else {}
+    values = _kafka_topics(batch), decimals(batch.partition), decimals(batch.offset), _texts(batch.position_texts())
+    added.update(zip(_ADDED, (*values, decimals(numbers)), strict=True))
+    counts, starts = read_varints(np.frombuffer(own.data, np.uint8), own.starts)
+    rest = Spans(own.data, starts, own.starts + own.sizes - starts)
+    columns: list[Spans | bytes] = [varints(counts + len(added)), rest]
+    for name, column in added.items():
+        columns += (encode_varint(len(name)) + name.encode(), *sized(column))
+    return columns
 
 
-def _encoded(name: str, value: bytes | str | None) -> bytes:
-    raw, data = name.encode(), value.encode() if isinstance(value, str) else value
-    return b"".join((varint(len(raw)), raw, varint(-1 if data is None else len(data)), data or b""))
+def _kafka_topics(batch: EventBatch[Any]) -> Spans:
+    parts = [_texts([source.topic for source in part.sources])[part.source] for part in _large_parts(batch)]
+    return concatenated(parts) if parts else _texts(batch.kafka_topic)
 
 
-def _repeating(name: str, column: Sequence[str | int]) -> Iterable[bytes]:
-    return map({value: _encoded(name, str(value)) for value in set(column)}.__getitem__, column)
+def _texts(texts: Sequence[str]) -> Spans:
+    """Converts names or positions, which are ASCII."""
+    sizes = np.fromiter(map(len, texts), np.int64, len(texts))
+    return Spans("".join(texts).encode("ascii"), sizes.cumsum() - sizes, sizes)
 
 
-def _distinct(name: str, column: list[bytes]) -> tuple[Iterable[bytes], ...]:
-    sizes = set(map(len, column))
-    starts = {size: varint(len(name)) + name.encode() + varint(size) for size in sizes}
-    return repeat(starts[min(sizes)]) if len(sizes) == 1 else map(starts.__getitem__, map(len, column)), column
-
-
-def _decimals(numbers: Sequence[int]) -> list[bytes]:
-    return (b"%d " * len(numbers) % tuple(numbers)).split()
+def copies_of(batch: EventBatch[Any], bodies: Spans, topic: str) -> list[int]:
+    """Returns the rows of the events that an export has read from `topic`. Usually it need not decode any header."""
+    wanted = TOPIC, topic.encode()
+    if encode_headers((wanted,))[1:] not in bodies.data:
+        return []
+    return [row for row, headers in enumerate(batch.headers) if wanted in headers]
 
 
 def marker_headers(lost: Lost, sequence: int) -> tuple[tuple[str, bytes], ...]:

@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
+import numpy as np
 from pydantic import ValidationError
 
 from totalorder.errors import SettingsError, StateError
@@ -163,13 +164,15 @@ class OrderedTopic(BatchWriter):
         found = records.records_of(items, first, self._place)
         count, refusal = self._writable(items, found)
         if (fitting := self.count_fitting(found.body)) < count:
-            if (row := found.sequence[fitting] - first - len(items.lost)) < 0:
+            if (row := found.sequence.item(fitting) - first - len(items.lost)) < 0:
                 raise Unwritable(f"Loss marker too large for {self.name}", remedy="Raise its max.message.bytes")
             count, refusal = fitting, self._limits.too_large(items[row])
-        written = self.append(self.name, found.partition[:count], found.body[:count], found.timestamp_ms[:count])
-        for number, rows in written.items():
-            self._counts[number] += len(rows)
-            state.lasts[number] = found.sequence[rows[-1]]
+        self.append(self.name, partitions := found.partition[:count], found.body[:count], found.timestamp_ms[:count])
+        counts = np.bincount(partitions)
+        np.maximum.at(lasts := np.zeros_like(counts), partitions, found.sequence[:count])
+        for number in counts.nonzero()[0].tolist():
+            self._counts[number] += counts.item(number)
+            state.lasts[number] = lasts.item(number)
             state.sequence = max(state.sequence, state.lasts[number])
         self.uncommitted += state.sequence + 1 - first
         if refusal is not None:
@@ -183,9 +186,9 @@ class OrderedTopic(BatchWriter):
         if first_ms is not None and first_ms < self._limits.times()[0]:
             self._describe(self.state)  # the user may just have set the retention
             self._limits.retain(first_ms, self.state)
-        (oldest_ms, newest_ms), own_copy = self._limits.times(), (records.TOPIC, self.name.encode())
+        oldest_ms, newest_ms = self._limits.times()
         is_untimely = ((times < oldest_ms) | (times > newest_ms)) & (times != -1)
-        copies = [row for row, headers in enumerate(items.headers) if own_copy in headers] if any(items.headers) else []
+        copies = records.copies_of(items, found.body, self.name)
         for row in sorted([*is_untimely.nonzero()[0][:1].tolist(), *copies]):
             at, event = markers + row, items[row]
             if is_untimely[row]:

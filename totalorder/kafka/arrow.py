@@ -3,10 +3,10 @@
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import pyarrow as pa
 
 from totalorder.kafka.block import HEADERS_AT, KEY_AT, KEY_SIZE, VALUE_AT, VALUE_SIZE, Ints, RecordBlock
+from totalorder.kafka.headers import read_varints
 
 HEADER = pa.struct([("key", pa.string()), ("value", pa.binary())])
 
@@ -24,31 +24,19 @@ def values(block: RecordBlock) -> pa.Array:
 def headers(block: RecordBlock) -> pa.Array:
     """Returns a list of HEADER for each record. Each round of the loop reads one more header of all records."""
     data = np.frombuffer(block.data, np.uint8)
-    counts, at = _varints(data, block.table[:, HEADERS_AT])
+    counts, at = read_varints(data, block.table[:, HEADERS_AT])
     bounds = np.concatenate(([0], counts.cumsum()))
     spans = np.empty((4, bounds[-1]), np.int64)
     slots, ends = bounds[:-1], bounds[1:]
     while (left := slots < ends).any():
         slots, ends = slots[left], ends[left]
-        name_size, name_at = _varints(data, at[left])
-        size, at = _varints(data, name_at + name_size)
+        name_size, name_at = read_varints(data, at[left])
+        size, at = read_varints(data, name_at + name_size)
         spans[:, slots] = name_at, name_size, at, size
         slots, at = slots + 1, at + np.maximum(size, 0)
     fields = [_gather(block.data, *spans[:2]).cast(pa.string()), _gather(block.data, *spans[2:])]
     entries = pa.StructArray.from_arrays(fields, fields=list(HEADER))
     return pa.ListArray.from_arrays(_array(pa.int32(), len(bounds), None, bounds.astype(np.int32)), entries)
-
-
-def _varints(data: npt.NDArray[np.uint8], at: Ints) -> tuple[Ints, Ints]:
-    """Returns the numbers that start at these indexes, and the indexes after them."""
-    first = data[at].astype(np.int64)
-    numbers, at, longer, shift = (first & 127) >> 1, at + 1, np.flatnonzero(first > 127), 6
-    while len(longer):
-        byte = data[at[longer]].astype(np.int64)
-        numbers[longer] |= (byte & 127) << shift
-        at[longer] += 1
-        longer, shift = longer[byte > 127], shift + 7
-    return numbers ^ -(first & 1), at
 
 
 def _gather(data: bytes, starts: Ints, sizes: Ints) -> pa.Array:

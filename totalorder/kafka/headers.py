@@ -1,5 +1,9 @@
 """Kafka's encoding of a record's headers: their count, then each name and value after its length."""
 
+import numpy as np
+import numpy.typing as npt
+
+_Ints = npt.NDArray[np.int64]
 Headers = tuple[tuple[str, bytes | None], ...]
 
 
@@ -45,3 +49,15 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
         number, shift, at = number | (byte & 127) << shift, shift + 7, at + 1
     number |= byte << shift
     return number >> 1 ^ -(number & 1), at + 1
+
+
+def read_varints(data: npt.NDArray[np.uint8], at: _Ints) -> tuple[_Ints, _Ints]:
+    """Return the numbers that start at these indexes, and the indexes after them."""
+    first = data[at].astype(np.int64)
+    numbers, at, longer, shift = (first & 127) >> 1, at + 1, np.flatnonzero(first > 127), 6
+    while len(longer):
+        byte = data[at[longer]].astype(np.int64)
+        numbers[longer] |= (byte & 127) << shift
+        at[longer] += 1
+        longer, shift = longer[byte > 127], shift + 7
+    return numbers ^ -(first & 1), at

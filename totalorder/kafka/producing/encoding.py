@@ -1,15 +1,16 @@
 """Encodes Kafka's record batches by column. A record's *body* is its key, value and headers. Does no I/O."""
 
 import struct
-from collections.abc import Callable, Iterable, Sequence
-from operator import add
+from collections.abc import Callable
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
 from crc32c import crc32c
 from kafka import codec
 
-from totalorder.kafka.headers import encode_varint
+from totalorder.kafka.block import Ints
+from totalorder.kafka.producing.spans import Spans, joined, sized, varints
 
 CODECS: dict[str, Callable[[bytes], bytes]] = {
     "none": bytes,
@@ -23,18 +24,6 @@ _FRONT, _CHECKED = struct.Struct(">qiibI"), struct.Struct(">hiqqqhii")
 BATCH_BYTES, RECORD_BYTES = _FRONT.size + _CHECKED.size, 21
 """The size of a batch without records, and the most that a record has besides its body."""
 _MAGIC, _TRANSACTIONAL = 2, 0x10
-_CACHED = 1 << 14
-
-
-class _Varints(dict[int, bytes]):
-    def __missing__(self, number: int) -> bytes:
-        encoded = encode_varint(number)
-        if -_CACHED < number < _CACHED:
-            self[number] = encoded
-        return encoded
-
-
-varint = _Varints().__getitem__
 
 
 class Author(NamedTuple):
@@ -44,32 +33,53 @@ class Author(NamedTuple):
     epoch: int = -1
 
 
-def sized(column: Sequence[bytes | None]) -> tuple[Iterable[bytes], Iterable[bytes]]:
-    """Returns the encoded length of each item, and its bytes."""
-    if all(column):
-        return map(varint, map(len, filter(None, column))), filter(None, column)
-    return [varint(-1 if item is None else len(item)) for item in column], [item or b"" for item in column]
+class Framed(NamedTuple):
+    """The encoded records of one batch."""
+
+    partition: int
+    data: bytes
+    records: int
+    first_ms: int
+    latest_ms: int
 
 
-def bodies_of(keys: Sequence[bytes | None], values: Sequence[bytes | None], *headers: Iterable[bytes]) -> list[bytes]:
+def bodies_of(keys: Spans, values: Spans, *headers: Spans | bytes) -> Spans:
     """Returns each record's body. Joined by row, `headers` must give their count and then the encoded headers."""
-    bodies = list(map(b"".join, zip(*sized(keys), *sized(values), *headers, strict=False)))
-    assert len(bodies) == len(keys) == len(values), "a column lacks rows"
-    return bodies
+    return joined(*sized(keys), *sized(values), *headers)
 
 
-def encode_batch(
-    bodies: Sequence[bytes], times: Sequence[int], author: Author, sequence: int, compression: str
-) -> bytes:
-    """Returns a transactional batch with at least one record. It is compressed only if that makes it smaller."""
-    deltas, count = (np.array(times, np.int64) - times[0]).tolist(), len(bodies)
-    starts = {delta: b"\0" + varint(delta) for delta in set(deltas)}  # A record has no attributes.
-    fronts = list(map(add, map(starts.__getitem__, deltas), map(varint, range(count))))
-    pieces = [b""] * (3 * count)
-    pieces[0::3], pieces[1::3], pieces[2::3] = map(varint, map(add, map(len, fronts), map(len, bodies))), fronts, bodies
-    data = b"".join(pieces)
+def frame(partitions: Ints, bodies: Spans, times: Ints, max_bytes: int) -> list[Framed]:
+    """Divides records into batches, in their order for each partition. Only a lone one may exceed `max_bytes`."""
+    order = partitions.astype(np.min_scalar_type(partitions.max())).argsort(kind="stable")
+    partitions, bodies, times = partitions[order], bodies[order], times[order]
+    bounds = _batch_bounds(partitions, bodies.sizes + RECORD_BYTES, max_bytes - BATCH_BYTES)
+    firsts = bounds[:-1].repeat(np.diff(bounds))
+    delays, offsets = varints(times - times[firsts]), varints(np.arange(len(times)) - firsts)
+    lengths = varints(1 + delays.sizes + offsets.sizes + bodies.sizes)
+    records = joined(lengths, b"\0", delays, offsets, bodies)  # A record has no attributes.
+    view, cuts = memoryview(records.data), np.append(records.starts, len(records.data))
+    latest = np.maximum.reduceat(times, bounds[:-1]).tolist()
+    return [
+        Framed(partitions.item(first), bytes(view[cuts[first] : cuts[end]]), end - first, times.item(first), latest_ms)
+        for (first, end), latest_ms in zip(pairwise(bounds.tolist()), latest, strict=True)
+    ]
+
+
+def _batch_bounds(partitions: Ints, sizes: Ints, max_bytes: int) -> Ints:
+    """Returns the first row of each batch, and then the number of rows."""
+    bounds, ends = [0], sizes.cumsum()
+    for stop in (np.diff(partitions, append=-1).nonzero()[0] + 1).tolist():
+        while (first := bounds[-1]) < stop:
+            fitting = int(ends.searchsorted(ends.item(first) - sizes.item(first) + max_bytes, "right"))
+            bounds.append(min(stop, max(first + 1, fitting)))
+    return np.array(bounds)
+
+
+def encode_batch(framed: Framed, author: Author, sequence: int, compression: str) -> bytes:
+    """Returns a transactional batch. It is compressed only if that makes it smaller."""
+    _, data, count, first_ms, latest_ms = framed
     attributes, packed = _TRANSACTIONAL, CODECS[compression](data)
     if len(packed) < len(data):
         attributes, data = attributes | list(CODECS).index(compression), packed
-    checked = _CHECKED.pack(attributes, count - 1, times[0], max(times), *author, sequence, count) + data
+    checked = _CHECKED.pack(attributes, count - 1, first_ms, latest_ms, *author, sequence, count) + data
     return _FRONT.pack(0, len(checked) + 9, -1, _MAGIC, crc32c(checked)) + checked

@@ -6,6 +6,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any
 
+import numpy as np
 from kafka.protocol.producer import (
     AddPartitionsToTxnRequest,
     AddPartitionsToTxnResponse,
@@ -18,9 +19,11 @@ from kafka.protocol.producer import (
 )
 
 from totalorder.errors import BrokerUnavailable
+from totalorder.kafka.block import Ints
 from totalorder.kafka.producing.brokers import REQUEST_MS, Brokers, check
-from totalorder.kafka.producing.encoding import Author
+from totalorder.kafka.producing.encoding import Author, frame
 from totalorder.kafka.producing.queue import PartitionQueue
+from totalorder.kafka.producing.spans import Spans, concatenated
 from totalorder.kafka.raw.connection import BrokerConnection
 from totalorder.kafka.topic_ids import NamedPartition
 
@@ -40,6 +43,8 @@ class BatchProducer:
         self._brokers, self._name, self._transaction_ms = brokers, name, transaction_ms
         self._batch_bytes, self._compression = batch_bytes, compression
         self._author = Author()
+        self._appended: dict[str, list[tuple[Ints, Spans, Ints]]] = defaultdict(list)
+        """The records of each topic that are not divided into batches yet."""
         self._queues: dict[NamedPartition, PartitionQueue] = defaultdict(PartitionQueue)
         self._added: set[NamedPartition] = set()
         """The partitions that the coordinator has added to the open transaction."""
@@ -59,15 +64,23 @@ class BatchProducer:
         """Starts a transaction, which takes no request."""
         self.first_offsets = {}
 
-    def append(self, at: NamedPartition, bodies: Iterable[bytes], times: Iterable[int]) -> None:
+    def append(self, topic: str, partitions: Ints, bodies: Spans, times: Ints) -> None:
         """Queues records."""
-        self._queues[at].bodies += bodies
-        self._queues[at].times += times
+        if len(bodies):
+            self._appended[topic].append((partitions, bodies, times))
+
+    def _frame(self) -> None:
+        for topic, parts in self._appended.items():
+            numbers, bodies, times = zip(*parts, strict=True)
+            for each in frame(np.concatenate(numbers), concatenated(bodies), np.concatenate(times), self._batch_bytes):
+                self._queues[NamedPartition(topic, each.partition)].unsent.append(each)
+        self._appended.clear()
 
     def send(self, timeout_s: float) -> None:
         """Sends all queued records. The requests usually stay in flight while the caller prepares more."""
+        self._frame()
         self._brokers.retrying(self._exchange, timeout_s)
-        if any(queue.bodies for queue in self._queues.values()):  # A batch was full, or had to be repeated.
+        if any(queue.unsent for queue in self._queues.values()):  # A batch was full, or had to be repeated.
             self.flush(timeout_s)
 
     def flush(self, timeout_s: float) -> None:
@@ -77,6 +90,7 @@ class BatchProducer:
             self._exchange()
             self._collect()
 
+        self._frame()
         while any(self._queues.values()):
             self._brokers.retrying(attempt, timeout_s)
 
@@ -129,7 +143,7 @@ class BatchProducer:
     def _batches(self, places: Iterable[NamedPartition]) -> dict[NamedPartition, tuple[int, bytes]]:
         found, size = {}, 0
         for at in places:
-            batch = self._queues[at].batch(self._author, self._batch_bytes, self._compression)
+            batch = self._queues[at].batch(self._author, self._compression)
             found[at], size = (at.partition, batch), size + len(batch)
             if size >= _REQUEST_BYTES:
                 break

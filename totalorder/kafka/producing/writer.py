@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 
 import numpy as np
@@ -11,13 +11,22 @@ from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.block import Ints
 from totalorder.kafka.librdkafka.transactions import ABORT_S, KEY, TransactionalWriter
 from totalorder.kafka.producing.brokers import Brokers, Refused
-from totalorder.kafka.producing.encoding import BATCH_BYTES, CODECS, RECORD_BYTES, Author, bodies_of, encode_batch
+from totalorder.kafka.producing.encoding import (
+    BATCH_BYTES,
+    CODECS,
+    RECORD_BYTES,
+    Author,
+    bodies_of,
+    encode_batch,
+    frame,
+)
 from totalorder.kafka.producing.producer import BatchProducer
+from totalorder.kafka.producing.spans import Spans
 from totalorder.kafka.retry import OUTAGE_S
-from totalorder.kafka.topic_ids import NamedPartition
 
 _QUEUE_BYTES = 8 << 20
 """Records are sent when this much is queued, whatever `linger.ms` is."""
+_ZERO = np.zeros(1, np.int64)
 _MAX_INT = (1 << 31) - 1
 
 
@@ -47,27 +56,21 @@ class BatchWriter(TransactionalWriter):
                 return number
         raise SettingsError(f"Invalid {name}: {self._tuning[name]!r}", remedy=f"Give a number from 0 to {_MAX_INT}")
 
-    def count_fitting(self, bodies: Sequence[bytes]) -> int:
+    def count_fitting(self, bodies: Spans) -> int:
         """Returns the number of records before the first that exceeds `message.max.bytes`."""
-        sizes, limit = np.fromiter(map(len, bodies), np.int64, len(bodies)), self._record_bytes
-        for row in (sizes > limit - BATCH_BYTES - RECORD_BYTES).nonzero()[0].tolist():
-            if sizes[row] > limit or len(encode_batch([bodies[row]], [0], Author(), 0, self._compression)) > limit:
+        limit = self._record_bytes
+        for row in (bodies.sizes > limit - BATCH_BYTES - RECORD_BYTES).nonzero()[0].tolist():
+            (alone,) = frame(_ZERO, bodies[row : row + 1], _ZERO, limit)
+            if bodies.sizes[row] > limit or len(encode_batch(alone, Author(), 0, self._compression)) > limit:
                 return int(row)
         return len(bodies)
 
-    def append(self, topic: str, partitions: Ints, bodies: Sequence[bytes], times: Ints) -> dict[int, list[int]]:
-        """Queues records, and returns the rows of each partition. A time of 0 stands for the current time."""
+    def append(self, topic: str, partitions: Ints, bodies: Spans, times: Ints) -> None:
+        """Queues records. A time of 0 stands for the current time."""
         self.begin()
-        order, found = partitions.argsort(kind="stable"), dict[int, list[int]]()
-        rows, sorted_times = order.tolist(), np.where(times, times, time.time_ns() // 1_000_000)[order].tolist()
-        counts, end = np.bincount(partitions), 0
-        for number in counts.nonzero()[0].tolist():
-            own = slice(end, end := end + counts.item(number))
-            found[number] = rows[own]
-            self._producer.append(NamedPartition(topic, number), map(bodies.__getitem__, rows[own]), sorted_times[own])
-        self._queued_bytes += sum(map(len, bodies))
+        self._producer.append(topic, partitions, bodies, np.where(times, times, time.time_ns() // 1_000_000))
+        self._queued_bytes += int(bodies.sizes.sum())
         self.send_at = min(self.send_at, time.monotonic() + self._linger_s)
-        return found
 
     def send_if_due(self) -> None:
         """Sends the queued records if they are many or have waited long enough. Raises the errors of `commit`."""
@@ -75,7 +78,7 @@ class BatchWriter(TransactionalWriter):
             self._call(self._producer.send, "write a transaction's records")
 
     def _produce_value(self, value: bytes) -> None:
-        self.append(self.topic, np.zeros(1, np.int64), bodies_of([KEY], [value], [b"\0"]), np.zeros(1, np.int64))
+        self.append(self.topic, _ZERO, bodies_of(Spans.of([KEY]), Spans.of([value]), b"\0"), _ZERO)
 
     def _flush(self) -> None:
         self._call(self._producer.flush, "write a transaction's records")

@@ -3,7 +3,7 @@
 import os
 import signal
 from contextlib import ExitStack, closing
-from itertools import count, repeat
+from itertools import count
 
 import numpy as np
 import pytest
@@ -13,6 +13,7 @@ from totalorder.kafka.kafka_python.topic_creation import NewTopic
 from totalorder.kafka.librdkafka.transactions import TransactionLost
 from totalorder.kafka.producing.brokers import Brokers
 from totalorder.kafka.producing.encoding import CODECS, bodies_of
+from totalorder.kafka.producing.spans import Spans
 from totalorder.kafka.producing.writer import BatchWriter
 from totalorder.kafka.raw.connection import BrokerConnection
 from totalorder.local_cluster import LocalCluster
@@ -40,7 +41,7 @@ def start(broker, topic):
 
 def write(writer, topic, values):
     zeros = np.zeros(len(values), np.int64)
-    writer.append(topic, zeros, bodies_of(values, values, repeat(b"\0")), zeros)
+    writer.append(topic, zeros, bodies_of(Spans.of(values), Spans.of(values), b"\0"), zeros)
     writer.send_if_due()
 
 
@@ -108,7 +109,7 @@ def test_large_records_for_many_partitions_take_several_requests(start, new_topi
         ask(wire, request, **options)
 
     monkeypatch.setattr(BrokerConnection, "ask", measured)
-    bodies = bodies_of([None] * 8, [bytes(900_000)] * 8, repeat(b"\0"))
+    bodies = bodies_of(Spans.of([None] * 8), Spans.of([bytes(900_000)] * 8), b"\0")
     writer.append(topic, np.arange(8), bodies, np.zeros(8, np.int64))
     writer.commit({})
     assert max(sizes) < 5_000_000
