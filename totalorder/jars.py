@@ -389,45 +389,27 @@ def _run_watched(command: list[str], on_line: LineSink) -> tuple[int, list[str]]
 
 
 class _Progress:
-    """Shows download progress: a bar on a terminal, or otherwise a line for each jar."""
+    """Shows download progress on one line: a count on a terminal, or otherwise a dot for each jar."""
 
     def __init__(self, jar_set: str, jars: Sequence[Jar]) -> None:
-        self._jar_set = jar_set
-        self._by_module = {(jar.organisation, jar.name): jar for jar in jars}
-        self._arrived: set[str] = set()
-        self._bar: Any = None
+        self._title = f"Fetching {len(jars)} jars ({jar_set}, {sum(jar.size for jar in jars) / 1e6:.0f} MB) "
+        self._pending = {(jar.organisation, jar.name) for jar in jars}
+        self._total = len(jars)
 
     def __enter__(self) -> Self:
-        megabytes = sum(jar.size for jar in self._by_module.values()) / 1e6
-        print(
-            f"Fetching {len(self._by_module)} jars ({self._jar_set}, {megabytes:.0f} MB)", file=sys.stderr, flush=True
-        )
-        if sys.stderr.isatty():
-            # Every Python process of Spark imports this module, so rich is loaded only when it is needed.
-            from rich.console import Console
-            from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TransferSpeedColumn
-
-            columns = (TextColumn("{task.description}"), BarColumn(), DownloadColumn(), TransferSpeedColumn())
-            self._bar = Progress(*columns, console=Console(stderr=True), transient=True)
-            self._task = self._bar.add_task(self._jar_set, total=sum(jar.size for jar in self._by_module.values()))
-            self._bar.start()
+        print(self._title, end="", file=sys.stderr, flush=True)
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._bar is not None:
-            self._bar.stop()
+        print(file=sys.stderr, flush=True)
 
     def line(self, line: str) -> None:
         """Parses an Ivy line: `[SUCCESSFUL ] org.apache.kafka#kafka_2.13;4.1.1!kafka_2.13.jar (599ms)`."""
         match = _ARRIVED.search(line)
-        jar = self._by_module.get((match[1], match[2])) if match else None
-        if jar is None or jar.file_name in self._arrived:
-            return
-        self._arrived.add(jar.file_name)
-        if self._bar is not None:
-            self._bar.update(self._task, advance=jar.size, description=jar.name)
-        else:
-            print(f"  {len(self._arrived)}/{len(self._by_module)} {jar.file_name}", file=sys.stderr, flush=True)
+        if match and (match[1], match[2]) in self._pending:
+            self._pending.remove((match[1], match[2]))
+            count = f"\r{self._title}{self._total - len(self._pending)}/{self._total}"
+            print(count if sys.stderr.isatty() else ".", end="", file=sys.stderr, flush=True)
 
 
 def main() -> None:

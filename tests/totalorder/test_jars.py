@@ -132,3 +132,19 @@ def test_the_jars_match_the_installed_spark(version: str, jar_set: str, monkeypa
     paths = jars.jar_paths("spark")
     assert {path.parent.name for path in paths} == {jar_set}
     assert any(path.name.startswith(f"delta-spark_{version[:3]}_") for path in paths)
+
+
+def test_a_download_prints_one_line(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    missing = [replace(GOOD, name=name) for name in "abc"]
+    monkeypatch.setattr(jars, "_read_lock", lambda _path: {"fastfs": missing})
+
+    def fetch(_coordinates: object, into: Path, *, on_line: jars.LineSink, **_options: object) -> None:
+        for jar in missing:
+            (into / jar.file_name).write_bytes(CONTENT)
+            on_line(f"[SUCCESSFUL ] org.example#{jar.name};1.0!{jar.name}.jar (5ms)")
+
+    monkeypatch.setattr(jars, "run_ivy", fetch)
+    jars.jar_paths("fastfs")
+    assert capsys.readouterr().err == "Fetching 3 jars (fastfs, 0 MB) ...\n"
