@@ -52,6 +52,7 @@ EXCEPTIONS = {
     # Programs that call the command line.
     "totalorder.streaming.job imports totalorder.cli.app",
     "totalorder.sinks.job imports totalorder.cli.app",
+    "totalorder.demo.command imports totalorder.cli.app",
     "totalorder.demo.worker imports totalorder.cli.app",
     "totalorder.bench.rates.worker imports totalorder.cli.app",
     # The edge demo is a program too, and shares the main demo's process supervisor.

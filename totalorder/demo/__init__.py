@@ -16,4 +16,6 @@ proof       builds the lineage tables and runs the audits
 compare     compares two delivery orders and checks completeness
 report      computes the figures and the verdict
 screen      displays progress and results
+domain      runs a user's own topics on the same harness, for `totalorder dev`
+command     runs a `totalorder` command as a child process
 """

@@ -50,6 +50,12 @@ class Process:
             self._process.stdin.write(json.dumps(message).encode() + b"\n")
             self._process.stdin.flush()
 
+    def disconnect(self) -> None:
+        """Closes the process's standard input. A worker that is still running then exits."""
+        assert self._process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):
+            self._process.stdin.close()
+
     def terminate(self) -> None:
         """Sends SIGTERM."""
         self._process.terminate()
@@ -80,6 +86,7 @@ class Process:
             with self._heard:
                 self.status |= json.loads(line)
                 self._heard.notify_all()
+        self._process.stdout.close()
         with self._heard:
             self._heard.notify_all()
 
@@ -186,6 +193,18 @@ class Processes:
         process.wait(_KILLED_S)
         self._forget(process)
 
+    def adopt_children(self) -> None:
+        """Makes leaving the context also kill the process groups that the processes have started, such as Spark's JVM.
+
+        It does nothing on a system without /proc.
+        """
+        parents = {process.pid for process in self.running}
+        for path in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError, ValueError):  # The process may have exited.
+                parent, group = map(int, (path / "stat").read_bytes().rpartition(b")")[2].split()[1:3])
+                if parent in parents:
+                    self._note(f"+{group}")
+
     def _forget(self, process: Process) -> None:
         process.kill()  # Some of its children may still be running.
         self.running.remove(process)
@@ -197,4 +216,6 @@ class Processes:
         self._supervisor.stdin.flush()
 
     def _last_words(self) -> str:
-        return "\n".join(f"{process.name}: {process.status or 'nothing'}" for process in self.running)
+        return "\n".join(
+            f"{process.name}: {process.status or process.log_tail() or 'nothing'}" for process in self.running
+        )
