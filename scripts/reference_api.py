@@ -43,7 +43,7 @@ SECTIONS = {
     ),
     "Relay clients": ("RelayReader", "AsyncRelayReader"),
     "Edge groups": ("EdgeGroup", "EdgeEvent", "Missed", "Place", "Uplink"),
-    "A broker for tests": ("LocalBroker", "LocalCluster"),
+    "A domain or broker for tests": ("LocalDomain", "LocalBroker", "LocalCluster"),
 }
 TOP = """# Python API
 

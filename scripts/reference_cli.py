@@ -8,6 +8,7 @@ import typer
 from reference_markdown import escape, one_line, table
 
 from totalorder.cli.app import build_app
+from totalorder.cli.help import FORMER_FLAGS, command_name, help_row
 
 TOP = """# Commands
 
@@ -25,6 +26,10 @@ read their [settings](settings.md) from a file and from the environment.
 | 2 | The usage or the settings were wrong. |
 | 130 | The command was interrupted by Ctrl-C. |
 | 141 | The program reading the output closed the pipe, as `head` does. No error is printed. |
+
+## Former spellings
+
+These spellings still work, but help does not list them. Settings and environment variables have not been renamed.
 """
 
 
@@ -39,15 +44,16 @@ def commands(parent: typer.Context | None = None) -> Iterator[typer.Context]:
 
 
 def page() -> str:
-    parts = [TOP]
+    former = FORMER_FLAGS | {"--log-format text": "--log-format console"}
+    parts = [TOP, table(("Former", "Current"), [(f"`{old}`", f"`{new}`") for old, new in former.items()])]
     first_with: dict[str, str] = {}
     for context in commands():
-        name = _name(context)
+        name = command_name(context)
         command: Any = context.command
         command.get_help(context)  # the jobs' commands add their defaults to the options when help is first rendered
         usage = " ".join(["totalorder", name, *command.collect_usage_pieces(context)])
         parts += [f"##{'#' * name.count(' ')} {name}\n", f"```text\n{usage}\n```\n", _description(command.help or "")]
-        records = filter(None, (parameter.get_help_record(context) for parameter in command.params))
+        records = filter(None, (help_row(parameter, context) for parameter in command.params))
         rows = [(f"`{flags.replace('|', ' or ')}`", one_line(text)) for flags, text in records]
         if rows:
             options = table(("Argument or option", "Description"), rows)
@@ -55,10 +61,6 @@ def page() -> str:
             same = f"The options are the same as for [`{first}`](#{first.replace(' ', '-')}).\n"
             parts.append(options if first == name else same)
     return "\n".join(filter(None, parts))
-
-
-def _name(context: Any) -> str:
-    return f"{_name(context.parent)} {context.info_name}".strip() if context.parent else ""
 
 
 def _description(text: str) -> str:

@@ -63,7 +63,7 @@ def _entries(model: type[BaseModel], options: Mapping[str, Any], prefix: tuple[s
             continue
         option = options.get(name)
         variable = ENV_PREFIX + "__".join(path).upper()
-        flag = f" or `{max(option.opts, key=len)}`" if option else ""
+        flag = f" or `{option.opts[0]}`" if option else ""
         description = docstrings.get(name) or (option.help if option else None)
         assert description, f"The setting {name} has neither a docstring nor a flag with help"
         yield f"### {'.'.join(path)}\n"

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from totalorder import cdc as cdc
     from totalorder.broker import LocalBroker as LocalBroker
+    from totalorder.demo.domain import LocalDomain as LocalDomain
     from totalorder.edge import (
         EdgeEvent as EdgeEvent,
         EdgeGroup as EdgeGroup,
@@ -119,6 +120,7 @@ _HOMES = {
     "EventBatch": "totalorder.subscriber",
     "LocalBroker": "totalorder.broker",
     "LocalCluster": "totalorder.local_cluster",
+    "LocalDomain": "totalorder.demo.domain",
     "LiveEvent": "totalorder.subscriber",
     "LivePosition": "totalorder.subscriber",
     "Lost": "totalorder.subscriber",

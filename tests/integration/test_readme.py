@@ -6,15 +6,14 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import ClassVar
 
+import psutil
 import pytest
-from harness.spark_process import START_BOUND_S, SequencerProcess
-from waiting import wait_until
-
-from totalorder.broker import LocalBroker
+from harness.spark_process import START_BOUND_S
+from waiting import is_alive, wait_until
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(600)]
 ROOT = Path(__file__).parents[2]
@@ -44,72 +43,66 @@ def command(name: str) -> list[str]:
     return [str(Path(sys.executable).with_name("totalorder")), *found[1:]]
 
 
-class AsGiven(SequencerProcess):
-    """Runs with the JVM options that a user gets."""
+@contextmanager
+def running_dev(folder: Path) -> Iterator[str]:
+    """Run the `dev` command on a free port and yield its output. Then check that Ctrl-C leaves no process or file."""
+    output, temporary = folder / "output", folder / "tmp"
+    temporary.mkdir()
+    env = {**os.environ, "TMPDIR": str(temporary)}
+    with output.open("w") as file:
+        dev = subprocess.Popen([*command("dev"), "--port=0"], env=env, stdout=file, stderr=file, process_group=0)
+    try:
+        wait_until(lambda: "is ready" in output.read_text() or dev.poll() is not None, "dev", bound_s=2 * START_BOUND_S)
+        assert dev.poll() is None, output.read_text()
+        yield output.read_text()
+        started = psutil.Process(dev.pid).children(recursive=True)
+        assert len(started) >= 4  # at least the broker, the sequencer and their supervisors
+        os.killpg(dev.pid, signal.SIGINT)
+        assert dev.wait(START_BOUND_S) == 0
+        wait_until(lambda: not any(is_alive(each.pid) for each in started), "the end of every process", bound_s=10)
+        assert list(temporary.iterdir()) == []
+        assert output.read_text().endswith("Stopping …\n")
+    finally:
+        dev.kill()
+        dev.wait(START_BOUND_S)
 
-    spark: ClassVar[Mapping[str, object]] = {}
 
-
-def flags_of(line: list[str]) -> dict[str, str]:
-    return {
-        flag.removeprefix("--").replace("-", "_"): value for flag, value in zip(line[2::2], line[3::2], strict=True)
-    }
-
-
-def test_the_consumer_and_the_commands_do_what_is_said(broker: LocalBroker, tmp_path: Path) -> None:
-    env = {**os.environ, "TOTALORDER_BOOTSTRAP_SERVERS": broker.bootstrap_servers}
+def test_the_documented_commands_and_programs_run_on_dev(tmp_path: Path) -> None:
     block = block_with('id="billing"')  # test_apis.py runs the other examples
     assert len(block.strip().splitlines()) <= 10
-    assert commands(README) == commands()[:5]  # so running the quick start also runs the README's commands
-    assert command("broker")[2:4] == ["--port", DEFAULT_SERVERS.partition(":")[2]]
-    subprocess.run(command("topics"), env=env, check=True, timeout=START_BOUND_S)
-    flags = flags_of(command("sequence")) | {"bootstrap_servers": broker.bootstrap_servers}
-    flags["checkpoint_dir"] = str(tmp_path / flags["checkpoint_dir"])
-    with AsGiven(**flags) as sequencer:
-        sequencer.until_ready()
-        code = block.replace(DEFAULT_SERVERS, broker.bootstrap_servers)
-        consumer = subprocess.Popen([sys.executable, "-u", "-c", code], stdout=subprocess.PIPE, text=True)
-        try:
-            sequencer.until("the subscription", lambda: any(line["controls"] for line in sequencer.logged("batch")))
-            subprocess.run(command("publish"), input="first\n", text=True, env=env, check=True, timeout=START_BOUND_S)
-            assert consumer.stdout is not None
-            assert re.fullmatch(r"\d+ orders 1 b'first'\n", consumer.stdout.readline())
-            # The consumer polls for the second event only after it has acknowledged the first.
-            subprocess.run(command("publish"), input="second\n", text=True, env=env, check=True, timeout=START_BOUND_S)
-            assert re.fullmatch(r"\d+ orders 2 b'second'\n", consumer.stdout.readline())
-        finally:
-            consumer.kill()
-            consumer.wait(START_BOUND_S)
-            assert consumer.stdout is not None
-            consumer.stdout.close()
-        # The command uses the same id, and so resumes where the consumer stopped.
-        once = [*command("subscribe"), "--max", "1", "--timeout", str(START_BOUND_S)]
-        shown = subprocess.Popen(once, env=env, stdout=subprocess.PIPE, text=True)
-        wait_until(
-            lambda: sum(line["controls"] for line in sequencer.logged("batch")) >= 2 or shown.poll() is not None,
-            "the second subscription",
-            bound_s=START_BOUND_S,
-        )
-        subprocess.run(command("publish"), input="third\n", text=True, env=env, check=True, timeout=START_BOUND_S)
-        out, _ = shown.communicate(timeout=START_BOUND_S)
-        assert shown.returncode == 0
-        assert "first" not in out
-        assert "second (redelivered)" in out or "third" in out
-        look = [once[0], "inspect", "--domain", flags["domain"]]
-        inspected = subprocess.run(look, env=env, check=True, timeout=START_BOUND_S, stdout=subprocess.PIPE, text=True)
-        assert "orders" in inspected.stdout
-        assert sequencer.terminate(signal.SIGINT) == 0
-    # The job is down now. The library and the command both read the delivered events again.
-    code = block_with("Reader(").replace(DEFAULT_SERVERS, broker.bootstrap_servers)
-    read = subprocess.run(
-        [sys.executable, "-c", code], env=env, check=True, capture_output=True, text=True, timeout=START_BOUND_S
-    )
-    position = r"shop/[\w-]{36}/\d+"
-    lines = [rf"{position} orders {n} b'{value}'\n" for n, value in enumerate(("first", "second", "third"), 1)]
-    assert re.fullmatch("".join(lines), read.stdout), read.stdout
-    words = command("read")
-    assert words[-1] == "--follow"
-    words[words.index("--start") + 1] = read.stdout.split()[0]
-    printed = subprocess.run(words[:-1], env=env, check=True, capture_output=True, text=True, timeout=START_BOUND_S)
-    assert [line.split()[1] for line in printed.stdout.splitlines()] == ["orders#2", "orders#3"]
-    assert re.fullmatch(rf"read through {position}\n", printed.stderr.splitlines(keepends=True)[-1])
+    assert commands(README) == commands()[:3]  # so running the quick start also runs the README's commands
+    with running_dev(tmp_path) as banner:
+        (servers,) = re.findall(r"Kafka  (\S+)", banner)
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        env = {**os.environ, "PATH": path, "TOTALORDER_BOOTSTRAP_SERVERS": servers}
+
+        def run(*words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+            done = subprocess.run(words, input=stdin, env=env, capture_output=True, text=True, timeout=START_BOUND_S)
+            assert done.returncode == 0, done.stderr
+            return done
+
+        pasted = banner.partition("run:\n")[2].rstrip()
+        assert "hello" in run("sh", "-ec", f"{pasted} --max 1 --start-timeout {START_BOUND_S}").stdout
+        assert "hello" in run(*command("subscribe"), "--max", "1").stdout
+        run(*command("publish"), stdin="second\nthird\n")
+        # The program uses the same id, and so resumes where the command stopped.
+        code = block.replace(DEFAULT_SERVERS, servers)
+        with subprocess.Popen([sys.executable, "-u", "-c", code], stdout=subprocess.PIPE, text=True) as consumer:
+            try:
+                assert consumer.stdout is not None
+                assert re.fullmatch(r"\d+ orders 2 b'second'\n", consumer.stdout.readline())
+                assert re.fullmatch(r"\d+ orders 3 b'third'\n", consumer.stdout.readline())
+            finally:
+                consumer.kill()
+        assert "orders" in run(*command("inspect")).stdout
+        # The library and the command both read the delivered events again.
+        read = run(sys.executable, "-c", block_with("Reader(").replace(DEFAULT_SERVERS, servers))
+        position = r"shop/[\w-]{36}/\d+"
+        lines = [rf"{position} orders {n} b'{value}'\n" for n, value in enumerate(("hello", "second", "third"), 1)]
+        assert re.fullmatch("".join(lines), read.stdout), read.stdout
+        words = command("read")
+        assert words[-1] == "--follow"
+        words[words.index("--start") + 1] = read.stdout.split()[0]
+        printed = run(*words[:-1])
+        assert [line.split()[1] for line in printed.stdout.splitlines()] == ["orders#2", "orders#3"]
+        assert re.fullmatch(rf"read through {position}\n", printed.stderr.splitlines(keepends=True)[-1])

@@ -1,6 +1,6 @@
 """Assembles the `totalorder` commands and turns errors into messages and exit codes.
 
-A command is a module of this package, named in `COMMANDS`, with one function::
+A command is a module of this package, named in `COMMANDS` and in `help.COMMAND_GROUPS`, with one function::
 
     def register(app: typer.Typer) -> None:
         @app.command("name", help="…")   # or app.command("name")(run)
@@ -24,12 +24,14 @@ from typing import Annotated, NoReturn
 import typer
 
 from totalorder.cli.extras import problem_of
+from totalorder.cli.help import use_grouped_help
 from totalorder.cli.shared import add_shared_options
 from totalorder.defects import defect_in
 from totalorder.errors import Defect, Error, SettingsError
 from totalorder.interrupts import INTERRUPTED, end_at_once
 
 COMMANDS = (
+    "admin.dev",
     "demo",
     "admin.broker",
     "jobs.check",
@@ -92,6 +94,7 @@ def build_app() -> typer.Typer:
     for name in COMMANDS:
         import_module(f"totalorder.cli.{name}").register(app)
     add_shared_options(app)
+    use_grouped_help(app)
     return app
 
 

@@ -20,8 +20,7 @@ from totalorder.cli.jobs.options import (
     command_of,
     given_flags,
 )
-from totalorder.cli.long_running import collecting_rarely, stopping_on_signals
-from totalorder.cli.options import kafka_settings, pairs
+from totalorder.cli.options import collecting_rarely, kafka_settings, pairs, stopping_on_signals
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -44,7 +43,12 @@ def _settings() -> Iterable[type["BaseModel"]]:
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("export", cls=command_of(_settings), help=_HELP)(run)
+    app.command(
+        "export",
+        short_help="Write topics in order to one topic, for any Kafka client.",
+        cls=command_of(_settings),
+        help=_HELP,
+    )(run)
 
 
 def _option(name: str, text: str, metavar: str | None = None) -> Any:

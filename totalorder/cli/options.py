@@ -1,14 +1,15 @@
-"""Options and helpers that several commands share: parsing values, wait notices, SIGHUP and safe terminal output.
+"""Options and helpers that several commands share: parsing values, wait notices, signals and safe terminal output.
 
 Use options as annotations: `def run(servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS, kafka: Kafka = None)`.
 """
 
+import gc
 import json
 import re
 import signal
 import sys
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from datetime import UTC, datetime, timedelta
 from types import FrameType
 from typing import Annotated, Any
@@ -131,6 +132,34 @@ def on_hangup(handler: Callable[[int, FrameType | None], None]) -> None:
     """Installs a handler for SIGHUP, which a closed terminal sends, unless `nohup` has set it to be ignored."""
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         signal.signal(signal.SIGHUP, handler)
+
+
+@contextmanager
+def stopping_on_signals(stop: Callable[[], bool]) -> Iterator[None]:
+    """Calls `stop` at a signal during the block. If it returns False, the block is interrupted instead."""
+
+    def on_signal(number: int, _: object) -> None:
+        signal.signal(number, signal.SIG_DFL)  # A second signal ends the process at once.
+        if not stop():
+            raise KeyboardInterrupt
+
+    former = {number: signal.signal(number, on_signal) for number in (signal.SIGTERM, signal.SIGINT)}
+    try:
+        yield
+    finally:
+        for number, handler in former.items():
+            signal.signal(number, handler)
+
+
+@contextmanager
+def collecting_rarely() -> Iterator[None]:
+    """Events form no cycles, and frequent collections would scan the buffered ones again and again."""
+    former = gc.get_threshold()
+    gc.set_threshold(50_000, 20, 100)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*former)
 
 
 def notice_if_slow(text: str) -> AbstractContextManager[None]:

@@ -40,7 +40,11 @@ _POLL_S = 0.5
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("read", help="Print the events of some topics in the domain's order, without a subscription.")(run)
+    app.command(
+        "read",
+        short_help="Print events in order, without a subscription.",
+        help="Print the events of some topics in the domain's order, without a subscription.",
+    )(run)
 
 
 def run(

@@ -37,7 +37,12 @@ def register(app: typer.Typer) -> None:
     group.command("keygen", help="Create a signing key and the key set for --jwks.")(keygen)
     group.command("token", help="Print a signed token for a client.")(token)
     group.command("status", help="Show the trees, clients and lag of a running relay.")(status)
-    app.add_typer(group, name="relay", help="Serve a domain to browsers and light clients over WebSocket and SSE.")
+    app.add_typer(
+        group,
+        name="relay",
+        short_help="Serve a domain to browsers over WebSocket and SSE.",
+        help="Serve a domain to browsers and light clients over WebSocket and SSE.",
+    )
 
 
 def _option(name: str, metavar: str, text: str, **arguments: Any) -> Any:

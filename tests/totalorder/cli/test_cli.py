@@ -19,6 +19,7 @@ import typer
 
 from totalorder.broker import LocalBroker
 from totalorder.cli.app import build_app, main
+from totalorder.cli.help import FORMER_FLAGS
 from totalorder.config import Settings, TopicSettings
 
 COMMANDS = sorted(typer.main.get_command(build_app()).commands)
@@ -129,7 +130,8 @@ def test_help_cuts_no_option_at_80_columns(shown: Callable[..., str]) -> None:
         text = shown(name)
         assert max(map(len, text.splitlines())) <= 80
         for parameter in group.commands[name].params:  # type: ignore[attr-defined]  # it is a group
-            assert all(option in text for option in parameter.opts if option.startswith("-")), parameter.opts
+            current = set(parameter.opts) - FORMER_FLAGS.keys()
+            assert all(option in text for option in current if option.startswith("-")), parameter.opts
             assert getattr(parameter, "envvar", None) is None or str(parameter.envvar) in text
 
 
@@ -139,8 +141,11 @@ def test_help_of_sequence_names_every_default(shown: Callable[..., str]) -> None
         word in " ".join(text.split())
         for word in ("TOTALORDER_CHECKPOINT_DIR=", "Flags override the environment, which overrides the file")
     )
-    blocks = re.findall(r"^  (?:-\w, )?--([a-z-]+)(.*?)(?=^  -|\Z)", text.partition("Options:\n")[2], re.S | re.M)
+    blocks = re.findall(r"^  (?:-\w, )?--([a-z-]+)(.*?)(?=^  -|^\w|\Z)", text.partition("Options:\n")[2], re.S | re.M)
     helps = {name.replace("-", "_"): " ".join(words.split()) for name, words in blocks if name != "help"}
+    for name, words in list(helps.items()):
+        if setting := re.search(r"\[setting: (\w+)\]", words):
+            helps[setting[1]] = helps.pop(name)
     assert set(helps) == set(Settings.model_fields) - {"topic_settings", "topic_configs"} | {
         "config",
         "replication_factor",

@@ -10,7 +10,11 @@ from totalorder.errors import SettingsError
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("control-key", help="Print a signing key that is valid for one subscriber id only.")(run)
+    app.command(
+        "control-key",
+        short_help="Print a signing key for one subscriber id.",
+        help="Print a signing key that is valid for one subscriber id only.",
+    )(run)
 
 
 def run(

@@ -37,7 +37,9 @@ def register(app: typer.Typer) -> None:
 
 def run(
     topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The Kafka topic. It is not deleted from Kafka.")],
-    wait_s: Annotated[float, typer.Option("--wait-s", min=0, help="Wait this long for the sequencer.")] = 30.0,
+    wait_s: Annotated[
+        float, typer.Option("--timeout", "--wait-s", min=0, metavar="SECONDS", help="Wait this long for the sequencer.")
+    ] = 30.0,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,

@@ -39,7 +39,7 @@ _CLEAR = "\x1b[H\x1b[2J"
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("status", help=_HELP)(run)
+    app.command("status", short_help="Show a domain's health, lag and problems.", help=_HELP)(run)
 
 
 def run(

@@ -44,7 +44,9 @@ def register(app: typer.Typer) -> None:
 
 def end(
     id: Annotated[str, typer.Argument(metavar="ID", help="The subscriber id.")],  # noqa: A002
-    wait_s: Annotated[float, typer.Option("--wait-s", min=0, help="Wait this long for the sequencer.")] = 30.0,
+    wait_s: Annotated[
+        float, typer.Option("--timeout", "--wait-s", min=0, metavar="SECONDS", help="Wait this long for the sequencer.")
+    ] = 30.0,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,

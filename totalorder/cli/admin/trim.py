@@ -26,7 +26,7 @@ Afterwards, a lost checkpoint can be recovered only from a snapshot.
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("trim", help=_HELP)(run)
+    app.command("trim", short_help="Delete old requests from a domain's control topic.", help=_HELP)(run)
 
 
 def run(

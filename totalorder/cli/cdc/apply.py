@@ -10,7 +10,6 @@ import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
 from totalorder.cli.extras import require
-from totalorder.cli.long_running import collecting_rarely, stopping_on_signals
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     DEFAULT_DOMAIN,
@@ -18,8 +17,10 @@ from totalorder.cli.options import (
     ControlKeyFile,
     Domain,
     Kafka,
+    collecting_rarely,
     escape_controls,
     kafka_settings,
+    stopping_on_signals,
 )
 from totalorder.errors import SettingsError
 

@@ -47,7 +47,7 @@ is 0 if no audit is violated, 1 if any is, and 2 if the audits cannot be run as 
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("audit", help=_HELP)(run)
+    app.command("audit", short_help="Check the ordering guarantees in the lineage tables.", help=_HELP)(run)
 
 
 @failures_exit_2()

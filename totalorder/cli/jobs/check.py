@@ -56,7 +56,7 @@ def _settings() -> Iterable[type["BaseModel"]]:
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("check", cls=command_of(_settings), help=_HELP)(run)
+    app.command("check", short_help="Test whether the sequencer can run.", cls=command_of(_settings), help=_HELP)(run)
 
 
 def run(

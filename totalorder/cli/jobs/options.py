@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from typer.core import TyperCommand, TyperOption
+from typer.core import TyperOption
 
+from totalorder.cli.help import FORMER_FLAGS, Command
 from totalorder.cli.options import kafka_settings, pairs, spark_settings
+from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -28,7 +30,10 @@ EventTopics = Annotated[
 TopicPattern = Annotated[
     str | None,
     typer.Option(
-        "--topic-pattern", help="Regular expression for the whole name of an event topic.  [required, or topics]"
+        "--pattern",
+        "--topic-pattern",
+        metavar="REGEX",
+        help="Regular expression for the whole name of an event topic.  [required, or topics]",
     ),
 ]
 TopicBy = Annotated[
@@ -53,7 +58,11 @@ BrokerTimeout = Annotated[
 ]
 StandstillTimeout = Annotated[
     float | None,
-    typer.Option("--standstill-timeout-s", help="Exit if the job is stalled for this long. It logs warnings first."),
+    typer.Option(
+        "--stall-timeout-s",
+        "--standstill-timeout-s",
+        help="Exit if the job is stalled for this long. It logs warnings first.",
+    ),
 ]
 JobControlKeyFile = Annotated[
     str | None,
@@ -96,20 +105,38 @@ JobSpark = Annotated[
 ]
 
 
-def command_of(models: Callable[[], Iterable[type["BaseModel"]]]) -> type[TyperCommand]:
-    """Returns a command class whose help shows the defaults of these settings. The models are loaded only for help."""
+def command_of(models: Callable[[], Iterable[type["BaseModel"]]], *, required: tuple[str, ...] = ()) -> type[Command]:
+    """Returns a command class whose help shows the defaults of these settings. The models are loaded only for help.
 
-    class Command(TyperCommand):
+    `required` names the settings whose defaults this command does not use.
+    """
+
+    class JobCommand(Command):
         def format_help(self, ctx: Any, formatter: Any) -> None:
-            """Formats the help with the defaults added."""
+            """Formats the help with the defaults added, and with the setting's name for each renamed flag."""
             fields = {name: field for model in models() for name, field in model.model_fields.items()}
             for option in self.params:
                 field = fields.get(option.name or "")
-                if isinstance(option, TyperOption) and field is not None and _is_shown(field.default):
+                if not isinstance(option, TyperOption) or field is None:
+                    continue
+                if FORMER_FLAGS.keys() & option.opts:
+                    option.help = f"{option.help}  [setting: {option.name}]"
+                if option.name in required:
+                    option.help = f"{option.help}  [required]"
+                elif _is_shown(field.default):
                     option.help = f"{option.help}  [default: {field.default}]"
             super().format_help(ctx, formatter)
 
-    return Command
+        def invoke(self, ctx: Any) -> Any:
+            """Runs the command. Errors derive a flag from its setting's name, so this corrects the renamed ones."""
+            try:
+                return super().invoke(ctx)
+            except SettingsError as error:
+                for former, current in FORMER_FLAGS.items():
+                    error.args = (str(error).replace(former, current),)
+                raise
+
+    return JobCommand
 
 
 def _is_shown(default: object) -> bool:
@@ -123,6 +150,8 @@ def given_flags(values: Mapping[str, Any], *, without: Iterable[str]) -> dict[st
     for table, read in (("kafka", kafka_settings), ("spark", spark_settings)):
         if table in given:
             given[table] = read(given[table])
+    if given.get("log_format") == "text":
+        given["log_format"] = "console"
     if "topic_configs" in given:
         given["topic_configs"] = pairs("--topic-config", given["topic_configs"], example="max.message.bytes=2097152")
     if "replication_factor" in given:

@@ -53,6 +53,7 @@ Subscribers, Readers and the lineage job adapt automatically.
 
 Stamps partitions are split, so the new number must be a multiple of the current one. A split cannot be undone.
 """
+_LAYOUT = ("shards", "stamps_partitions")
 
 
 def _settings() -> Iterable[type["BaseModel"]]:
@@ -64,7 +65,7 @@ def _settings() -> Iterable[type["BaseModel"]]:
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command("recover", cls=command_of(_settings), help=_HELP)(run)
-    app.command("reshard", cls=command_of(_settings), help=_RESHARD)(run)
+    app.command("reshard", cls=command_of(_settings, required=_LAYOUT), help=_RESHARD)(run)
 
 
 def run(
@@ -109,7 +110,7 @@ def run(
     command = str(context.info_name)
     reshards = command == "reshard"
     settings = load_settings(config, given, command=command)
-    if reshards and not settings.model_fields_set >= {"shards", "stamps_partitions"}:
+    if reshards and not settings.model_fields_set >= set(_LAYOUT):
         raise SettingsError(
             "reshard needs explicit values for both shards and stamps partitions",
             remedy="Give --shards and --stamps-partitions, even if one of them does not change",

@@ -26,20 +26,34 @@ about half a second after it stops. It is safe to run several, and to stop or ki
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("sample", help=_HELP)(run)
+    app.command("sample", short_help="Keep live delivery going while the sequencer is down.", help=_HELP)(run)
 
 
 def run(
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     look_ms: Annotated[
-        float, typer.Option("--look-ms", min=1, max=60_000, help="The least time between two offset samples.")
+        float,
+        typer.Option(
+            "--sample-interval-ms", "--look-ms", min=1, max=60_000, help="The least time between two offset samples."
+        ),
     ] = 5,
     idle_look_ms: Annotated[
         float,
-        typer.Option("--idle-look-ms", min=1, max=10_000, help="The time between offset samples of an idle domain."),
+        typer.Option(
+            "--idle-sample-interval-ms",
+            "--idle-look-ms",
+            min=1,
+            max=10_000,
+            help="The time between offset samples of an idle domain.",
+        ),
     ] = 10,
-    log_format: Annotated[Literal["text", "json"], typer.Option("--log-format", help="Format of log lines.")] = "text",
+    log_format: Annotated[
+        Literal["console", "json", "text"],
+        typer.Option(
+            "--log-format", metavar="console|json", show_default=False, help="Log format.  [default: console]"
+        ),
+    ] = "text",
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
     federation: Clocks = None,

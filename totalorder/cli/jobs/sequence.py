@@ -106,20 +106,33 @@ def run(
         typer.Option("--reading-tasks", help="Number of tasks that read a large batch. More than 1 adds a shuffle."),
     ] = None,
     look_ms: Annotated[
-        float | None, typer.Option("--look-ms", help="Minimum interval between samples of all partitions' end offsets.")
+        float | None,
+        typer.Option(
+            "--sample-interval-ms", "--look-ms", help="Minimum interval between samples of all partitions' end offsets."
+        ),
     ] = None,
     idle_look_ms: Annotated[
-        float | None, typer.Option("--idle-look-ms", help="Interval between offset samples while no events arrive.")
+        float | None,
+        typer.Option(
+            "--idle-sample-interval-ms",
+            "--idle-look-ms",
+            help="Interval between offset samples while no events arrive.",
+        ),
     ] = None,
     heartbeat_ms: Annotated[
         float | None, typer.Option("--heartbeat-ms", help="How often an idle sampler appends to the slice log.")
     ] = None,
     look_warn_ms: Annotated[
-        float | None, typer.Option("--look-warn-ms", help="Warn if an offset sample is later than this.")
+        float | None,
+        typer.Option("--sample-warn-ms", "--look-warn-ms", help="Warn if an offset sample is later than this."),
     ] = None,
     look_patience_ms: Annotated[
         float | None,
-        typer.Option("--look-patience-ms", help="How long offset sampling waits for an unresponsive broker."),
+        typer.Option(
+            "--sample-timeout-ms",
+            "--look-patience-ms",
+            help="How long offset sampling waits for an unresponsive broker.",
+        ),
     ] = None,
     topic_poll_s: Annotated[
         float | None, typer.Option("--topic-poll-s", help="How often to check for new and recreated topics.")

@@ -46,7 +46,9 @@ def _settings() -> Iterable[type["BaseModel"]]:
 
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("upgrade", cls=command_of(_settings), help=_HELP)(run)
+    app.command(
+        "upgrade", short_help="Convert a domain that an earlier release stored.", cls=command_of(_settings), help=_HELP
+    )(run)
 
 
 def run(

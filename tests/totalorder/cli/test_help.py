@@ -1,0 +1,98 @@
+"""Help is grouped, fits 80 columns and shows one spelling of each flag. The former spellings still work."""
+
+import re
+
+import pytest
+import typer
+
+from totalorder.cli.app import build_app, main
+
+RENAMED = [
+    *((name, "--topic-pattern", "--pattern") for name in ("sequence", "check", "recover", "reshard")),
+    *((name, "--wait-s", "--timeout") for name in ("topics retire", "subscriptions end")),
+    *((name, "--look-ms", "--sample-interval-ms") for name in ("sequence", "sample")),
+    *((name, "--idle-look-ms", "--idle-sample-interval-ms") for name in ("sequence", "sample")),
+    *((name, "--standstill-timeout-s", "--stall-timeout-s") for name in ("sequence", "lineage")),
+    ("sequence", "--look-warn-ms", "--sample-warn-ms"),
+    ("sequence", "--look-patience-ms", "--sample-timeout-ms"),
+]
+
+
+@pytest.fixture(scope="module")
+def contexts():
+    """Every command's context, by its words. An 80-column terminal gives help a width of 78."""
+
+    def walk(words, context):
+        yield words, context
+        for name, command in getattr(context.command, "commands", {}).items():
+            yield from walk(f"{words} {name}".strip(), typer.Context(command, info_name=name, parent=context))
+
+    return dict(walk("", typer.Context(typer.main.get_command(build_app()), info_name="totalorder", terminal_width=78)))
+
+
+@pytest.fixture(scope="module")
+def helps(contexts):
+    return {words: context.get_help() for words, context in contexts.items()}
+
+
+def sections(text):
+    return dict(re.findall(r"^(\w.*):\n((?:  .*\n?)+)", text, re.M))
+
+
+def test_no_summary_is_cut_off_at_80_columns(contexts, helps):
+    for words, context in contexts.items():
+        assert max(map(len, helps[words].splitlines())) <= 80, words
+        for name, command in getattr(context.command, "commands", {}).items():
+            assert f" {name} {command.get_short_help_str(1000)}" in " ".join(helps[words].split())
+
+
+def test_every_top_level_command_has_a_group_and_one_line(contexts, helps):
+    found = sections(helps[""])
+    del found["Options"]
+    assert "Commands" not in found, "add the command to COMMAND_GROUPS"
+    names = [line.split()[0] for line in "".join(found.values()).splitlines()]
+    assert names[0] == "dev"
+    assert sorted(names) == sorted(contexts[""].command.commands)
+
+
+def test_long_commands_group_their_flags_with_the_common_ones_first(helps):
+    for words, text in helps.items():
+        for title, rows in sections(text).items():
+            assert len(re.findall(r"^  -", rows, re.M)) <= 14, (words, title)
+    first = next(iter(sections(helps["sequence"]).values()))
+    assert all(flag in first for flag in ("--domain", "--topics", "--checkpoint-dir"))
+
+
+@pytest.mark.parametrize(("words", "former", "current"), RENAMED)
+def test_a_former_flag_works_and_is_hidden(contexts, helps, words, former, current):
+    def parsed(*flags):
+        return contexts[words].command.make_context(words, [*flags, *(["name"] if " " in words else [])]).params
+
+    assert parsed(former, "7") == parsed(current, "7") != parsed()
+    assert current in helps[words]
+    assert former not in helps[words]
+
+
+def test_an_error_names_the_current_flag(capsys, tmp_path):
+    with pytest.raises(SystemExit, match="2"):
+        main(["sequence", "--topics=a", f"--checkpoint-dir={tmp_path}", "--sample-interval-ms=-1"])
+    assert capsys.readouterr().err.startswith("totalorder: --sample-interval-ms: ")
+
+
+def test_log_format_text_is_a_hidden_alias_of_console(contexts, helps, monkeypatch):
+    given = []
+    monkeypatch.setattr("totalorder.cli.jobs.sequence._run", lambda _, flags, *__: given.append(flags["log_format"]))
+    for value in ("console", "text"):
+        contexts["sample"].command.make_context("sample", ["--log-format", value])
+        with pytest.raises(SystemExit, match="0"):
+            main(["sequence", "--log-format", value])
+    assert given == ["console", "console"]
+    assert "text" not in helps["sample"]
+
+
+@pytest.mark.parametrize("flag", ["--shards", "--stamps-partitions"])
+def test_reshard_shows_no_default_for_a_required_flag(helps, flag):
+    def notes(words):
+        return re.findall(r"\[(\w+)", re.search(rf"^  {flag} <.*(\n   .*)*", helps[words], re.M)[0])
+
+    assert (notes("reshard"), notes("recover")) == (["required"], ["default"])

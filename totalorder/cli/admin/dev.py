@@ -1,0 +1,110 @@
+"""`totalorder dev`: runs a local broker, its topics and the sequencer in one terminal."""
+
+import shlex
+import signal
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from totalorder.cli.extras import require
+from totalorder.cli.options import DEFAULT_DOMAIN, Domain, on_hangup
+from totalorder.errors import EnvironmentProblem, SettingsError
+
+if TYPE_CHECKING:
+    from totalorder.demo.domain import LocalDomain
+
+_HELP = """Run Kafka, topics and the sequencer locally until Ctrl-C.
+
+It prints the commands to try next. For tests, `totalorder.LocalDomain` does the same as a context manager.
+"""
+_RELAY_PORT = 8470
+_POLL_S = 0.5
+
+
+def register(app: typer.Typer) -> None:
+    """Add the command."""
+    app.command("dev", help=_HELP)(run)
+
+
+def run(
+    topics: Annotated[list[str], typer.Argument(help="The Kafka topics to create and order.")],
+    domain: Domain = DEFAULT_DOMAIN,
+    port: Annotated[
+        int, typer.Option("--port", "-p", min=0, max=65535, metavar="PORT", help="Kafka's port. 0 picks a free one.")
+    ] = 9092,
+    partitions: Annotated[int, typer.Option("--partitions", metavar="N", help="Partitions of each new topic.")] = 1,
+    data_dir: Annotated[
+        Path | None,
+        typer.Option("--data-dir", metavar="DIR", help="Keep the data here for the next run. Default: remove it."),
+    ] = None,
+    relay: Annotated[bool, typer.Option("--relay", help="Also run a relay, whose page shows the events.")] = False,
+    relay_port: Annotated[
+        int,
+        typer.Option("--relay-port", min=0, max=65535, metavar="PORT", help="The relay's port. 0 picks a free one."),
+    ] = _RELAY_PORT,
+    lineage: Annotated[bool, typer.Option("--lineage", help="Also record the history in Delta tables.")] = False,
+) -> None:
+    """Starts the domain, and waits for Ctrl-C, SIGTERM, SIGHUP or the exit of one of its processes."""
+    if relay_port != _RELAY_PORT and not relay:
+        raise SettingsError("--relay-port needs --relay", remedy="Add --relay")
+    require("spark")
+    from totalorder.demo.domain import LocalDomain
+
+    local = LocalDomain(
+        [name for names in topics for name in names.split(",")],
+        domain=domain,
+        partitions=partitions,
+        port=port or None,
+        data_dir=data_dir,
+        relay=relay,
+        relay_port=relay_port or None,
+        lineage=lineage,
+        on_progress=_progress,
+    )
+    _require_free("--port", port)
+    if relay:
+        require("relay")
+        _require_free("--relay-port", relay_port)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    on_hangup(signal.default_int_handler)
+    with local:
+        with suppress(KeyboardInterrupt):
+            print(_next_steps(local, data_dir), flush=True)
+            while True:
+                time.sleep(_POLL_S)
+                local.check()
+        _progress("Stopping")
+
+
+def _progress(step: str) -> None:
+    with suppress(OSError):  # The terminal may have been closed.
+        print(f"{step} …", file=sys.stderr, flush=True)
+
+
+def _require_free(flag: str, port: int) -> None:
+    from totalorder.broker import HOST, is_port_free
+
+    if port and not is_port_free(port):
+        raise EnvironmentProblem(
+            f"Port {port} on {HOST} is in use", remedy=f"Stop the program that uses it, or give {flag} 0 for a free one"
+        )
+
+
+def _next_steps(local: "LocalDomain", data_dir: Path | None) -> str:
+    servers = f"-b {local.bootstrap_servers}"
+    lines = [
+        f"\nThe domain {local.domain} is ready. Ctrl-C stops it.",
+        f"  Kafka  {local.bootstrap_servers}",
+        *([f"  page   {local.relay_url}"] if local.relay_url else []),
+        f"  data   {data_dir or 'removed on exit; --data-dir keeps it'}",
+        f"  logs   {local.log_dir}",
+        "\nIn another terminal, run:",
+        f"  echo hello | totalorder publish {local.topics[0]} {servers}",
+        f"  totalorder subscribe {' '.join(local.topics)} --id me --start earliest -d {local.domain} {servers}",
+        *([f"  totalorder audit --tables {shlex.quote(str(local.tables))}"] if local.tables else []),
+    ]
+    return "\n".join(lines)
