@@ -138,7 +138,7 @@ class SubscriptionSource(Source):
     """The source of a Subscriber: it also acknowledges, saves and changes its topics."""
 
     is_paused = False
-    acknowledge_at_once: Callable[[Event], bool] | None = None
+    acknowledge_at_once: Callable[[Any], bool] | None = None
     """Acknowledges an event that needs neither checks nor I/O. For anything else it only returns False."""
 
     def pause(self, *, is_paused: bool) -> None:

@@ -102,7 +102,7 @@ def joined(*given: Spans | bytes) -> Spans:
 
 def varints(numbers: Ints) -> Spans:
     """Returns `encode_varint` of each number."""
-    rest = (numbers << 1 ^ numbers >> 63).view(np.uint64)
+    rest: npt.NDArray[Any] = (numbers << 1 ^ numbers >> 63).view(np.uint64)
     sizes, width = np.ones(len(rest), np.int64), (int(rest.max(initial=1)).bit_length() + 6) // 7
     table = np.empty((len(rest), width), np.uint8)
     for column in table.T[:-1]:
