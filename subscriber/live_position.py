@@ -23,6 +23,7 @@ UNBOUNDED = 0xFFFF_FFFF
 """The `span` of a window whose upper bound on g is unknown."""
 _Ints = npt.NDArray[np.int64]
 _FOLDED = 1_024
+"""The number of events that `fold_all` takes at a time."""
 _PRIME, _BASE, _SPREAD = 4_294_967_291, 2_654_435_761, 2_246_822_519
 
 Kind = Literal["e", "k", "s", "b", "p", "f"]
