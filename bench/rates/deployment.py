@@ -24,7 +24,7 @@ _START_S, _END_S, _CHECK_S = 600.0, 120.0, 0.01
 @contextmanager
 def deployed(partitions: int) -> Iterator["Deployment"]:
     """Starts a broker whose topics have this many partitions in total. All processes end with the block."""
-    with LocalBroker() as broker, Processes("totalorder.bench.rates.worker") as processes:
+    with LocalBroker() as broker, Processes("totalorder.demo.command") as processes:
         deployment = Deployment(broker.bootstrap_servers, processes, partitions)
         with admin(deployment.servers) as client:
             client.create_topics({name: {"num_partitions": deployment.each} for name in deployment.topics})

@@ -54,7 +54,6 @@ EXCEPTIONS = {
     "totalorder.sinks.job imports totalorder.cli.app",
     "totalorder.demo.command imports totalorder.cli.app",
     "totalorder.demo.worker imports totalorder.cli.app",
-    "totalorder.bench.rates.worker imports totalorder.cli.app",
     # The edge demo is a program too, and shares the main demo's process supervisor.
     "totalorder.edge.demo.cluster imports totalorder.demo.processes",
     "totalorder.edge.demo.run imports totalorder.demo.processes",
