@@ -417,11 +417,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Fast path: return the next event if that needs no I/O and no periodic work. See Session.at_once."""
         if self.held or self._clock() >= self._at_once_until:
             return None
-        event, prepared = None, self._prepared
-        if prepared.taken < prepared.allowed:  # `_take_prepared`, without the cost of a call
-            event, self._stamped.delivered_g = next(prepared.events)
-            prepared.taken += 1
-        elif not self._stamped.ready and len(self.machine) and self._is_live() and self._is_next_free():
+        event = self._take_prepared()
+        if event is None and not self._stamped.ready and len(self.machine) and self._is_live() and self._is_next_free():
             event = self._deliver_live(self._tag())
         self._newest = event
         return event
