@@ -1,7 +1,7 @@
 """Runs the lineage job: takes the lock, checks the topics, starts Spark and runs one streaming query.
 
 The query reads the cuts, stamps, grants and receipts topics. The tables are the job's checkpoint: each start reads its
-offsets from them. Spark's own checkpoint lasts only as long as the query (docs/adr/0007-lineage-tables.md).
+offsets from them. Spark's own checkpoint lasts only as long as the query (docs/adr/0049).
 """
 
 import contextlib
@@ -56,7 +56,7 @@ _FORMER_DRIVER_S = 60.0
 _ADAPTIVE = "spark.sql.adaptive.enabled"
 SPARK = {
     "spark.driver.memory": "2g",
-    # Full JIT compilation pays off for batches this large, unlike the sequencer's small ones (ADR 6).
+    # Full JIT compilation pays off for batches this large, unlike the sequencer's small ones (ADR 9).
     "spark.driver.extraJavaOptions": "-XX:+UseParallelGC",
     "spark.sql.shuffle.partitions": "2",
     # Each commit queries the Delta log, and adaptive execution would split that small query into three jobs.

@@ -11,6 +11,7 @@ from kafka.errors import InvalidReplicationFactorError
 from tiers import markers_of
 from waiting import wait_until
 
+from totalorder import wait_notice
 from totalorder.broker import LocalBroker
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire import invariants
@@ -66,6 +67,12 @@ def _whole_states() -> Iterator[None]:
     """Enable the expensive invariant checks in the test process."""
     with invariants.looking(_WALKS_EVERY):
         yield
+
+
+@pytest.fixture
+def no_wait_notices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that compare all of stderr. On a busy machine, a command would add a notice that it is waiting."""
+    monkeypatch.setattr(wait_notice, "LONG_S", 3_600.0)
 
 
 @pytest.fixture(scope="session")

@@ -1,7 +1,7 @@
 """`totalorder bench latency`: compares live delivery with a plain consumer of the same events.
 
 The job and a standby sampler run as separate processes, as in production. The method and results are in
-docs/performance/live.md.
+docs/performance/subscriber.md.
 """
 
 import time

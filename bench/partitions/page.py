@@ -17,8 +17,8 @@ _HEAD = """# Partitions
     totalorder bench partitions       # 40 minutes; --quick: 8; --out DIR writes the method, tables and data
 
 This benchmark measures how the number of event partitions affects latency. It runs the job and two stateless Spark
-baselines ([ADR 12](../adr/0012-two-copies.md)) alternately, in one Spark session against one local broker. Topics have
-up to 64 partitions each, and keyed events of 200 bytes go to the partitions in rotation. The last layout writes to
+baselines ([ADR 12](../adr/0012-two-baselines.md)) alternately, in one Spark session against one local broker. Topics
+have up to 64 partitions each, and keyed events of 200 bytes go to the partitions in rotation. The last layout writes to
 only a few partitions, to show the cost of idle ones.
 
 Latency is measured as on the [job's page](job.md), from the producer's call to delivery. A plain consumer reads from

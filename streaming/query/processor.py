@@ -229,7 +229,7 @@ class StateParts:
     The hot part is written in every batch, and the cold part only when names or subscriptions change.
 
     The JVM sets up each state variable again for every batch, which costs more than using it, and a map variable costs
-    twice as much as a value (ADR 6). Both parts therefore share one value variable. The hot part is stored under the
+    twice as much as a value (ADR 9). Both parts therefore share one value variable. The hot part is stored under the
     shard's grouping key, and the cold part under the key's bitwise complement, a negative number that no shard uses.
     """
 

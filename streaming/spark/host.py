@@ -94,7 +94,7 @@ def exported(added: dict[str, str]) -> Iterator[None]:
 def socket_conf(*, local: bool) -> dict[str, str]:
     """Returns the settings for the sockets between the JVM and its Python workers.
 
-    Over TCP, the rows of a small batch wait 40 ms for the worker's delayed ACK (ADR 6), so Unix sockets are preferred.
+    Over TCP, the rows of a small batch wait 40 ms for the worker's delayed ACK (ADR 9), so Unix sockets are preferred.
     Spark would create them in the JVM's tmpdir, whose path is too long under YARN. The executors' directories are
     unknown here, so a cluster uses /tmp.
     """

@@ -69,7 +69,7 @@ _PATH_LISTS = {"spark.jars": ",", "spark.driver.extraClassPath": os.pathsep}
 _JAVA_OPTIONS = "spark.driver.extraJavaOptions"
 # A small batch leaves 20 MB of garbage, and a collection costs the same no matter how many batches it cleans up after.
 # The data of large batches survives collections, and full collections take a tenth of the time while the heap grows
-# (ADR 6). The heap therefore starts at its maximum size.
+# (ADR 9). The heap therefore starts at its maximum size.
 _COLLECTOR = "-XX:+UseParallelGC -XX:NewSize=256m -XX:InitialRAMPercentage=100"
 _LOG4J_FILE = Path(str(files("totalorder") / "data" / "spark-log4j2.properties"))
 _ROCKSDB = "org.apache.spark.sql.execution.streaming.state.RocksDBStateStoreProvider"
@@ -260,7 +260,7 @@ def _not_started(said: Iterable[str]) -> EnvironmentProblem:
 def _forget_hadoop_defaults(spark: SparkSession) -> None:
     """Removes all Hadoop settings except those given as `spark.hadoop.…`.
 
-    Every batch broadcasts all of them, and hundreds concern stores and clusters that a local job does not use (ADR 6).
+    Every batch broadcasts all of them, and hundreds concern stores and clusters that a local job does not use (ADR 9).
     """
     jvm: Any = spark.sparkContext._jvm
     for name in _ADD_DEFAULTS:  # Loading one of these classes later would add its defaults to every configuration.

@@ -1,4 +1,4 @@
-"""Live delivery: the final order from the slice log, before the stamps arrive (see docs/adr/0039).
+"""Live delivery: the final order from the slice log, before the stamps arrive (see docs/adr/0047).
 
 It runs above an ordinary session, which still reads stamps, holds the id, writes receipts and saves the position. Both
 produce the same sequence of events, and the application gets each event from whichever has it first.

@@ -13,7 +13,7 @@ from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
 from totalorder.kafka.kafka_python import clients as kafka_clients
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.usefixtures("no_wait_notices")]
 
 
 @pytest.fixture
@@ -79,7 +79,10 @@ def test_mistyped_topic_causes_a_warning_on_stderr(
     command = [sys.executable, "-m", "totalorder.cli", *words, "-b", broker.bootstrap_servers]
     with ThreadSequencer(broker.bootstrap_servers, domain, [topic], partitions=1):
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    warning, granted = done.stderr.splitlines()
+    # A start that takes more than three seconds also prints a notice.
+    lines = [line for line in done.stderr.splitlines() if not line.startswith("waiting for the sequencer of")]
+    assert len(lines) == 2, done.stderr
+    warning, granted = lines
     assert (done.returncode, done.stdout, granted) == (0, "", "subscribed at g 1")
     assert warning.startswith(f'no Kafka topic "{mistyped}" on this broker')
     with kafka_clients.admin(broker.bootstrap_servers) as admin:

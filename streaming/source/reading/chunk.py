@@ -1,6 +1,6 @@
 """Packs records as columns into one binary value, so that Spark moves few rows and shards receive arrays.
 
-With one Spark row per event, row handling would dominate a shard's time (docs/adr/0014).
+With one Spark row per event, row handling would dominate a shard's time (docs/adr/0038).
 
 The layout is a header (magic, version, row count and directory length), the directory as JSON, the columns, and the
 values of the control records. In a large chunk, each column is stored as the differences from its minimum, using the

@@ -5,7 +5,7 @@ paused or its topic id is unconfirmed, because librdkafka's own pause discards f
 A partition whose buffer is full is temporarily unassigned.
 
 Messages are decoded column by column: `map` applies one method to a run of messages from one partition. A call from C
-takes about 0.01 µs, and a call from Python several times as long (docs/adr/0025-columns-of-messages.md).
+takes about 0.01 µs, and a call from Python several times as long (docs/adr/0027).
 """
 
 from bisect import bisect_left, bisect_right

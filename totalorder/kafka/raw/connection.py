@@ -1,7 +1,7 @@
 """Broker connections that send prebuilt requests and return raw responses, without a client library.
 
 kafka-python connects, negotiates TLS and logs in, and then we take over its socket. Its event loop, timers and futures
-would cost several times as much as the request itself (docs/adr/0014). Each connection has one request in flight.
+would cost several times as much as the request itself (docs/adr/0038). Each connection has one request in flight.
 """
 
 import math
