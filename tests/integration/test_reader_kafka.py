@@ -15,7 +15,7 @@ from totalorder.kafka.factory import CLIENTS
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.subscriber import Event, Reader, Subscriber
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.usefixtures("no_wait_notices")]
 
 
 def publish(producer: KafkaProducer, topics: list[str], count: int) -> None:
