@@ -397,7 +397,7 @@ class Transactions:
             self._events.popitem(last=False)
 
     def _pass(self, event: Event | None) -> None:
-        """Advance the subscription's own position, which protects stamps from trimming and gives the lag."""
+        """Advance the subscription's own position, which gives its lag."""
         if event is not None and event.sequence > self._passed:
             self._started.ack(event)
             self._passed = event.sequence

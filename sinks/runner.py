@@ -56,7 +56,7 @@ _FORMER_DRIVER_S = 60.0
 _ADAPTIVE = "spark.sql.adaptive.enabled"
 SPARK = {
     "spark.driver.memory": "2g",
-    # Full JIT compilation pays off for batches this large, unlike the sequencer's small ones (ADR 9).
+    # Full JIT compilation pays off for batches this large (ADR 9).
     "spark.driver.extraJavaOptions": "-XX:+UseParallelGC",
     "spark.sql.shuffle.partitions": "2",
     # Each commit queries the Delta log, and adaptive execution would split that small query into three jobs.

@@ -397,7 +397,7 @@ class _Recovery:
         if names := [topic.name for topic in absent if present.get(topic.name) == topic.topic_id]:
             raise StateError(
                 f"Topics missing from the settings: domain {settings.domain} also reads {few(names, _MOST_NAMED)}",
-                remedy="Use the topics (--topics) or topic_pattern (--topic-pattern) that the sequencer ran with. To "
+                remedy="Use the topics (--topics) or topic_pattern (--pattern) that the sequencer ran with. To "
                 "remove a topic from the domain, run `totalorder topics retire` while the job is running",
             )
 

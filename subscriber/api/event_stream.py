@@ -91,13 +91,10 @@ class EventStream(ABC, Generic[Handed]):
         """
         if timeout_s is not ITERATE_S:
             check_timeout(timeout_s)
-        source = self._source  # This repeats `_poll_at_once`, because it runs for every event.
-        item: Any = self._guard.attempt(source.take_at_once) if source.has_fast_path and not self._closed else None
-        if item is None:
-            self._check()
-            item = self._await(source.take, timeout_s)
-        if self._deserializer is not None:
-            item = with_payload(item, self._deserializer)
+        if (item := self._poll_at_once()) is None:
+            item = self._await(self._source.take, timeout_s)
+            if self._deserializer is not None:
+                item = with_payload(item, self._deserializer)
         return item  # type: ignore[no-any-return]
 
     def _poll_at_once(self) -> Any:

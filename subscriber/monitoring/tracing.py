@@ -47,7 +47,7 @@ def handler_span(event: Event | Lost, *, id: str, attempt: int = 1) -> AbstractC
         "totalorder.redelivered": getattr(event, "redelivered", event.tag == "redelivered"),
         "totalorder.attempt": attempt,
     }
-    with suppress(Error):  # A live event has no position, and neither has one with min_subscriptions = 2.
+    with suppress(Error):  # An event has no position with late limits, or with min_subscriptions = 2.
         attributes["totalorder.position"] = str(event.position)
     parent = propagate.extract(headers)
     return _within(parent, trace.get_tracer("totalorder"), f"process {event.kafka_topic}", attributes)

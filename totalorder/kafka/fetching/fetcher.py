@@ -1,7 +1,8 @@
 """Fills `Buffers` from the brokers. The caller's thread does all fetching and decoding, and only `wait` blocks.
 
 A reply counts only if it answers what the partition needs now: the same topic id, leader epoch and offset. Any other is
-dropped, which is always safe, because a broker sends the same records again until the requested offset changes.
+dropped, which is always safe, because a broker sends the same records again until the requested offset changes. With
+staggered fetches, a reply may also begin at an earlier offset. Only its new records count then.
 """
 
 import math
@@ -33,7 +34,7 @@ _SESSION_CODES = (70, 71, 106)
 
 
 class Fetcher:
-    """Keeps one fetch in flight to each broker.
+    """Keeps one fetch in flight to each broker, or two if they are staggered.
 
     `confirm` is called with the topics whose records an old broker has returned by name, before they are used. It
     stops the partitions of recreated topics, and returns False if it could not check.
@@ -63,6 +64,11 @@ class Fetcher:
         self._budget = limits.fetch_max_bytes
         self._joined_at = -math.inf
 
+    @property
+    def connections(self) -> list[Link]:
+        """The links, with those for staggered fetches."""
+        return [each for link in self.links.values() for each in (link, link.second) if each is not None]
+
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def send(self, now: float, *, is_idle: bool) -> float:
@@ -85,6 +91,8 @@ class Fetcher:
             except BrokerUnavailable as error:
                 self._lose(link, now, error.what)
                 due_at = now
+        for link in self.links.values() if self.limits.staggers else ():
+            due_at = min(due_at, link.repeat(now))
         return due_at
 
     def _apply_changes(self, now: float) -> None:
@@ -173,6 +181,8 @@ class Fetcher:
     def _lose(self, link: Link, now: float, reason: str) -> None:
         """Handles a failed connection. Its partitions stay until the metadata names another leader."""
         link.fail(now, reason)
+        if link is not self.links.get(link.address):
+            return
         for at in link.session.wanted:
             self._known[at].replica_until = -math.inf
         self._leaders.refresh_soon()
@@ -181,7 +191,7 @@ class Fetcher:
 
     def receive(self, ready: Collection[int], now: float) -> None:
         """Reads from the connections that `wait` has returned."""
-        for link in self.links.values():
+        for link in self.connections:
             if link.wire is not None and link.wire.is_asked:
                 try:
                     (link.receive if link.wire.fileno() in ready else link.check_timeout)(now)
@@ -192,7 +202,7 @@ class Fetcher:
         """Decodes the responses, once all earlier blocks are taken or paused. So each partition gets its turn."""
         if self.buffers.ready:
             return
-        for link in [link for link in self.links.values() if link.answer is not None]:
+        for link in [link for link in self.connections if link.answer is not None]:
             self._apply_changes(now)
             answer, link.answer = link.answer, None
             if answer is not None:
@@ -225,6 +235,8 @@ class Fetcher:
             return
         link.failures, link.ready_at = 0, now + throttle_ms / 1000
         filled = [reply for reply in replies if reply.end > reply.begin]
+        if link.wire is not None:
+            link.stagger.note(link.wire.took_s, sum(reply.end - reply.begin for reply in filled))
         if filled and link.session.version == BY_NAME:
             if not self._confirm({reply.at.topic for reply in filled}):
                 return
@@ -248,8 +260,12 @@ class Fetcher:
         if route is None or route[:3] != (link.address, entry.topic_id, entry.leader_epoch):
             return False
         flow = self._known[at]
-        if flow.fetched != entry.offset or not self.buffers.accepts(flow):
+        if flow.fetched < entry.offset or not self.buffers.accepts(flow):
             return False
+        if (second := self.links[link.address].second) is link or flow.fetched > entry.offset:
+            is_staggered = second is not None and link.asked_at > flow.assigned_at
+            if not is_staggered or reply.error or reply.end == reply.begin:
+                return False
         if reply.error:
             if link.asked_at >= flow.assigned_at:  # An older error may be out of date.
                 self._handle_error(flow, reply.error, now)
@@ -272,8 +288,13 @@ class Fetcher:
         """Decodes and buffers the replies. Returns whether the broker has more."""
         parts = [Part(reply.begin, reply.end, reply.entry.offset, reply.aborted) for reply in replies]
         decoded, size, has_more = decode(answer, parts, LOADER.compiled, LOADER), 0, False
-        for reply, (block, offset, epoch, fault) in zip(replies, decoded, strict=True):
-            flow = self._known[reply.at]
+        for reply, (whole, offset, epoch, fault) in zip(replies, decoded, strict=True):
+            flow, block = self._known[reply.at], whole
+            if offset < flow.fetched:
+                continue
+            # Decoding from `flow.fetched` instead could miss the marker that ends an aborted transaction.
+            if whole is not None and reply.entry.offset < flow.fetched:
+                block = whole[whole.count_below(flow.fetched) :] or None
             flow.batch_bytes, self.buffers.changed[reply.at] = batch_size(answer, reply.begin), None
             if offset > flow.fetched:
                 flow.epoch, flow.checked_epoch = epoch, reply.entry.leader_epoch
@@ -340,7 +361,7 @@ class Fetcher:
 def wait(fetchers: Iterable[Fetcher], timeout_s: float) -> Collection[int]:
     """Waits until a broker sends something, and returns the file descriptors that are ready. It changes nothing."""
     poll = select.poll()
-    wires = [link.wire for fetcher in fetchers for link in fetcher.links.values() if link.wire and link.wire.is_asked]
+    wires = [link.wire for fetcher in fetchers for link in fetcher.connections if link.wire and link.wire.is_asked]
     for wire in wires:
         poll.register(wire.fileno(), wire.awaits)
     if wires:

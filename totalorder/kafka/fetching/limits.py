@@ -15,12 +15,14 @@ _MAX_INT = (1 << 31) - 1
 
 @dataclass(frozen=True, kw_only=True)
 class FetchLimits:
-    """The first three fields are the transport's choice. The others are user settings, by kafka-python's names."""
+    """The first four fields are the transport's choice. The others are user settings, by kafka-python's names."""
 
     wait_ms: int
     min_bytes: int = 1
     pause_s: float = 0.0
     """The pause after a fetch that brought records, but few."""
+    staggers: bool = False
+    """Whether a far broker gets a second fetch. See `staggering`."""
     fetch_max_wait_ms: int | None = None
     fetch_min_bytes: int | None = None
     fetch_max_bytes: int = 8 << 20

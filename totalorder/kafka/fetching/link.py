@@ -7,6 +7,7 @@ from totalorder.errors import BrokerUnavailable, EnvironmentProblem, SettingsErr
 from totalorder.kafka.fetching.background import Background
 from totalorder.kafka.fetching.limits import FetchLimits
 from totalorder.kafka.fetching.session import BY_ID, BY_NAME, FETCH, FetchSession
+from totalorder.kafka.fetching.staggering import SMALL_BYTES, Stagger
 from totalorder.kafka.raw.connection import MIN_KAFKA, BrokerConnection, Connector
 from totalorder.kafka.raw.protocol import Address, EpochQuery, epochs_request
 from totalorder.kafka.topic_ids import NamedPartition
@@ -36,6 +37,9 @@ class Link:
         self.expected_at = math.inf
         """From when the broker counts as silent."""
         self.failures, self.reason = 0, ""
+        self.stagger = Stagger()
+        self.second: Link | None = None
+        """The connection for staggered fetches. Its failures are ignored, because this one gets the same records."""
         self._opening: Background[BrokerConnection] | None = None
         self._is_closed = False
 
@@ -91,6 +95,25 @@ class Link:
         else:
             self.wire.ask(self.session.request(wait_ms, min_bytes, max_bytes), has_tags=self.session.version == BY_ID)
 
+    def repeat(self, now: float) -> float:
+        """Repeats the fetch in flight on the second connection, if that is due. Returns when to call again."""
+        if not self.is_asked or self.queries or self.session.version != BY_ID:
+            return math.inf
+        if now < (due_at := self.asked_at + self.stagger.delay_s):
+            return due_at
+        second = self.second = self.second or Link(self.address, self._connector, self._limits)
+        if second.is_asked or second.answer is not None or second.asked_at > self.asked_at:
+            return math.inf
+        try:
+            if (later := second.prepare(now)) is not None:
+                return later
+            for at in [*second.session.wanted, *self.session.wanted]:
+                second.session.want(at, self.session.wanted.get(at))
+            second.ask(now, round(1000 * self.stagger.delay_s), 1, 2 * SMALL_BYTES)
+        except BrokerUnavailable as error:
+            second.fail(now, error.what)
+        return math.inf
+
     def receive(self, now: float) -> None:
         """Reads what has arrived, and sets `answer` when it is complete."""
         assert self.wire is not None
@@ -120,6 +143,8 @@ class Link:
         """Disconnects for good."""
         self._is_closed = True
         self.disconnect()
+        if self.second is not None:
+            self.second.close()
         if self._opening is not None:
             self._opening.future.add_done_callback(_close_opened)
             self._opening.join()

@@ -16,8 +16,9 @@ class KafkaPythonLiveTransport(KafkaPythonTransport):
         super().__init__(bootstrap_servers, {**(kafka or {}), **AT_ONCE}, **limits)
         self._checks = IdChecks()
 
-    def _pause_s(self, kafka: Mapping[str, str]) -> float:
-        return int(plain_names(kafka).get(BACKOFF, PAUSE_MS)) / 1000
+    def _pacing(self, kafka: Mapping[str, str]) -> dict[str, Any]:
+        given = plain_names(kafka)
+        return {"pause_s": int(given.get(BACKOFF, PAUSE_MS)) / 1000, "staggers": BACKOFF not in given}
 
     def _confirm(self, topics: Collection[str]) -> bool:
         """Trusts a recent check, and otherwise checks all active topics together."""

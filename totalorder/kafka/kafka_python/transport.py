@@ -76,7 +76,7 @@ class KafkaPythonTransport(KafkaTransport):
         settings = dict(kafka or {})
         at_once = FetchLimits.of(settings, wait_ms=round(PROMPT_S * 1000))
         leisurely = FetchLimits.of(
-            settings, wait_ms=round(SLICE_S * 1000), min_bytes=MANY_BYTES, pause_s=self._pause_s(settings)
+            settings, wait_ms=round(SLICE_S * 1000), min_bytes=MANY_BYTES, **self._pacing(settings)
         )
         self._leaders = Leaders(bootstrap_servers, settings, at_once)
         self._first, self._others = Buffers(lambda _topic: ""), Buffers(lambda topic: self._by_id.id_of(topic))
@@ -116,9 +116,9 @@ class KafkaPythonTransport(KafkaTransport):
         )
         self._closed = False
 
-    def _pause_s(self, _kafka: Mapping[str, str], /) -> float:
-        """Returns the pause after a small fetch of events."""
-        return 0.0
+    def _pacing(self, _kafka: Mapping[str, str], /) -> dict[str, Any]:
+        """Returns further FetchLimits for the fetches of events."""
+        return {}
 
     # --- requests -----------------------------------------------------------------------------------------------------
 

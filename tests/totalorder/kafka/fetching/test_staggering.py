@@ -1,0 +1,75 @@
+"""Staggered fetches from a far broker."""
+
+import math
+import random
+from contextlib import closing
+
+import pytest
+from confluent_kafka import Producer
+from waiting import wait_until
+
+from totalorder.demo.sites.proxy import Delay, DelayingProxy
+from totalorder.kafka.fetching.fetcher import Fetcher
+from totalorder.kafka.fetching.staggering import SMALL_BYTES, Stagger
+from totalorder.kafka.kafka_python.live_transport import KafkaPythonLiveTransport
+from totalorder.kafka.transport import Partition
+
+
+@pytest.mark.parametrize(
+    ("times_s", "size", "delay_s"),
+    [
+        ([0.2] + [0.4] * 9, 100, 0.1),
+        ([0.2] * 9, 100, math.inf),
+        ([0.001] + [0.2] * 9, 100, math.inf),
+        ([0.2] * 10, 0, math.inf),
+        ([0.2] * 10, SMALL_BYTES, math.inf),
+    ],
+)
+def test_only_small_fetches_from_a_far_broker_are_repeated(times_s, size, delay_s):
+    stagger = Stagger()
+    for took_s in times_s:
+        stagger.note(took_s, size)
+    assert stagger.delay_s == delay_s
+
+
+@pytest.mark.broker
+def test_overlapping_fetches_return_each_committed_record_once(broker, new_topic, monkeypatch):
+    topic, rng, keep, overlaps = new_topic("far", partitions=2), random.Random(1), Fetcher._keep, []
+
+    def noted(fetcher, answer, replies):
+        overlaps.extend(r for r in replies if r.entry.offset < fetcher.buffers.flows[r.at].fetched < r.stable_offset)
+        return keep(fetcher, answer, replies)
+
+    monkeypatch.setattr(Fetcher, "_keep", noted)
+    producer = Producer({"bootstrap.servers": broker.bootstrap_servers, "transactional.id": topic, "linger.ms": 0})
+    producer.init_transactions(60)
+    committed, found = ([], []), ([], [])
+    with (
+        closing(DelayingProxy(broker.port, Delay(100, 10))) as proxy,
+        closing(KafkaPythonLiveTransport(proxy.bootstrap_servers)) as transport,
+    ):
+        for number in (0, 1):
+            transport.read(Partition(topic, number, transport.topic_id(topic)), 0)
+
+        def read():
+            for record in transport.poll(0.02):
+                found[record.partition].append(record.value)
+            return sum(map(len, found))
+
+        def write_and_read():
+            commits = rng.random() < 0.7
+            producer.begin_transaction()
+            for number in (0, 1):
+                producer.produce(topic, value := rng.randbytes(8), partition=number)
+                committed[number].extend([value] * commits)
+            assert producer.flush(60) == 0
+            (producer.commit_transaction if commits else producer.abort_transaction)(60)
+            read()
+            return len(overlaps)
+
+        wait_until(lambda: write_and_read() >= 10, "fetches overlap", bound_s=180)
+        proxy.cut()
+        proxy.heal()
+        wait_until(lambda: write_and_read() >= 20, "fetches overlap after a lost connection", bound_s=180)
+        wait_until(lambda: read() >= sum(map(len, committed)), "all records have arrived")
+    assert found == committed
