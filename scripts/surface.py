@@ -36,6 +36,7 @@ NAMES = (
     "totalorder.streaming.recover:recover",
     "totalorder.streaming.runner:Sequencer",
     "totalorder.entry:main",
+    "totalorder.spark:register",
     # Classes that no package exports, but whose instances the public API returns.
     "totalorder.sites.subscriber:FederationSubscriber",
     "totalorder.sites.reader:FederationReader",

@@ -8,7 +8,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from totalorder import cdc as cdc
+    from totalorder import cdc as cdc, spark as spark
     from totalorder.broker import LocalBroker as LocalBroker
     from totalorder.demo.domain import LocalDomain as LocalDomain
     from totalorder.edge import (
@@ -146,8 +146,8 @@ __all__ = ["__version__", *sorted(_HOMES.keys() - _OF_EXTRAS.keys())]
 
 
 def __getattr__(name: str) -> object:
-    if name == "cdc":  # a package that needs an extra
-        return import_module("totalorder.cdc")
+    if name in ("cdc", "spark"):  # packages that need an extra
+        return import_module(f"totalorder.{name}")
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'totalorder' has no attribute {name!r}")

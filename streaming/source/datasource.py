@@ -27,7 +27,7 @@ from totalorder.streaming.spark.worker_errors import WorkerFailure
 if TYPE_CHECKING:
     from totalorder.streaming.source.coordinator import SourceCoordinator
 
-FORMAT = "totalorder"
+FORMAT = "totalorder_cuts"
 _OPTION = "secret.settings"
 """The option can contain passwords. Spark redacts options with "secret" in their name from plans and logs."""
 _IDLE_WAIT_S = 0.25

@@ -17,7 +17,7 @@ LAYERS = {
         "entry cli",
         "bench demo upgrade",
         "export",
-        "cdc sinks relay edge sites",
+        "cdc sinks relay edge sites spark",
         "streaming subscriber monitoring",
         (
             "broker class_archives config config_file control_keys defects interrupts jars java local_cluster "

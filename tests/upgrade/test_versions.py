@@ -46,7 +46,7 @@ RELEASED["0.3.0"] = RELEASED["0.2.0"] | {
     "totalorder/export/records.py": 1,
     "totalorder/kafka/librdkafka/transactions.py": 1,
 }
-RELEASED["0.4.0"] = RELEASED["0.3.0"]
+RELEASED["0.4.0"] = RELEASED["0.3.0"] | {"totalorder/spark/source.py": 1}
 
 
 def in_code():
