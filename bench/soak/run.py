@@ -83,7 +83,11 @@ class Soak:
             admin.create_topics({name: {"num_partitions": _PARTITIONS} for name in TOPICS})
             admin.wait_for_topics(list(TOPICS))
         self._say("Starting the sequencer …")
-        pace = [f"--trigger-ms={load.trigger_ms}", f"--sample-interval-ms={load.look_ms}", f"--sample-warn-ms={load.look_ms + 250}"]
+        pace = [
+            f"--trigger-ms={load.trigger_ms}",
+            f"--sample-interval-ms={load.look_ms}",
+            f"--sample-warn-ms={load.look_ms + 250}",
+        ]
         self._command(
             "sequencer", "sequence", f"--topics={','.join(TOPICS)}", f"--checkpoint-dir={folder}/state", *pace
         )

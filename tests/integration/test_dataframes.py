@@ -93,7 +93,9 @@ def test_a_batch_and_a_replayed_stream_have_the_events_of_a_reader(shop, spark, 
 def test_the_columns_equal_those_of_the_kafka_source_and_plans_have_no_password(shop, spark, capsys):
     shop.publish(30)
     totalorder.spark.register(spark)
-    ours, kafka = (spark.read.load(format=name, **shop.options, includeHeaders=True) for name in ("totalorder", "kafka"))
+    ours, kafka = (
+        spark.read.load(format=name, **shop.options, includeHeaders=True) for name in ("totalorder", "kafka")
+    )
     assert ours.schema.fields[:-3] == kafka.schema.fields
     shared = [name for name in kafka.columns if name != "timestampType"]
     assert_df_equality(*(each.select(shared).sort("topic", "partition", "offset") for each in (ours, kafka)))

@@ -36,7 +36,7 @@ def read_range(options: SourceOptions, start: Position, end: Position) -> Iterat
             if batch.lost and options.fails_on_loss:
                 lost = batch.lost[0]
                 raise EventsLost(
-                    f"Events deleted: Kafka no longer has the event at g {lost.g}, in {lost.kafka_topic}[{lost.partition}]",
+                    f"Events deleted: Kafka no longer has g {lost.g}, in {lost.kafka_topic}[{lost.partition}]",
                     remedy="Increase the topic's retention. To continue without such events, set failOnDataLoss=false",
                 )
             losses += len(batch.lost)
