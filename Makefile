@@ -116,7 +116,7 @@ simulate-edge: setup
 SMOKED := kernel
 SMOKED_WITH_FILES := bytes growth
 # These run only in make test-long.
-SMOKED_LONG := job subscriber cdc export latency shards start peers relay edge federation lineage
+SMOKED_LONG := job subscriber cdc export latency shards start peers relay edge federation lineage dataframes
 SMOKED_LONG_WITH_FILES := partitions order figures scribe replication epto sites
 bench-smoke: setup
 	@$(MAKE) --no-print-directory -j 2 $(addprefix smoke-,$(SMOKED) $(SMOKED_WITH_FILES))

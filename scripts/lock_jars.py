@@ -19,6 +19,14 @@ ROOTS = {
         ("org.apache.spark", "spark-sql-kafka-0-10_2.13", "4.2.0"),
         ("io.delta", "delta-spark_4.2_2.13", "4.4.0"),
     ],
+    "spark-4.0": [
+        ("org.apache.spark", "spark-sql-kafka-0-10_2.13", "4.0.0"),
+        ("io.delta", "delta-spark_4.0_2.13", "4.4.0"),
+    ],
+    "spark-4.1": [
+        ("org.apache.spark", "spark-sql-kafka-0-10_2.13", "4.1.1"),
+        ("io.delta", "delta-spark_4.1_2.13", "4.4.0"),
+    ],
     "spark-4.3": [
         ("org.apache.spark", "spark-sql-kafka-0-10_2.13", "4.3.0"),
     ],

@@ -1,15 +1,17 @@
 """Calls Delta Lake's JVM library (delta-spark) through its public Java API.
 
-Delta's Python package wraps the same API, but it requires a pyspark that the jobs cannot run on (docs/adr/0026).
+Delta's Python package wraps the same API, but it cannot be installed beside the newest pyspark (docs/adr/0026).
 """
 
 from collections.abc import Mapping
 from typing import Any
 
+from py4j.java_gateway import JavaPackage
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
+from totalorder.errors import EnvironmentProblem
 from totalorder.sinks.schema import Table
 
 DELTA_ERRORS = (PySparkException, Py4JJavaError)
@@ -77,7 +79,12 @@ def in_sql(path: str) -> str:
 
 def _api(spark: SparkSession) -> Any:
     jvm: Any = spark._jvm
-    return jvm.io.delta.tables.DeltaTable
+    if isinstance(api := jvm.io.delta.tables.DeltaTable, JavaPackage):  # py4j's value for an unknown class
+        raise EnvironmentProblem(
+            "The Spark session has no Delta Lake",
+            remedy="Start it with Delta's package, extension and catalog, or let the job start its own session",
+        )
+    return api
 
 
 def _at(spark: SparkSession, path: str) -> Any:

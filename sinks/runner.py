@@ -34,11 +34,13 @@ from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.source import CatchUpProgress
 from totalorder.sinks.tables import LineageTables, Stopped
 from totalorder.sinks.writer import LineageWriter, RowCounts
+from totalorder.spark_versions import check_session
 from totalorder.streaming.checkpoint.directory import CheckpointLock
+from totalorder.streaming.checkpoint.output_tail import read_written
 from totalorder.streaming.driver.preflight import TopicFacts
 from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.spark.process_io import configure_logging, end_process, listen
-from totalorder.streaming.spark.session import StartStopped, is_local, is_submitted, prepare
+from totalorder.streaming.spark.session import StartStopped, is_hosted, is_local, prepare
 from totalorder.streaming.spark.stall_detector import StallDetector
 from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
 from totalorder.streaming.spark.worker_errors import error_from, explained, is_no_room, is_refused_for_now, say_trace
@@ -51,6 +53,8 @@ READY = "lineage ready"
 _REFUSALS_S, _REFUSAL_PAUSE_S = 300.0, 1.0
 """How long the job keeps restarting a query whose login is refused, and the pause before each restart."""
 _POLL_S = 0.05
+_FEW_EVENTS = 50_000
+"""Up to this many events, interpreting the queries takes less time than compiling them."""
 _FORMER_DRIVER_S = 60.0
 """How long to wait for the JVM of a killed job to exit."""
 _ADAPTIVE = "spark.sql.adaptive.enabled"
@@ -117,7 +121,7 @@ class Lineage:
             self,
             StallDetector(self._log, settings.standstill_timeout_s),
             self._log,
-            owns_java=spark is None and not is_submitted(),
+            owns_java=spark is None and not is_hosted(),
             works_here=True,
         )
 
@@ -152,6 +156,8 @@ class Lineage:
         settings = self.settings
         if self._given_spark is None:
             prepare(settings.master, settings.spark, tables=settings.tables)
+        else:
+            check_session(self._given_spark)
         fd = self._ends.enter_context(_lock(Path(settings.root))).fd if settings.is_local else None
         topics = TopicAdmin(settings.of_sequencer(), reads_configs=False)
         self._ends.callback(topics.close)
@@ -203,11 +209,19 @@ class Lineage:
         return retry_until(ask, OUTAGE_S, self._stopping)
 
     def _session(self, inherited_fd: int | None, facts: Mapping[str, TopicFacts]) -> SparkSession:
-        records = sum(topic.latest[part] - first for topic in facts.values() for part, first in topic.earliest.items())
-        is_soon_over = self._until_caught_up and records <= self.settings.batch_records
+        is_soon_over = self._until_caught_up and self._is_small(facts)
         spark = _session(self.settings, QUICK if is_soon_over else {}, inherited_fd, self._stopping)
         self._ends.callback(end_session, spark)
         return spark
+
+    def _is_small(self, facts: Mapping[str, TopicFacts]) -> bool:
+        """Returns whether the domain has few records and few events. One record can stamp thousands of events."""
+        records = sum(topic.latest[part] - first for topic in facts.values() for part, first in topic.earliest.items())
+        if records > self.settings.batch_records:
+            return False
+        counts = {name: len(topic.latest) for name, topic in facts.items()}
+        newest = self._retried(lambda: read_written(self.settings.of_sequencer(), counts)).stamped
+        return newest is None or (newest.g or 0) <= _FEW_EVENTS
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Waits until the job ends, and returns False on timeout. Raises the job's error if it failed."""
@@ -409,7 +423,7 @@ def _session(
     inherited_fd: int | None = None,
     stopping: threading.Event | None = None,
 ) -> SparkSession:
-    structlog.get_logger().info("starting spark", master="set by spark-submit" if is_submitted() else settings.master)
+    structlog.get_logger().info("starting spark", master="set by the platform" if is_hosted() else settings.master)
     return start_delta_session(
         f"totalorder lineage {settings.domain}",
         SPARK | dict(conf) | settings.spark,

@@ -9,7 +9,7 @@ import socket
 from pyspark import daemon
 
 from totalorder.sequencer import kernel
-from totalorder.streaming.query import processor  # noqa: F401 (with pandas, so that gc.freeze covers them)
+from totalorder.streaming.query import operators  # noqa: F401 (with pandas, so that gc.freeze covers them)
 from totalorder.streaming.source.reading import pool
 from totalorder.streaming.spark.log_forwarding import log_through_java
 

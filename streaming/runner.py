@@ -25,11 +25,13 @@ from totalorder.kafka.librdkafka.version import require_supported
 from totalorder.kafka.retry import BrokerMonitor, RetryDeadline, retry_until
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import KafkaTopic
+from totalorder.spark_versions import check_session
 from totalorder.streaming.checkpoint.directory import (
     QUERY,
     RECORD,
     CheckpointFacts,
     CheckpointLock,
+    logged_end,
     read_checkpoint,
     read_seeds,
     settle,
@@ -46,10 +48,11 @@ from totalorder.streaming.driver.preflight import Facts, TopicFacts
 from totalorder.streaming.driver.snapshots import Snapshots
 from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.driver.truncation_guard import TruncationGuard
+from totalorder.streaming.query.operators import choose_operator
 from totalorder.streaming.query.plan import start_query
 from totalorder.streaming.query.progress import BatchProgress, ProgressReader
 from totalorder.streaming.query.warmup import await_worker
-from totalorder.streaming.spark.session import is_local, is_submitted, prepare, start_session, stop_session
+from totalorder.streaming.spark.session import is_hosted, is_local, prepare, start_session, stop_session
 from totalorder.streaming.spark.stall_detector import StallDetector
 from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
 from totalorder.streaming.spark.worker_errors import (
@@ -106,8 +109,8 @@ class Sequencer:
 
     Args:
         settings: The job's settings.
-        spark: An existing session to use, which is left running afterwards. It must have been created with
-            `totalorder.streaming.spark.session.static_conf`. By default, the job starts and stops its own session.
+        spark: An existing session to use, which is left running afterwards. It needs the Kafka connector. By default,
+            the job uses the session that the platform supplies, or else starts and stops its own.
         on_abandoned: Called with the error if the job has failed and one of its threads is stuck in a call to Spark. A
             process that only runs the job should exit at that point.
 
@@ -147,7 +150,7 @@ class Sequencer:
         self._revivals = RetryDeadline(_REVIVALS_S, apart_s=_REVIVALS_S)
         self._broker = BrokerMonitor(self._log)
         self._stall_detector = StallDetector(self._log, settings.standstill_timeout_s)
-        owns_java = spark is None and not is_submitted()
+        owns_java = spark is None and not is_hosted()
         self._watchdog = Watchdog(self, self._stall_detector, self._log, owns_java=owns_java)
         self._on_abandoned = on_abandoned
         self._step: str | None = None
@@ -245,6 +248,8 @@ class Sequencer:
         self._snapshots = Snapshots(settings, self._log, keys=self._signatures.prints if self._signatures else ())
         if self._spark is None:
             prepare(settings.master, settings.spark, checkpoint_dir=settings.checkpoint_dir)
+        else:
+            check_session(self._spark)
         if settings.checkpoint_is_local:
             self._lock = CheckpointLock(Path(settings.checkpoint_dir), _FORMER_DRIVER_S)
         else:
@@ -287,6 +292,7 @@ class Sequencer:
         settings = self.settings
         checkpoint = read_checkpoint(self._store, settings.checkpoint_dir)
         record, facts = checkpoint.record, self._checked_facts(topics, checkpoint)
+        operator = choose_operator(record.operator if record and checkpoint.planned >= 0 else None)
         if record is None:
             facts = self._with_own_topics(topics, facts)
         fit, unfit = preflight.fit(settings, facts)
@@ -302,6 +308,9 @@ class Sequencer:
             )
             record = self._without_lost(record, facts.topics, checkpoint, facts.written)
             record = self._admit(record, {name: facts.topics[name].topic_id for name in fit})
+        if record.operator != operator:
+            record = replace(record, operator=operator)
+            self._store.write(RECORD, record.encode())
         topics.log_warnings()
         return record, facts.written
 
@@ -451,6 +460,7 @@ class Sequencer:
             return
         self._mailbox = SourceMailbox.make()
         self._mailbox.tell(self._record)
+        self._mailbox.give_logged_end(logged_end(self._store, self.settings.checkpoint_dir))
         self._mailbox.give_seeds(read_seeds(self._store, self._record, self.settings.checkpoint_dir))
         with self._within("query start-up"):
             self._query = start_query(
@@ -486,8 +496,9 @@ class Sequencer:
         In a new domain the first trigger runs an empty batch, which also warms up Spark.
         """
         if not self._ready and query.isActive and self._is_first_trigger_over(query):
-            with self._within("query start-up"):
-                await_worker(self._session(), query)
+            if self._record.operator == "transformWithState":
+                with self._within("query start-up"):
+                    await_worker(self._session(), query)
             self._ready = True
             topics = _few(self._record.event_topics)
             hint = "the first batch takes a few more seconds, or up to a minute on a busy machine"

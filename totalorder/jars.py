@@ -30,7 +30,8 @@ from totalorder.errors import EnvironmentProblem
 from totalorder.java import find_java
 from totalorder.user_input import expand_home, user_path
 
-JAR_SETS = ("spark", "spark-4.3", "broker", "fastfs", "connect", "debezium-3.4", "debezium-3.7", "mirror")
+_SPARK_SETS = ("spark", "spark-4.0", "spark-4.1", "spark-4.3")
+JAR_SETS = (*_SPARK_SETS, "broker", "fastfs", "connect", "debezium-3.4", "debezium-3.7", "mirror")
 """The sets in the lock file. "spark" has the Kafka connector and Delta for Spark 4.2. Only the demo, benchmark and
 tests of change data capture use Kafka Connect and Debezium. `bench export` runs MirrorMaker 2 on Kafka Connect."""
 _NEEDED = ("spark", "broker", "fastfs")
@@ -59,14 +60,14 @@ class Jar:
         return f"{self.name}-{self.version}.jar"
 
 
-def jar_paths(jar_set: str) -> list[Path]:
+def jar_paths(jar_set: str, prefixes: tuple[str, ...] = ("",)) -> list[Path]:
     """Returns the verified files of `jar_set`, one of JAR_SETS, downloading any that are missing.
 
-    "spark" stands for the set that matches the installed pyspark. Prints progress to stderr. Raises EnvironmentProblem
-    if a jar cannot be downloaded or differs from the lock.
+    "spark" stands for the set that matches the installed pyspark, and `prefixes` selects files by name. Prints progress
+    to stderr. Raises EnvironmentProblem if a jar cannot be downloaded or differs from the lock.
     """
     jar_set = _for_installed_spark(jar_set)
-    jars = locked_jars(jar_set)
+    jars = [jar for jar in locked_jars(jar_set) if jar.file_name.startswith(prefixes)]
     folder = cache_dir() / "jars" / jar_set
     paths = [folder / jar.file_name for jar in jars]
     if _known_good(folder, jars):

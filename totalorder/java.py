@@ -1,4 +1,4 @@
-"""Finds a supported Java. totalorder runs Spark 4.2 and Kafka 4.1 only on Java 17 and 21."""
+"""Finds a supported Java. totalorder runs Spark 4 and Kafka 4.1 only on Java 17 and 21."""
 
 import os
 import re

@@ -8,6 +8,7 @@ from dataclasses import replace
 from itertools import count
 
 from totalorder import Subscriber
+from totalorder.bench.rates.producer import JavaProducer
 from totalorder.bench.rates.readers import Reading
 from totalorder.broker import LocalBroker
 from totalorder.demo.processes import Process, Processes
@@ -16,7 +17,7 @@ from totalorder.errors import Error
 from totalorder.kafka.kafka_python.clients import admin
 
 EXPORT_PARTITIONS = 12
-_DOMAIN = "bench"
+DOMAIN = "bench"
 _TOPICS = ("a", "b", "c", "d")
 _START_S, _END_S, _CHECK_S = 600.0, 120.0, 0.01
 
@@ -43,7 +44,7 @@ class Deployment:
 
     def start(self, command: str, ready: str, *flags: str) -> Process:
         """Starts a command, and returns as soon as it has logged `ready`."""
-        arguments = ["--domain", _DOMAIN, "--bootstrap-servers", self.servers, *flags]
+        arguments = ["--domain", DOMAIN, "--bootstrap-servers", self.servers, *flags]
         process = self.processes.start(f"{command}-{next(self._numbers)}", command, arguments=arguments)
         deadline = time.monotonic() + _START_S
         while ready not in process.log_text():  # Check often, because an export is measured from this point.
@@ -73,7 +74,7 @@ class Deployment:
             servers=self.servers,
             topics=self.topics,
             each=self.each,
-            domain=_DOMAIN,
+            domain=DOMAIN,
             id=f"{way}-{next(self._numbers)}",
             client=client,
             backlog=backlog,
@@ -90,8 +91,14 @@ class Deployment:
     def subscribe(self, name: str) -> None:
         """Subscribes an id to all events from now on."""
         Subscriber(
-            self.topics, id=name, domain=_DOMAIN, bootstrap_servers=self.servers, start_timeout_s=_START_S
+            self.topics, id=name, domain=DOMAIN, bootstrap_servers=self.servers, start_timeout_s=_START_S
         ).close()
+
+    def publish(self, events: int, rate: int) -> None:
+        """Publishes to all partitions with Java's producer."""
+        with JavaProducer(self.servers) as producer:
+            producer.start(self.topics, self.each, rate, events)
+            producer.finish(self.processes.check)
 
     def wait_until_stamped(self) -> None:
         """Waits for a grant, which comes after all earlier events."""

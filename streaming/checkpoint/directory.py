@@ -149,7 +149,7 @@ def _planned(store: FileStore, record: DomainRecord | None, batch: int, where: s
     if batch < 0 or record is None:
         begin = record.beginning if record else None
         return 0, offsets_at(record, begin) if record and begin else {}
-    with _readable(store, batch, where) as (metadata, end):
+    with _readable(store, batch, where) as (metadata, _, end):
         return int(json.loads(metadata)["batchTimestampMs"]), offsets_at(record, end)
 
 
@@ -158,21 +158,29 @@ def newest_planned(store: FileStore) -> int:
     return _newest(store, "offsets")
 
 
+def logged_end(store: FileStore, where: str) -> str:
+    """Returns the source's offset in the newest entry of Spark's write-ahead log as JSON, which is null without one."""
+    if (batch := newest_planned(store)) < 0:
+        return "null"
+    with _readable(store, batch, where) as (_, source, _):
+        return source
+
+
 def planned_end(store: FileStore, record: DomainRecord, batch: int, where: str) -> BatchEnd:
     """Reads a batch's end from Spark's write-ahead log. Raises StateError if the entry is missing or damaged."""
-    with _readable(store, batch, where) as (_, end):
+    with _readable(store, batch, where) as (_, _, end):
         offsets_at(record, end)
         return end
 
 
 @contextlib.contextmanager
-def _readable(store: FileStore, batch: int, where: str) -> Iterator[tuple[str, BatchEnd]]:
-    """Yields Spark's metadata for a batch and the batch's end. Decoding errors, also in the body, become StateError."""
+def _readable(store: FileStore, batch: int, where: str) -> Iterator[tuple[str, str, BatchEnd]]:
+    """Yields a batch's metadata, and its end as text and decoded. Errors, also in the body, become StateError."""
     name = f"{QUERY}/offsets/{batch}"
     text = _text(store, name, where)
     try:
         _version, metadata, source, *_ = (text or "").splitlines()
-        yield metadata, BatchEnd.decode(json.loads(source), f"{where}/{name}")
+        yield metadata, source, BatchEnd.decode(json.loads(source), f"{where}/{name}")
     except (KeyError, TypeError, ValueError, AttributeError, IndexError):
         state = "missing" if text is None else "damaged"
         raise StateError(

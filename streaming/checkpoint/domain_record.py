@@ -18,10 +18,12 @@ UPGRADING = "3 (upgrade not finished)"
 FIRST_INCARNATION = 1
 CONTROL = 0
 """The number of the control topic. Event topics are numbered from 1."""
-_FIELDS = {"version", "identity", "incarnation", "fixed", "own_ids", "topics", "orders", "claim", "recovered", "lost"}
+_FIELDS = {"version", "identity", "incarnation", "fixed", "own_ids", "topics", "orders", "claim"}
+_OPTIONAL_FIELDS = {"recovered", "lost", "operator"}
 FIXED = ("domain", "stamps_partitions", "shards", "min_subscriptions", "topic_by", "keyframe_every")
 """The settings that cannot change for the life of a checkpoint."""
 TopicState = Literal["read", "gone", "retired"]
+Operator = Literal["transformWithState", "applyInPandasWithState"]
 GO_ON_WITHOUT = (
     'either start a new domain or set on_data_loss = "record" to continue and record the loss in the total order'
 )
@@ -100,6 +102,7 @@ class DomainRecord:
         orders: Every `topic_order` list that has been used to break ties, with the current one last.
         claim: The offset of this checkpoint's claim on the control topic, or None until it is known.
         recovered: The starting point, if the checkpoint took over an existing domain.
+        operator: Spark's stateful operator, which cannot change after the first batch.
     """
 
     identity: str
@@ -110,6 +113,7 @@ class DomainRecord:
     orders: tuple[tuple[str, ...], ...]
     claim: int | None = None
     recovered: RecoveryPoint | None = None
+    operator: Operator = "transformWithState"
 
     @classmethod
     def begin(cls, settings: Settings, *, topics: Iterable[EventTopic], own_ids: Mapping[str, str]) -> Self:
@@ -229,6 +233,8 @@ class DomainRecord:
             content["lost"] = lost
         if self.recovered:
             content["recovered"] = self.recovered.encode()
+        if self.operator != DomainRecord.operator:
+            content["operator"] = self.operator
         return json.dumps(content, indent=1) + "\n"
 
     @classmethod
@@ -238,7 +244,7 @@ class DomainRecord:
             content = json.loads(text)
             version = content["version"]
             if version == VERSION:
-                if unknown := content.keys() - _FIELDS:
+                if unknown := content.keys() - _FIELDS - _OPTIONAL_FIELDS:
                     raise ValueError(f"unknown fields: {', '.join(sorted(unknown))}")
                 record = cls(
                     identity=str(content["identity"]),
@@ -249,7 +255,10 @@ class DomainRecord:
                     orders=tuple(tuple(str(name) for name in order) for order in content["orders"]),
                     claim=None if content.get("claim") is None else int(content["claim"]),
                     recovered=RecoveryPoint.decode(content["recovered"], where) if "recovered" in content else None,
+                    operator=content.get("operator", cls.operator),
                 )
+                if record.operator not in get_args(Operator):
+                    raise ValueError(f"unknown operator {record.operator!r}")
                 record.engine_config()  # Validates the fixed settings.
                 return record
         except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:

@@ -14,7 +14,7 @@ from typing import Any
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 
 _RECORD, _LOOKED, _FIGURES, _CHANGED = "domain.json", "first-trigger-over", "looks.json", "topics-changed"
-_SEED = "seed"
+_SEED, _LOGGED_END = "seed", "logged-end.json"
 
 
 class SourceMailbox:
@@ -54,6 +54,15 @@ class SourceMailbox:
     def record(self) -> DomainRecord:
         """Returns the latest record from the driver. Raises StateError if it is damaged."""
         return DomainRecord.decode((self.folder / _RECORD).read_text(encoding="utf-8"), str(self.folder / _RECORD))
+
+    def give_logged_end(self, text: str) -> None:
+        """Passes on the result of `directory.logged_end`."""
+        self._write(_LOGGED_END, text)
+
+    def logged_end(self) -> dict[str, Any] | None:
+        """Returns where the newest batch in Spark's log ended when the query started, or None if there was none."""
+        found: dict[str, Any] | None = json.loads((self.folder / _LOGGED_END).read_text(encoding="utf-8"))
+        return found
 
     def give_seeds(self, seeds: Sequence[bytes]) -> None:
         """Passes on the initial states that the first batch of a recovered checkpoint carries to the shards."""

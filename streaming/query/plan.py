@@ -17,7 +17,8 @@ from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.replay import EarlierOutput
-from totalorder.streaming.query.processor import FIGURES, OUTPUT, ShardPlan, ShardProcessor
+from totalorder.streaming.query.operators import with_state
+from totalorder.streaming.query.processor import FIGURES, ShardPlan
 from totalorder.streaming.query.progress import OBSERVED
 from totalorder.streaming.query.shard_keys import shard_keys
 from totalorder.streaming.query.warmup import warm
@@ -84,7 +85,7 @@ def sequence(
     if settings.shards == settings.reading_tasks == 1:  # One task can both read and stamp, which avoids a shuffle.
         rows = rows.coalesce(1)
     keyed = to_shards(rows.withColumn(TIME_MS, batch_time_ms()), keys)
-    return keyed.groupBy(SHARD_KEY).transformWithStateInPandas(ShardProcessor(plan), OUTPUT, "update", "none")
+    return with_state(keyed.groupBy(SHARD_KEY), plan, record.operator)
 
 
 def batch_time_ms() -> Column:

@@ -1,15 +1,13 @@
-"""The stateful processor of a shard: it decodes input rows, calls `sequencer.step` and emits Kafka records."""
+"""The step of a shard: it decodes input rows, calls `sequencer.step` and emits Kafka records."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
-from typing import Any
+from typing import Any, Protocol
 
 import pandas as pd
 from pyspark import TaskContext
-from pyspark.sql.streaming.stateful_processor import StatefulProcessor, StatefulProcessorHandle, ValueState
 from pyspark.sql.types import (
     ArrayType,
     BinaryType,
@@ -44,14 +42,13 @@ from totalorder.streaming.checkpoint.replay import EarlierOutput, require_identi
 from totalorder.streaming.source.reading.batches import CHUNK, TIME_MS, to_batch
 from totalorder.streaming.source.rows import InitialState, chunks_of, seed_in
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.spark.worker_errors import STOPPED, WorkerFailure, limit_state_calls
+from totalorder.streaming.spark.worker_errors import STOPPED, WorkerFailure
 
 MAX_NAMED_UNROUTABLE = 20
 """How many unroutable events of a batch are logged by topic, partition and offset. All of them are counted."""
 FIGURES = "figures"
 """An extra output column with the batch statistics as JSON. It is set in one row of shard 0 and empty elsewhere."""
 
-_STATE = StructType([StructField("bytes", BinaryType())])
 _DIGEST_BYTES = 16
 remembered: dict[tuple[str, int], tuple[bytes, Cold]] = {}
 """This worker's cache of the last cold state it read, with its digest, by checkpoint identity and shard."""
@@ -98,28 +95,35 @@ class ShardPlan:
     earlier: EarlierOutput | None = None
 
 
-class ShardProcessor(StatefulProcessor):
-    """Runs the engine over one shard's share of each micro-batch."""
+class StateParts(Protocol):
+    """Stores the two parts of a shard's state. What is saved becomes durable when the batch ends.
+
+    The hot part is saved in every batch, and the cold part before it if names or subscriptions have changed.
+    """
+
+    cold_digest: bytes
+    """The digest of the cold part that the hot part belongs to. It is empty until one is loaded or saved."""
+
+    def hot(self) -> bytes | None: ...
+
+    def cold(self) -> bytes | None: ...
+
+    def save_hot(self, data: bytes) -> None: ...
+
+    def save_cold(self, data: bytes) -> None: ...
+
+
+class ShardStep:
+    """Runs the engine over one shard's share of each micro-batch, under either stateful operator."""
 
     def __init__(self, plan: ShardPlan) -> None:
         self._plan = plan
         self._topics = DomainTopics(domain=plan.config.domain)
 
-    def init(self, handle: StatefulProcessorHandle) -> None:
-        """See `StateParts`."""
-        self._value = handle.getValueState("part", _STATE)
-        self._client: Any = handle._statefulProcessorApiClient
-        limit_state_calls(self._client)
-
-    def handleInputRows(  # noqa: N802
-        self,
-        key: Any,
-        rows: Iterator[Any],
-        timerValues: Any,  # noqa: ARG002, N803
-    ) -> Iterator[pd.DataFrame]:
+    def run(self, key: int, rows: Iterable[pd.DataFrame], parts: StateParts) -> pd.DataFrame:
         """Processes one micro-batch for one shard. Chunks can arrive in any order and in any number of data frames."""
         try:
-            yield self._step(int(key[0]), rows)
+            return self._step(self._plan.shard_of[key], rows, parts)
         except Error as error:
             raise WorkerFailure(error) from error
         except AssertionError as error:
@@ -127,8 +131,7 @@ class ShardProcessor(StatefulProcessor):
                 raise
             raise WorkerFailure(defect) from error
 
-    def _step(self, key: int, rows: Iterator[pd.DataFrame]) -> pd.DataFrame:
-        shard, parts = self._plan.shard_of[key], StateParts(self._value, self._client, key)
+    def _step(self, shard: int, rows: Iterable[pd.DataFrame], parts: StateParts) -> pd.DataFrame:
         config = replace(self._plan.config, shard=shard)
         values = [
             (bytes(value), int(ms)) for frame in rows for value, ms in zip(frame[CHUNK], frame[TIME_MS], strict=True)
@@ -152,7 +155,7 @@ class ShardProcessor(StatefulProcessor):
         records[FIGURES] = [figures] + [""] * (len(records) - 1)  # Every shard emits at least one record per batch.
         return records
 
-    def _take(self, state: State, after: State, effects: Effects, time_ms: int, parts: "StateParts") -> None:
+    def _take(self, state: State, after: State, effects: Effects, time_ms: int, parts: StateParts) -> None:
         """Saves the state after a batch. Raises if the batch contradicts the stamps or has forbidden events."""
         tails = self._plan.tails
         if self._plan.earlier is not None:
@@ -168,7 +171,7 @@ class ShardProcessor(StatefulProcessor):
             )
         self._save(after, parts, cold_changed=effects.cold_changed or state.hot.batch == 0)
 
-    def _save_initial_state(self, seeds: Sequence[InitialState], config: EngineConfig, parts: "StateParts") -> None:
+    def _save_initial_state(self, seeds: Sequence[InitialState], config: EngineConfig, parts: StateParts) -> None:
         """Saves the initial state of a recovered checkpoint."""
         if len(seeds) != 1 or parts.hot() is not None:
             raise StateError(
@@ -180,7 +183,7 @@ class ShardProcessor(StatefulProcessor):
         state.require(config)
         self._save(state, parts, cold_changed=True)
 
-    def _load(self, config: EngineConfig, parts: "StateParts") -> State:
+    def _load(self, config: EngineConfig, parts: StateParts) -> State:
         state = self._saved(config, parts)
         if state is None and self._plan.is_recovered:
             raise _missing("whole")
@@ -191,7 +194,7 @@ class ShardProcessor(StatefulProcessor):
         require_agreement(self._plan.tails, state.hot.batch, state.hot.digests, None)
         return state
 
-    def _saved(self, config: EngineConfig, parts: "StateParts") -> State | None:
+    def _saved(self, config: EngineConfig, parts: StateParts) -> State | None:
         """Returns the saved state, or None if there is none. Raises StateError if one of its two parts is missing.
 
         The hot part includes the digest of its cold part, so a worker with that part cached need not fetch it.
@@ -204,7 +207,7 @@ class ShardProcessor(StatefulProcessor):
         parts.cold_digest = hot[:_DIGEST_BYTES]
         return State(hot=decode_hot(hot[_DIGEST_BYTES:]), cold=self._cold_part(config, parts))
 
-    def _cold_part(self, config: EngineConfig, parts: "StateParts") -> Cold:
+    def _cold_part(self, config: EngineConfig, parts: StateParts) -> Cold:
         key = (config.identity, config.shard)
         known, cold_part = remembered.get(key, (b"", None))
         if cold_part is None or known != parts.cold_digest:
@@ -215,58 +218,12 @@ class ShardProcessor(StatefulProcessor):
             remembered[key] = parts.cold_digest, cold_part
         return cold_part
 
-    def _save(self, after: State, parts: "StateParts", *, cold_changed: bool) -> None:
+    def _save(self, after: State, parts: StateParts, *, cold_changed: bool) -> None:
         if cold_changed:
             cold = encode_cold(after.cold)
             parts.save_cold(cold)
             parts.cold_digest = _digest_of(cold)
         parts.save_hot(parts.cold_digest + encode_hot(after.hot))
-
-
-class StateParts:
-    """Stores the two parts of a shard's state.
-
-    The hot part is written in every batch, and the cold part only when names or subscriptions change.
-
-    The JVM sets up each state variable again for every batch, which costs more than using it, and a map variable costs
-    twice as much as a value (ADR 9). Both parts therefore share one value variable. The hot part is stored under the
-    shard's grouping key, and the cold part under the key's bitwise complement, a negative number that no shard uses.
-    """
-
-    def __init__(self, value: ValueState, client: Any, key: int) -> None:
-        self._value, self._client, self._key = value, client, key
-        self.cold_digest = b""
-        """The digest of the cold part that the hot part belongs to. It is empty until one is loaded or saved."""
-
-    def hot(self) -> bytes | None:
-        """Returns the saved hot part, or None if there is none."""
-        return self._read()
-
-    def cold(self) -> bytes | None:
-        """Returns the saved cold part, or None if there is none."""
-        with self._cold_key():
-            return self._read()
-
-    def save_hot(self, data: bytes) -> None:
-        """Saves the hot part. It becomes durable when the batch ends."""
-        self._value.update((data,))
-
-    def save_cold(self, data: bytes) -> None:
-        """Saves the cold part. It becomes durable when the batch ends."""
-        with self._cold_key():
-            self._value.update((data,))
-
-    def _read(self) -> bytes | None:
-        row = self._value.get()
-        return None if row is None else bytes(row[0])
-
-    @contextmanager
-    def _cold_key(self) -> Iterator[None]:
-        self._client.set_implicit_key((~self._key,))
-        try:
-            yield
-        finally:
-            self._client.set_implicit_key((self._key,))
 
 
 def _is_retry() -> bool:

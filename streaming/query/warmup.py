@@ -32,7 +32,7 @@ def is_kept() -> bool:
 
 
 def await_worker(spark: SparkSession, query: StreamingQuery) -> None:
-    """Waits until the Python process that every stateful query starts has responded.
+    """Waits until the Python process that a query with transformWithState starts has responded.
 
     Spark raises an error if that takes more than 10 s. Running a batch already starts such a process. An idle query
     would only start it at its first event, so in that case this function starts one to detect a failure early.

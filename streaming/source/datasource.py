@@ -13,10 +13,10 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.datasource import DataSource, InputPartition
 from pyspark.sql.datasource_internal import _SimpleStreamReaderWrapper
-from pyspark.sql.streaming.datasource import ReadLimit, ReadMaxRows
 from pyspark.sql.types import StructType
 
-from totalorder.errors import Error
+from totalorder.errors import Error, StateError
+from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.streaming.source.reading.batches import CHUNK
 from totalorder.streaming.source.reading.ranges import ReadPlan
@@ -64,8 +64,8 @@ class TaskPartition(InputPartition):
 class CutReader(_SimpleStreamReaderWrapper):
     """The stream reader. It delegates planning to `SourceCoordinator` and reading to the `reading` package.
 
-    In pyspark 4.2, only subclasses of this wrapper can supply rows that were already read on the driver, which saves a
-    Python worker for the source. pyspark does not request metrics from such readers.
+    Only subclasses of this wrapper can supply rows that were already read on the driver, which saves a Python worker
+    for the source. pyspark does not request metrics from such readers.
     """
 
     simple_reader: Any = None
@@ -76,17 +76,24 @@ class CutReader(_SimpleStreamReaderWrapper):
         self._made: SourceCoordinator | None = None
         self._is_first_trigger = True
         self._rows: list[bytes] | None = None
+        self._initial: dict[str, Any] | None = None
+        self._start: dict[str, Any] | None = None
+        self._end: dict[str, Any] | None = None
+        """The offsets of the batch that was planned last."""
 
     def initialOffset(self) -> dict[str, Any]:  # noqa: N802
         """Returns the start offsets of the domain."""
         with _worker_errors():
-            return self._coordinator().beginning().encode()
+            self._initial = self._initial or self._coordinator().beginning().encode()
+            return self._initial
 
-    def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
-        """Returns the maximum number of events in a batch."""
-        return ReadMaxRows(self._settings.max_events)
+    def latestOffset(self, *_: object) -> dict[str, Any]:  # type: ignore[override]  # noqa: N802
+        """Plans the next batch. Only Spark 4.2 and later pass its start, so the reader remembers the last end."""
+        start = self._end or SourceMailbox(self._settings.folder).logged_end() or self.initialOffset()
+        self._start, self._end = start, self._end_after(start)
+        return self._end
 
-    def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:  # noqa: N802
+    def _end_after(self, start: dict[str, Any]) -> dict[str, Any]:
         """Returns the end of the next batch, or `start` itself if there is nothing to read."""
         with _worker_errors():
             coordinator = self._coordinator()
@@ -97,8 +104,7 @@ class CutReader(_SimpleStreamReaderWrapper):
             begin = BatchEnd.decode(start, "the offset in Spark's log")
             if is_first and coordinator.is_beginning(begin):
                 return start
-            most = limit.max_rows if isinstance(limit, ReadMaxRows) else self._settings.max_events
-            end = coordinator.end_after(begin, most, wait_s)
+            end = coordinator.end_after(begin, self._settings.max_events, wait_s)
             return start if end is begin else end.encode()
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:
@@ -107,6 +113,11 @@ class CutReader(_SimpleStreamReaderWrapper):
             self._is_first_trigger = False
             where = "the offset in Spark's log"
             begins, ends = BatchEnd.decode(start, where), BatchEnd.decode(end, where)
+            if begins != ends and self._start is not None and begins != BatchEnd.decode(self._start, where):
+                raise StateError(
+                    f"Spark and the source disagree about where cut {ends.cut} starts",
+                    remedy="Make sure that only one job uses the checkpoint. Otherwise, please report this as a bug",
+                )
             if begins == ends and (seeds := self._coordinator().seeds()):
                 self._rows = seeds
                 return [TaskPartition(self._settings.plan(cut=begins.cut, topic_order=(), ranges=()))]

@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
+from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -19,11 +20,8 @@ import structlog
 from totalorder.errors import EnvironmentProblem
 from totalorder.jars import pyspark_version, spark_home
 from totalorder.java import OPTIONS
+from totalorder.spark_versions import NEWEST, OLDEST, connect_refused, spark_version
 
-SPARK_RELEASES = ("4.2", "4.3")
-"""The supported Spark releases. Older ones do not tell a Python data source where a batch starts."""
-_LEAKS = "4.2.0"
-"""This version leaks a JVM socket for each stateful task (docs/adr/0026), so the job would fail within hours."""
 LEFT_OUT = (
     *("SPARK_HOME", "SPARK_CONF_DIR", "SPARK_LOCAL_IP", "SPARK_LOCAL_HOSTNAME", "SPARK_PUBLIC_DNS", "SPARK_REMOTE"),
     *("SPARK_API_MODE", "SPARK_CONNECT_MODE_ENABLED", "SPARK_DIST_CLASSPATH", "SPARK_PREPEND_CLASSES"),
@@ -32,7 +30,7 @@ LEFT_OUT = (
     *OPTIONS,
 )
 """The variables that a local session removes from the environment of this process, and therefore of its JVM."""
-_INSTALL = "pip install 'pyspark>=4.2.1,<4.4'"
+_INSTALL = "pip install 'pyspark>=4.0.1,<4.4'"
 _PROBE_S = 60.0
 _PROBE = "import sys; print(*sys.version_info[:2], sep='.')"
 
@@ -42,18 +40,17 @@ def check_pyspark() -> None:
     spec, version = find_spec("pyspark"), pyspark_version()
     if spec is None or version is None:
         return
-    leaks = version.startswith(_LEAKS)
-    if ".".join(version.split(".")[:2]) in SPARK_RELEASES and not leaks:
+    if OLDEST <= spark_version()[:2] <= NEWEST:
+        if PathFinder.find_spec("pyspark.core", spec.submodule_search_locations) is None:
+            raise connect_refused(f"{Path(spec.origin or '').parent} is only its client")
         return
     home = str(Path(spec.origin or "").parent)
     leads = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path and home.startswith(path)]
     remedy = f"PYTHONPATH selects that version: remove {leads[0]} from it" if leads else _INSTALL
     if "PYSPARK_GATEWAY_PORT" in os.environ:
         remedy = "Use the spark-submit of such a version"
-    needed = "4.2.1 or a later release of Spark 4.2 or 4.3"
-    why = f", because {_LEAKS} leaks a file descriptor in each batch" if leaks else ""
     raise EnvironmentProblem(
-        f"Unsupported pyspark: {home} is {version}, and totalorder needs {needed}{why}", remedy=remedy
+        f"Unsupported pyspark: {home} is {version}, and totalorder needs Spark 4.0 to 4.3", remedy=remedy
     )
 
 

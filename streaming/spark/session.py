@@ -26,10 +26,12 @@ from totalorder.interrupts import interrupts_kept, own_interrupt
 from totalorder.jars import jar_paths, temporary_dir
 from totalorder.java import find_java
 from totalorder.kafka.config import aws_region
-from totalorder.streaming.spark import environment, host, submitted
+from totalorder.spark_versions import connect_refused, spark_version
+from totalorder.streaming.spark import environment, host, submitted, supplied
 from totalorder.streaming.spark.log_forwarding import relayed, without_dismissals
 from totalorder.streaming.spark.scratch import Scratch
 from totalorder.streaming.spark.storage import check_location
+from totalorder.streaming.spark.supplied import apply as apply
 from totalorder.streaming.spark.worker_errors import text_of
 
 KEPT_PROGRESS = 128
@@ -56,8 +58,9 @@ _NOISE = re.compile(
     r"|^org\.apache\.kafka\.common\.errors\.InterruptException: Flush interrupted"
 )
 _FRAME = re.compile(r"\s+at \S+\(|\s*\.\.\. \d+ more$")
-_CHECKPOINTS = "org.apache.spark.sql.execution.streaming.checkpointing"
+_CHECKPOINTS = "org.apache.spark.sql.execution.streaming" + (".checkpointing" if spark_version() >= (4, 1) else "")
 _BARE_FILES = "com.globalmentor.apache.hadoop.fs.BareLocalFileSystem"
+_PROGRESS = "spark.sql.streaming.numRecentProgressUpdates"
 _HADOOP = "spark.hadoop."
 _ADD_DEFAULTS = (
     "org.apache.hadoop.hdfs.HdfsConfiguration",
@@ -87,14 +90,19 @@ class StartStopped(Error):
 def start_session(
     settings: Settings, *, inherited_fd: int | None = None, stopping: threading.Event | None = None
 ) -> SparkSession:
-    """Starts a session, in the existing JVM under spark-submit and otherwise in a new JVM.
+    """Returns the session that the platform supplies, or starts one, in spark-submit's JVM or else in a new JVM.
 
     A new JVM runs in its own process session, so that Ctrl-C and signals to the process group reach only Python, which
     then stops it gracefully. The JVM also exits when this process does, because its standard input closes. It inherits
     `inherited_fd`, the checkpoint lock. Raises StartStopped if `stopping` is set while it starts.
     """
     region = aws_region(settings.bootstrap_servers, settings.kafka)
-    spark = _joined(settings) if is_submitted() else _launched(settings, inherited_fd, stopping or threading.Event())
+    if (spark := supplied.find()) is not None:
+        supplied.borrow(spark, {_PROGRESS: str(KEPT_PROGRESS)} | dict(settings.spark))
+    elif is_submitted():
+        spark = _joined(settings)
+    else:
+        spark = _launched(settings, inherited_fd, stopping or threading.Event())
     if region is not None:  # For OAUTHBEARER, AWS's Java library does not derive the region from the brokers' names.
         jvm: Any = spark.sparkContext._jvm
         jvm.java.lang.System.setProperty("aws.region", region)
@@ -113,12 +121,14 @@ def prepare(master: str, spark: Mapping[str, str] = {}, **locations: str) -> Non
         EnvironmentProblem: Spark cannot run in this environment.
         SettingsError: A location or the socket directory cannot work.
     """
-    given = submitted.option if is_submitted() else lambda _: None
-    master = spark.get("spark.master") or given("spark.master") or master
-    if not is_submitted():
+    master = spark.get("spark.master") or _given("spark.master") or master
+    mode, remote = (spark.get(name) or _given(name) for name in ("spark.api.mode", "spark.remote"))
+    if master.startswith("sc:") or remote or (mode or "").lower() == "connect":
+        raise connect_refused("the master, spark.remote or spark.api.mode asks for it")
+    if not is_hosted():
         host.check(own_tmpdir="-Djava.io.tmpdir=" in spark.get(_JAVA_OPTIONS, ""))
         environment.prepare(local=is_local(master))
-    host.check_socket_dir(spark.get(host.SOCKET_DIR) or given(host.SOCKET_DIR))
+    host.check_socket_dir(spark.get(host.SOCKET_DIR) or _given(host.SOCKET_DIR))
     for setting, location in locations.items():
         check_location(setting, location, master)
 
@@ -138,7 +148,7 @@ def _joined(settings: Settings) -> SparkSession:
             conf.set("spark.local.dir", str(Scratch(jvm.java.lang.System.getProperty("java.io.tmpdir")).path))
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)
     with own_interrupt():  # A SparkContext installs its own SIGINT handler, which would abort the start-up.
-        _hush_accumulators(SparkContext.getOrCreate(conf))
+        _adopt(SparkContext.getOrCreate(conf))
     return SparkSession.builder.config(conf=conf).getOrCreate()
 
 
@@ -160,7 +170,7 @@ def _launched(settings: Settings, inherited_fd: int | None, stopping: threading.
         with own_interrupt(), _interruptible(gateway.proc, stopping):
             _log_in(gateway.jvm)
             context = SparkContext(conf=conf, gateway=gateway)
-            _hush_accumulators(context)
+            _adopt(context)
             spark = SparkSession(context)
             if settings.checkpoint_is_local and is_local(_master(settings)):
                 _forget_hadoop_defaults(spark)
@@ -170,9 +180,15 @@ def _launched(settings: Settings, inherited_fd: int | None, stopping: threading.
     return spark
 
 
+def _given(name: str) -> str | None:
+    """Returns a setting of the supplied session or of spark-submit, or None."""
+    if (spark := supplied.find()) is not None:
+        return spark.sparkContext.getConf().get(name)
+    return submitted.option(name) if is_submitted() else None
+
+
 def _master(settings: Settings) -> str:
-    submitted_to = submitted.option("spark.master") if is_submitted() else None
-    return settings.spark.get("spark.master") or submitted_to or settings.master
+    return settings.spark.get("spark.master") or _given("spark.master") or settings.master
 
 
 def _log_in(jvm: Any) -> None:
@@ -183,8 +199,9 @@ def _log_in(jvm: Any) -> None:
             users.setLoginUser(users.createRemoteUser(user))
 
 
-def _hush_accumulators(context: Any) -> None:
-    """Stops pyspark's accumulator server from printing a traceback when the JVM exits. The job reports that itself."""
+def _adopt(context: Any) -> None:
+    supplied.OWN.add(context)
+    # pyspark's accumulator server would print a traceback when the JVM exits. The job reports that itself.
     context._accumulatorServer.handle_error = lambda *_: None
 
 
@@ -311,7 +328,7 @@ def _own_conf(settings: Settings) -> dict[str, str]:
     conf = {
         "spark.ui.enabled": "false",
         "spark.ui.showConsoleProgress": "false",
-        "spark.sql.streaming.numRecentProgressUpdates": str(KEPT_PROGRESS),
+        _PROGRESS: str(KEPT_PROGRESS),
         "spark.python.daemon.module": "totalorder.streaming.daemon",
     } | host.socket_conf(local=is_local(_master(settings)))
     if not is_local(_master(settings)) and (region := aws_region(settings.bootstrap_servers, settings.kafka)):
@@ -361,12 +378,6 @@ def query_conf(settings: Settings) -> dict[str, str]:
     return conf | {key: value for key, value in settings.spark.items() if key.startswith("spark.sql.")}
 
 
-def apply(spark: SparkSession, conf: Mapping[str, str]) -> None:
-    """Sets the query's settings on a session."""
-    for key, value in conf.items():
-        spark.conf.set(key, value)
-
-
 def is_local(master: str) -> bool:
     """Returns whether the driver and executors run in one process, and so share a class path and a disk."""
     return master.startswith("local") and not master.startswith("local-cluster")
@@ -376,7 +387,12 @@ def uses_bare_files(settings: Settings) -> bool:
     """Returns whether checkpoint files are written without forking a process for each. That needs the lock."""
     if settings.fast_checkpoint_fs is not None:
         return settings.fast_checkpoint_fs
-    return settings.checkpoint_is_local and not is_submitted() and is_local(_master(settings))
+    return settings.checkpoint_is_local and not is_hosted() and is_local(_master(settings))
+
+
+def is_hosted() -> bool:
+    """Returns whether the JVM belongs to spark-submit or to a supplied session."""
+    return is_submitted() or supplied.find() is not None
 
 
 def is_submitted() -> bool:
@@ -385,7 +401,12 @@ def is_submitted() -> bool:
 
 
 def stop_session(spark: SparkSession, timeout_s: float = _JAVA_END_S) -> None:
-    """Stops Spark, and waits for the JVM to exit if this process started it. It is killed after `timeout_s`."""
+    """Stops Spark, and waits for the JVM to exit if this process started it. It is killed after `timeout_s`.
+
+    A supplied session keeps running.
+    """
+    if supplied.give_back(spark):
+        return
     gateway: Any = SparkContext._gateway
     process = getattr(gateway, "proc", None)
     try:

@@ -17,10 +17,8 @@ from pyspark.java_gateway import launch_gateway
 
 from totalorder.jars import jar_paths
 
-_LIBRARIES = {
-    "org/apache/spark/sql/kafka010/KafkaSourceProvider.class": ("spark-", "kafka-", "commons-pool2-"),
-    "io/delta/tables/DeltaTable.class": ("delta-", "unitycatalog-"),
-}
+_KAFKA = "org/apache/spark/sql/kafka010/KafkaSourceProvider.class", ("spark-", "kafka-", "commons-pool2-")
+_DELTA = "io/delta/tables/DeltaTable.class", ("delta-", "unitycatalog-")
 """A class of each library that the jobs need, and how the names of the library's jars start."""
 _LOG4J_OF_SPARK = "org/apache/spark/log4j2-defaults.properties"
 _SET_SPARKS_OWN = "org$apache$spark$internal$Logging$$defaultSparkLog4jConfig_$eq"
@@ -42,12 +40,13 @@ def option(name: str) -> str | None:
 
 
 def add_jars(conf: SparkConf) -> None:
-    """Adds the Kafka connector and Delta to the JVM if they are missing. Executors get them through spark.jars."""
+    """Adds the libraries that the job needs and the JVM lacks. Executors get them through spark.jars."""
     jvm = connect()
     loader = jvm.java.lang.Thread.currentThread().getContextClassLoader()
-    missing = tuple(name for one, names in _LIBRARIES.items() if loader.getResource(one) is None for name in names)
+    needed = (_KAFKA, _DELTA) if "io.delta." in conf.get("spark.sql.extensions", "") else (_KAFKA,)
+    missing = tuple(name for one, names in needed if loader.getResource(one) is None for name in names)
     if missing and hasattr(loader, "addURL"):
-        paths = [path for path in jar_paths("spark") if path.name.startswith(missing)]
+        paths = jar_paths("spark", missing)
         for path in paths:
             loader.addURL(jvm.java.io.File(str(path)).toURI().toURL())
         conf.set("spark.jars", ",".join(filter(None, (conf.get("spark.jars"), *(path.as_uri() for path in paths)))))

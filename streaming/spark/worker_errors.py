@@ -127,6 +127,11 @@ def error_from(message: str, disks: Iterable[str] = ()) -> Error:
         return BrokerUnavailable(f"Kafka refused the login of Spark's client: {login[1]}", remedy=REFUSED_REMEDY)
     if (refusal := java_failure(message)) is not None:
         return refusal
+    if "Failed to find data source: kafka" in message:
+        return errors.EnvironmentProblem(
+            "The Spark session has no Kafka connector",
+            remedy="Start it with the package spark-sql-kafka-0-10, or let the job start its own session",
+        )
     if _EVENTS_LOST.search(message):
         return EventsLost(
             f"Records were removed before they were stamped: {first}",

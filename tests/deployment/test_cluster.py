@@ -5,18 +5,22 @@ import signal
 from pathlib import Path
 
 import pytest
-from deployment.jobs import ROOT, Domain, Job, submit
+from deltalake import DeltaTable
+from deployment.jobs import ROOT, Domain, Job, Program, output_of, submit
 from deployment.servers import BOUND_S, Standalone, hdfs, standalone
 from harness.secure_broker import SecureBroker
 from harness.spark_shared import shared_session
 from harness.thread_sequencer import ThreadSequencer
 
+from totalorder import Reader
+from totalorder.jars import jar_paths
 from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.incremental import audit_incrementally
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.tables import LineageTables
+from totalorder.streaming.spark import procfs
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(3000)]
 TOPICS = ("shop.events.orders", "shop.events.payments")
@@ -128,6 +132,42 @@ def test_the_audits_hold_after_an_executor_is_killed_during_a_backlog(
     outcome = audit_incrementally(Evidence(str(root), shared_session))
     assert {result.audit.name for result in outcome.results if result.verdict == "violated"} == set()
     assert outcome.proven_g > domain.sent
+
+
+@pytest.mark.usefixtures("submitting")
+def test_the_ordered_delta_table_equals_a_reader_after_an_executor_and_the_driver_are_killed(domain, tmp_path):
+    table, jars = tmp_path / "ordered", ",".join(map(str, jar_paths("spark")))
+
+    def has_more_files():
+        before = set(table.glob("*.parquet"))
+        return lambda: set(table.glob("*.parquet")) - before
+
+    with (
+        ThreadSequencer(domain.servers, domain.name, domain.topics),
+        Reader(domain.topics, domain=domain.name, bootstrap_servers=domain.servers) as reader,
+        standalone(tmp_path / "spark") as cluster,
+    ):
+        java = ("--driver-java-options", SHORT_RUN, "--conf", f"spark.executor.extraJavaOptions={SHORT_RUN}")
+        spark = submit("--master", cluster.master, "--jars", jars, *java)
+        program = (ROOT / "docs/cookbook/delta_table.py", domain.name, ",".join(domain.topics), table, domain.servers)
+        events = []
+        for victim in ("executor", "driver"):
+            domain.publish(50_000)
+            while len(events) < domain.sent:
+                batch = reader.poll_batch(10_000, BOUND_S)
+                assert batch
+                events += [{"g": event.g, "topic": event.topic, "value": event.value} for event in batch]
+            with Program(*spark, *program) as job:
+                job.until("a task writes", has_more_files())
+                if victim == "executor":
+                    # Only the executor with the task has started Python.
+                    (busy,) = (pid for pid in cluster.executors() if procfs.started_by(pid, "pyspark.daemon"))
+                    os.kill(busy, signal.SIGKILL)
+                    job.until("the query ends", lambda: not job.running)
+                    assert job.wait() == 0
+        assert not (table / "_checkpoint/commits/1").exists()
+        output_of(*spark, *program)
+    assert DeltaTable(table).to_pyarrow_table(columns=list(events[0])).sort_by("g").to_pylist() == events
 
 
 def test_tables_can_be_created_on_a_shared_mount(tmp_path: Path) -> None:

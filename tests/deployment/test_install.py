@@ -30,14 +30,15 @@ def repository(folder: Path) -> Path:
 def test_one_pip_install_gives_both_jobs(
     source: str, domain: Domain, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """pip chooses the newest supported Spark. The jobs use the shipped settings, under spark-submit for the wheel."""
+    """pip chooses the newest Spark that fits. The jobs use the shipped settings, under spark-submit for the wheel."""
     origin, programs = repository(tmp_path / "source"), tmp_path / "venv" / "bin"
     output_of(sys.executable, "-m", "venv", programs.parent)
     url = f"git+file://localhost{origin}"  # pip 23 needs a host.
     if source == "wheel":
         output_of(programs / "pip", "wheel", "--no-deps", "-w", tmp_path, origin)
         url = next(tmp_path.glob("*.whl")).as_uri()
-    output_of(programs / "pip", "install", "--no-compile", f"totalorder[spark] @ {url}")
+    extras = "spark,delta" if source == "git" else "spark"
+    output_of(programs / "pip", "install", "--no-compile", f"totalorder[{extras}] @ {url}")
     assert "No broken requirements" in output_of(programs / "pip", "check")
     shutil.rmtree(origin)
 
@@ -63,5 +64,7 @@ def test_one_pip_install_gives_both_jobs(
         assert DeltaTable(tables / name).to_pyarrow_dataset().count_rows() == domain.sent
     if source == "git":
         output_of(programs / "totalorder", "audit", "--tables", tables)
+        said = output_of(programs / "python", ROOT / "docs/cookbook/audit_tables.py", tables)
+        assert f"{domain.sent} deliveries, 0 without a stamp" in said
         with Job(*lineage, "--tables", tables, "--compact") as job:
             job.succeeds("compacted")

@@ -150,6 +150,30 @@ def test_micro_batches_are_consecutive_and_the_first_is_replayed_from_the_same_s
         end_after(stream, end | {"end": f"{shop.domain}/former/1"})
 
 
+def test_before_spark_4_2_only_the_first_batch_of_a_run_exceeds_the_limit(shop):
+    offsets = [{}]
+
+    def next_batch(stream):
+        offsets.append(stream.latestOffset())
+        return rows_of(stream, stream.partitions(*offsets[-2:]))
+
+    for _ in range(2):
+        backlog = shop.publish(5)
+        stream = shop.stream(startingOffsets="earliest", maxOffsetsPerTrigger="2")
+        assert next_batch(stream) == backlog
+        later = shop.publish(3)
+        assert [next_batch(stream), next_batch(stream)] == [later[:2], later[2:]]
+        assert stream.latestOffset() == offsets[-1]
+    shop.delete(f"{shop.domain}.stamps", 1)
+    expired, later = shop.stream(startingTimestamp="1"), shop.publish(1)
+    assert next_batch(expired) == later
+    with pytest.raises(EventsLost, match="Stamps deleted"):
+        expired.partitions({}, offsets[-1])
+    shop.delete(f"{shop.domain}.stamps", -1)
+    with pytest.raises(EventsLost, match="no position to start at"):
+        shop.stream().latestOffset()
+
+
 def test_a_batch_starts_and_ends_at_positions_and_times(shop):
     assert shop.batch() == []
     early, time_ms = shop.publish(6), str(int(time.time() * 1000) + 1)

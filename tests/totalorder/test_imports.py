@@ -21,7 +21,7 @@ LAYERS = {
         "streaming subscriber monitoring",
         (
             "broker class_archives config config_file control_keys defects interrupts jars java local_cluster "
-            "wait_notice _reaper"
+            "spark_versions wait_notice _reaper"
         ),
         "kafka",
         "sequencer",

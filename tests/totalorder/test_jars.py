@@ -125,7 +125,9 @@ def test_a_cache_that_cannot_be_written_is_checked_and_used(folder: Path, monkey
         jars.jar_paths("fastfs")
 
 
-@pytest.mark.parametrize(("version", "jar_set"), [("4.2.1", "spark"), ("4.3.0", "spark-4.3"), ("4.3.2", "spark-4.3")])
+@pytest.mark.parametrize(
+    ("version", "jar_set"), [("4.2.1", "spark"), ("4.0.1", "spark-4.0"), ("4.1.1", "spark-4.1"), ("4.3.2", "spark-4.3")]
+)
 def test_the_jars_match_the_installed_spark(version: str, jar_set: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jars, "pyspark_version", lambda: version)
     monkeypatch.setattr(jars, "_known_good", lambda *_: True)

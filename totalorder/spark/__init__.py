@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from totalorder.errors import EnvironmentProblem
+from totalorder.spark_versions import check_session
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -17,10 +17,9 @@ def register(spark: "SparkSession") -> None:
         spark: The session. Its executors need this package too.
 
     Raises:
-        EnvironmentProblem: Spark is older than 4.2.
+        EnvironmentProblem: The session is one of Spark 3 or of Spark Connect.
     """
-    if tuple(map(int, spark.version.split(".")[:2])) < (4, 2):
-        raise EnvironmentProblem(f"Unsupported Spark: {spark.version}", remedy="The source needs Spark 4.2 or newer")
+    check_session(spark)
     from totalorder.spark.source import OrderSource
 
     spark.dataSource.register(OrderSource)

@@ -2,7 +2,7 @@
 
 import time
 
-from totalorder.errors import SettingsError
+from totalorder.errors import EventsLost, SettingsError
 from totalorder.kafka.compacted import unread_yet
 from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
 from totalorder.kafka.transport import Record
@@ -33,11 +33,21 @@ class Bounds:
             self._newest = ends, scanner.last_marks()[1]
         return Position(self._options.domain, log, self._newest[1])
 
+    def require_stamps(self) -> None:
+        """Raises EventsLost if retention has deleted all stamps, so that the newest position is unknown."""
+        if any(self._scanner().begins.values()) and not self.newest().g:
+            raise EventsLost(
+                f"Stamps deleted: {self._stamps} is empty, so the order has no position to start at",
+                remedy="Start the query after the next event is stamped, and increase that topic's retention",
+            )
+
     def locate(self, point: Start) -> Position:
         """Returns a point's position. Raises SettingsError if it is in another order or after the last stamp."""
         if isinstance(point, Position):
             check_reached(point, self.newest())
             return point
+        if point == "now":
+            return self.newest()
         with self._options.reader(start=point) as reader:
             found = reader.position
         if point == "earliest" and any((scanner := self._scanner()).begins.values()):

@@ -20,7 +20,8 @@ from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_co
 from totalorder.sequencer.wire.control import Answer, Claim, Subscribe, decode_answer, encode_claim, encode_request
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.streaming.checkpoint.output_tail import Tail
-from totalorder.streaming.query.processor import OUTPUT, ShardPlan, ShardProcessor, remembered
+from totalorder.streaming.query.operators import ShardProcessor
+from totalorder.streaming.query.processor import OUTPUT, ShardPlan, remembered
 from totalorder.streaming.source.reading.batches import CHUNK, TIME_MS
 from totalorder.streaming.source.rows import InitialState, encode_seed
 from totalorder.streaming.source.settings import SourceSettings

@@ -14,6 +14,7 @@ from totalorder.sequencer.wire.stamps_codec import decode_part
 from totalorder.streaming.checkpoint import output_tail, replay
 from totalorder.streaming.checkpoint.output_tail import OutputTail
 from totalorder.streaming.query import processor
+from totalorder.streaming.query.operators import GroupParts
 from totalorder.streaming.source.settings import SourceSettings
 from totalorder.streaming.spark.worker_errors import WorkerFailure
 
@@ -33,10 +34,8 @@ def run(shard, rows, written):
         fail_unroutable=False,
         earlier=replay.EarlierOutput(at_start=written, settings=SETTINGS),
     )
-    state = SimpleNamespace(get=lambda: None, update=lambda _: None, set_implicit_key=lambda _: None)
-    made = processor.ShardProcessor(plan)
-    made.init(SimpleNamespace(getValueState=lambda *_: state, _statefulProcessorApiClient=state))
-    (output,) = made.handleInputRows((shard,), iter([frame_of([chunk_of(rows)], 1000)]), None)
+    parts = GroupParts(SimpleNamespace(getOption=None, update=lambda _: None))
+    output = processor.ShardStep(plan).run(shard, [frame_of([chunk_of(rows)], 1000)], parts)
     return list(zip(output["topic"], output["value"], strict=True))
 
 

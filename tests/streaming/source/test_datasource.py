@@ -20,7 +20,6 @@ from kafka import KafkaProducer
 from pyspark.sql.datasource import InputPartition
 from pyspark.sql.pandas.serializers import ArrowStreamSerializer
 from pyspark.sql.streaming import python_streaming_source_runner
-from pyspark.sql.streaming.datasource import ReadMaxRows
 from pyspark.sql.types import BinaryType, StructField, StructType
 from waiting import wait_until
 
@@ -35,6 +34,7 @@ from totalorder.streaming.source.reading.chunk import Chunk
 from totalorder.streaming.source.reading.prefetch import MAX_EVENTS
 from totalorder.streaming.source.rows import chunks_of, encode_plan
 from totalorder.streaming.source.settings import SourceSettings
+from totalorder.streaming.spark.worker_errors import WorkerFailure
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]
@@ -51,15 +51,16 @@ def producer(broker: LocalBroker) -> Iterator[KafkaProducer]:
 class Source:
     """A stream reader, as it runs on the driver's machine."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: Driver, logged_end=None) -> None:
+        driver.handover.give_logged_end(json.dumps(logged_end))
         self.settings = SourceSettings.of(driver.settings, str(driver.handover.folder))
         self.reader = CutReader(self.settings)
 
-    def next(self, start: Offset, most: int = 100_000) -> Offset:
+    def next(self, start: Offset) -> Offset:
         ends: list[Offset] = []
 
         def moved() -> bool:
-            ends.append(self.reader.latestOffset(start, ReadMaxRows(most)))
+            ends.append(self.reader.latestOffset())
             return bool(ends[-1] != start)
 
         wait_until(moved, "a batch", bound_s=30)
@@ -75,8 +76,8 @@ class Source:
 def source(drive: Callable[..., Driver]) -> Iterator[Callable[[Driver], Source]]:
     made: list[Source] = []
 
-    def make(driver: Driver) -> Source:
-        made.append(Source(driver))
+    def make(driver: Driver, logged_end=None) -> Source:
+        made.append(Source(driver, logged_end))
         return made[-1]
 
     yield make
@@ -137,6 +138,22 @@ def test_a_small_batch_is_handed_over_and_is_the_same_when_it_runs_again(
     assert first.rows(end, end) == ([], None), "nothing is left of the batch before"
 
 
+def test_a_restarted_source_continues_from_the_log_and_refuses_another_start(drive, source, new_topic, producer):
+    driver = drive([a := new_topic("a")])
+    first = source(driver)
+    start = first.reader.initialOffset()
+    publish(producer, a, 1)
+    logged = first.next(start)
+    first.reader.stop()
+    again = source(driver, logged)
+    assert json.dumps(again.reader.latestOffset()) == json.dumps(logged)
+    publish(producer, a, 1)
+    end = again.next(json.loads(json.dumps(logged)))
+    assert [row[2] for row in offsets(read_by_a_worker(again, again.rows(logged, end)[0]))] == [1]
+    with pytest.raises(WorkerFailure, match="disagree about where cut 2 starts"):
+        again.rows(start, end)
+
+
 def whole_rows(found: list[Chunk]) -> list[list[Any]]:
     """Returns every field that the engine receives for each record."""
     rows = []
@@ -163,7 +180,7 @@ def test_the_same_log_of_sparks_gives_the_same_rows_from_a_cold_worker(
 ) -> None:
     """Compares slices, timestamps and names with those that warm processes read in the driver or in a worker."""
     a = new_topic("a", partitions=2)
-    made = source(drive([a], topic_by="key"))
+    made = source(drive([a], topic_by="key", max_events_per_batch=30))
     ends, began_ms = [made.reader.initialOffset()], int(time.time() * 1000) - 10_000
     warm: list[list[list[Any]]] = []
     for number in range(6):
@@ -171,7 +188,7 @@ def test_the_same_log_of_sparks_gives_the_same_rows_from_a_cold_worker(
             producer.send(a, key=b"key-%d" % (at % 7), value=b"%d" % at, partition=at % 2, timestamp_ms=began_ms + at)
             if at % 10 == 0:
                 producer.flush(60)
-        ends.append(made.next(ends[-1], most=30))
+        ends.append(made.next(ends[-1]))
         partitions, rows = made.rows(*ends[-2:])
         in_driver = [chunk for row in rows or () for chunk in chunks_of(row, made.settings)]
         warm.append(whole_rows(read_by_a_worker(made, partitions) if number % 2 else in_driver))
@@ -201,7 +218,7 @@ def test_first_batch_after_recovery_carries_only_the_initial_states(
     first = source(driver)
     start = first.reader.initialOffset()
     assert start == begin.encode()
-    assert first.reader.latestOffset(start, ReadMaxRows(100)) == start, "though there are records"
+    assert first.reader.latestOffset() == start, "though there are records"
     partitions, rows = first.rows(start, start)
     assert (len(partitions), rows) == (1, [b"first", b"second"])
     end = first.next(start)

@@ -136,7 +136,7 @@ def command(name: str, new: Path, *flags: str, **environment: str) -> subprocess
 
 
 @pytest.mark.parametrize(
-    ("version", "told"), [("3.5.1", "is 3.5.1"), ("4.2.0", "is 4.2.0, and totalorder needs 4.2.1")]
+    ("version", "told"), [("3.5.1", "is 3.5.1"), ("4.4.0", "is 4.4.0, and totalorder needs Spark 4.0 to 4.3")]
 )
 @pytest.mark.parametrize("name", COMMANDS)
 def test_another_pyspark_on_the_path_is_named_before_anything_is_made(

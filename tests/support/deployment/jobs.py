@@ -60,6 +60,12 @@ class Job(SequencerProcess):
         return found
 
 
+class Program(Job):
+    """Any other program under spark-submit."""
+
+    log_flags = ()
+
+
 def output_of(*command: object) -> str:
     done = subprocess.run([str(word) for word in command], capture_output=True, text=True, timeout=3 * BOUND_S)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]

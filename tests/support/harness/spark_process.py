@@ -20,6 +20,7 @@ class SequencerProcess:
     """Starts on construction, and is killed at the end of the `with` block if it is still running."""
 
     command: tuple[str, ...] = (str(Path(sys.executable).with_name("totalorder")), "sequence", "--verbose")
+    log_flags: tuple[str, ...] = ("--log-format", "json")
 
     spark: ClassVar[Mapping[str, object]] = {"spark": "=".join(*QUICK_JAVA.items())}
     """The default Spark settings, which favour a quick start because test processes are short-lived."""
@@ -31,7 +32,7 @@ class SequencerProcess:
             for text in (f"--{key.replace('_', '-')}", str(value))
         ]
         self._process = subprocess.Popen(
-            [*self.command, "--log-format", "json", *flags],
+            [*self.command, *self.log_flags, *flags],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,

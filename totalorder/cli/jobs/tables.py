@@ -86,6 +86,7 @@ def lazy_session(tables: str, spark: Mapping[str, str]) -> Iterator[tuple[str, C
     from totalorder.sinks import session
     from totalorder.sinks.audit.auditor import SQL_CONF, check_root
     from totalorder.sinks.audit.failures import spark_errors
+    from totalorder.streaming.spark import supplied
     from totalorder.streaming.spark.process_io import configure_logging
 
     tables = expand_home(tables)
@@ -99,7 +100,8 @@ def lazy_session(tables: str, spark: Mapping[str, str]) -> Iterator[tuple[str, C
             with notice_if_slow("Spark is starting …"):
                 own = session.start_delta_session("totalorder audit", SQL_CONF | _JAVA | dict(spark), root=tables)
             ends.callback(session.end_session, own)
-            own.sparkContext.setLogLevel("OFF")
+            if supplied.find() is None:
+                own.sparkContext.setLogLevel("OFF")
             return own
 
         with spark_errors(f"the tables under {tables}"):

@@ -1,0 +1,1 @@
+"""`totalorder bench dataframes`: times the DataFrame source."""

@@ -1,0 +1,129 @@
+"""Runs a shard's step under one of Spark's two stateful operators, and chooses between them (ADR 26)."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pandas as pd
+from pyspark.sql import DataFrame, GroupedData
+from pyspark.sql.streaming.state import GroupState
+from pyspark.sql.streaming.stateful_processor import StatefulProcessor, StatefulProcessorHandle, ValueState
+from pyspark.sql.types import BinaryType, StructField, StructType
+
+from totalorder.errors import EnvironmentProblem
+from totalorder.jars import pyspark_version
+from totalorder.spark_versions import spark_version
+from totalorder.streaming.checkpoint.domain_record import Operator
+from totalorder.streaming.query.processor import OUTPUT, ShardPlan, ShardStep
+from totalorder.streaming.spark.worker_errors import limit_state_calls
+
+_LEAK_FIXED = (4, 2, 1)
+"""Earlier versions leak a JVM socket in each task of transformWithState (SPARK-58932)."""
+_STATE = StructType([StructField("bytes", BinaryType())])
+
+
+def choose_operator(used: Operator | None) -> Operator:
+    """Returns the operator for a checkpoint, given the one that its batches have used, if it has any.
+
+    Raises EnvironmentProblem if that operator leaks sockets on this Spark.
+    """
+    if spark_version() >= _LEAK_FIXED:
+        return used or "transformWithState"
+    if used == "transformWithState":
+        raise EnvironmentProblem(
+            f"Checkpoint needs a newer Spark: it uses {used}, which leaks a socket per batch on {pyspark_version()}",
+            remedy="Use Spark 4.2.1 or later, or run `totalorder recover` with an empty directory to continue here",
+        )
+    return "applyInPandasWithState"
+
+
+def with_state(shards: GroupedData, plan: ShardPlan, operator: Operator) -> DataFrame:
+    """Runs the step for each shard and micro-batch."""
+    if operator == "transformWithState":
+        return shards.transformWithStateInPandas(ShardProcessor(plan), OUTPUT, "update", "none")
+    step = ShardStep(plan)
+
+    def run(key: Any, rows: Iterable[pd.DataFrame], state: GroupState) -> Iterator[pd.DataFrame]:
+        yield step.run(int(key[0]), rows, GroupParts(state))
+
+    return shards.applyInPandasWithState(run, OUTPUT, "hot binary, cold binary", "update", "NoTimeout")
+
+
+class GroupParts:
+    """`StateParts` in the one value of applyInPandasWithState, all of which Spark copies in every batch."""
+
+    def __init__(self, state: GroupState) -> None:
+        self._state = state
+        self._hot, self._cold = state.getOption or (None, None)
+        self.cold_digest = b""
+
+    def hot(self) -> bytes | None:
+        return None if self._hot is None else bytes(self._hot)
+
+    def cold(self) -> bytes | None:
+        return None if self._cold is None else bytes(self._cold)
+
+    def save_hot(self, data: bytes) -> None:
+        self._state.update((data, self.cold()))
+
+    def save_cold(self, data: bytes) -> None:
+        self._cold = data
+
+
+class ShardProcessor(StatefulProcessor):
+    """The step as a processor for transformWithState."""
+
+    def __init__(self, plan: ShardPlan) -> None:
+        self._step = ShardStep(plan)
+
+    def init(self, handle: StatefulProcessorHandle) -> None:
+        self._value = handle.getValueState("part", _STATE)
+        self._client: Any = handle._statefulProcessorApiClient
+        limit_state_calls(self._client)
+
+    def handleInputRows(  # noqa: N802
+        self,
+        key: Any,
+        rows: Iterator[Any],
+        timerValues: Any,  # noqa: ARG002, N803
+    ) -> Iterator[pd.DataFrame]:
+        yield self._step.run(int(key[0]), rows, _ValueParts(self._value, self._client, int(key[0])))
+
+
+class _ValueParts:
+    """`StateParts` in a value variable.
+
+    The JVM sets up each state variable again for every batch, which costs more than using it, and a map variable costs
+    twice as much as a value (ADR 9). Both parts therefore share one value variable. The hot part is stored under the
+    shard's grouping key, and the cold part under the key's bitwise complement, a negative number that no shard uses.
+    """
+
+    def __init__(self, value: ValueState, client: Any, key: int) -> None:
+        self._value, self._client, self._key = value, client, key
+        self.cold_digest = b""
+
+    def hot(self) -> bytes | None:
+        return self._read()
+
+    def cold(self) -> bytes | None:
+        with self._cold_key():
+            return self._read()
+
+    def save_hot(self, data: bytes) -> None:
+        self._value.update((data,))
+
+    def save_cold(self, data: bytes) -> None:
+        with self._cold_key():
+            self._value.update((data,))
+
+    def _read(self) -> bytes | None:
+        row = self._value.get()
+        return None if row is None else bytes(row[0])
+
+    @contextmanager
+    def _cold_key(self) -> Iterator[None]:
+        self._client.set_implicit_key((~self._key,))
+        try:
+            yield
+        finally:
+            self._client.set_implicit_key((self._key,))

@@ -1,0 +1,40 @@
+"""Installs other versions of pyspark into the cache. A process selects one with PYTHONPATH."""
+
+import fcntl
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from totalorder.jars import cache_dir
+
+DELTA = ("delta-spark==4.4.0", "importlib_metadata==8.7.1", "zipp==3.23.0")
+
+
+def has_delta(version: str) -> bool:
+    """Return whether the package delta-spark accepts this pyspark."""
+    return tuple(map(int, version.split("."))) <= (4, 2, 0)
+
+
+def installed(version: str) -> Path:
+    """Return the folder with this pyspark, and delta-spark if it fits. The first call also downloads the jars."""
+    folder = cache_dir() / "pyspark" / version
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (folder / "complete").exists():
+            pip = [sys.executable, "-m", "pip", "install", "-q", "--upgrade", "--no-deps", "--no-build-isolation"]
+            packages = (f"pyspark=={version}", *(DELTA if has_delta(version) else ()))
+            subprocess.run([*pip, "--target", folder, *packages], check=True)
+            (folder / "complete").touch()
+    jars = [sys.executable, "-m", "totalorder.jars", "spark"]
+    subprocess.run(jars, env=os.environ | {"PYTHONPATH": str(folder)}, check=True)
+    return folder
+
+
+def select(version: str, monkeypatch) -> Path:
+    """Make new processes use this pyspark, and return its spark-submit."""
+    folder = installed(version)
+    monkeypatch.setenv("PYTHONPATH", str(folder))
+    monkeypatch.setenv("SPARK_HOME", str(folder / "pyspark"))
+    return folder / "pyspark/bin/spark-submit"
