@@ -311,7 +311,7 @@ def test_deleted_receipts_topic_is_tolerated_and_recreated(
     with Sequencer(settings, spark=spark) as sequencer:
         kafka_admin.delete_topics([receipts])
         wait_until(lambda: receipts not in kafka_admin.list_topics(), "the topic deleted", bound_s=BOUND_S)
-        sequencer._look()
+        sequencer._check_topics()
         producer.send(topic, value=b"v").get(30)
         until_processed(sequencer, events=1)
     for _ in range(2):  # the second start finds it

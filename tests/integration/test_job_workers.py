@@ -23,7 +23,8 @@ from totalorder.broker import LocalBroker
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.streaming.checkpoint.directory import RECORD
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
-from totalorder.streaming.runner import READY, Sequencer
+from totalorder.streaming.driver.query_runner import READY
+from totalorder.streaming.runner import Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]
 AGAIN = "starting the query again"

@@ -3,6 +3,7 @@
 import errno
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from py4j.protocol import Py4JError
@@ -10,9 +11,9 @@ from structlog.testing import capture_logs
 
 from totalorder.config import make_settings
 from totalorder.errors import Error, SettingsError
-from totalorder.streaming import runner
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.files import LocalStore
+from totalorder.streaming.driver import query_runner
 from totalorder.streaming.query.plan import sink_options
 from totalorder.streaming.runner import Sequencer
 from totalorder.streaming.spark.worker_errors import error_from, explained
@@ -90,13 +91,13 @@ def begin(sequencer: Sequencer, monkeypatch: pytest.MonkeyPatch) -> Callable[[ty
     """Returns a function that makes the job start a query that fails with the given error."""
 
     def run(error: type[Exception]) -> None:
-        monkeypatch.setattr(runner, "start_query", lambda *_, **__: _raise(error))
-        sequencer._record = DomainRecord.begin(sequencer.settings, topics=[], own_ids={})
-        sequencer._store = LocalStore(Path(sequencer.settings.checkpoint_dir))
-        sequencer._written = None  # type: ignore[assignment]
+        monkeypatch.setattr(query_runner, "start_query", lambda *_, **__: _raise(error))
+        record = DomainRecord.begin(sequencer.settings, topics=[], own_ids={})
+        store = LocalStore(Path(sequencer.settings.checkpoint_dir))
+        sequencer._keeper = SimpleNamespace(record=record, store=store, written=None)  # type: ignore[assignment]
         sequencer._spark = object()  # type: ignore[assignment]
         with capture_logs():
-            sequencer._begin_query()
+            sequencer._start_query()
 
     return run
 
@@ -115,7 +116,7 @@ def test_a_query_that_cannot_be_started_is_explained_before_it_is_stopped(
 def test_workers_that_are_slow_to_be_warmed_are_waited_for(
     begin: Callable[[type[Exception]], None], sequencer: Sequencer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runner, "_REVIVAL_PAUSE_S", 0)
+    monkeypatch.setattr(query_runner, "_REVIVAL_PAUSE_S", 0)
     for _ in range(5):
         begin(NoWorker)
         assert not sequencer._is_running()
@@ -128,14 +129,14 @@ def test_unsupported_kafka_reader_settings_are_refused_before_startup(tmp_path: 
 
 
 def test_a_refused_login_restarts_the_query_only_after_a_batch(tmp_path, monkeypatch):
-    monkeypatch.setattr(runner, "_REVIVAL_PAUSE_S", 0)
+    monkeypatch.setattr(query_runner, "_REVIVAL_PAUSE_S", 0)
     job = Sequencer(make_settings(topics=("a",), checkpoint_dir=str(tmp_path)))
     text = "org.apache.kafka.common.errors.SaslAuthenticationException: Access denied"
     with pytest.raises(SettingsError, match="Access denied"):
-        job._revive_or_raise(error_from(text), text)
-    job._has_worked = True
+        job._runner.pause_or_raise(error_from(text), text)
+    job._runner._has_worked = True
     with capture_logs() as logs:
-        job._revive_or_raise(error_from(text), text)
+        job._runner.pause_or_raise(error_from(text), text)
     assert [line["event"] for line in logs] == ["starting the query again"]
 
 

@@ -7,7 +7,7 @@ from totalorder import wait_notice
 from totalorder.config import make_settings
 from totalorder.errors import BrokerUnavailable
 from totalorder.streaming.driver import topic_admin as topics
-from totalorder.streaming.runner import _few
+from totalorder.streaming.driver.record_keeper import first_names
 
 
 @pytest.mark.parametrize(("silence_s", "said"), [(0.1, 1), (30.0, 0)])
@@ -28,7 +28,7 @@ def test_an_absent_broker_is_named_while_it_is_waited_for(
 
 
 def test_a_log_line_names_the_first_of_many_topics() -> None:
-    assert _few({"b", "a"}) == ["a", "b"]
+    assert first_names({"b", "a"}) == ["a", "b"]
     names = [f"t{number:05}" for number in range(10_000)]
-    assert _few(names[:20]) == names[:20]
-    assert _few(names) == [*names[:20], "and 9,980 more"]
+    assert first_names(names[:20]) == names[:20]
+    assert first_names(names) == [*names[:20], "and 9,980 more"]

@@ -117,5 +117,5 @@ def test_event_numbers_are_distinct_over_partitions() -> None:
 
 
 def test_the_line_that_the_demo_waits_for_is_the_one_that_the_job_logs() -> None:
-    runner = pytest.importorskip("totalorder.streaming.runner")
+    runner = pytest.importorskip("totalorder.streaming.driver.query_runner")
     assert SEQUENCER_READY == runner.READY

@@ -11,7 +11,7 @@ from totalorder.config import make_settings
 from totalorder.errors import BrokerUnavailable, Error
 from totalorder.kafka import retry as patience
 from totalorder.kafka.retry import BrokerMonitor, RetryDeadline, retry_until
-from totalorder.streaming import runner
+from totalorder.streaming.driver import query_runner
 from totalorder.streaming.runner import Sequencer
 
 NO_WORKER = "org.apache.spark.SparkException: Python worker failed to connect back."
@@ -77,12 +77,12 @@ def test_request_is_retried_until_the_timeout_or_a_stop() -> None:
 def test_a_worker_that_a_busy_machine_keeps_from_answering_is_tried_more_than_three_times(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(runner, "_REVIVAL_PAUSE_S", 0)
+    monkeypatch.setattr(query_runner, "_REVIVAL_PAUSE_S", 0)
     sequencer = Sequencer(make_settings(topics=("a",), checkpoint_dir=str(tmp_path)))
     for _ in range(10):
-        sequencer._revive_or_raise(Error("no worker"), NO_WORKER)
+        sequencer._runner.pause_or_raise(Error("no worker"), NO_WORKER)
     with pytest.raises(Error, match="else"):
-        sequencer._revive_or_raise(Error("something else"), "something else")
-    sequencer._revivals.bound_s = -1
+        sequencer._runner.pause_or_raise(Error("something else"), "something else")
+    sequencer._runner._revivals.bound_s = -1
     with pytest.raises(Error, match="no worker"):
-        sequencer._revive_or_raise(Error("no worker"), NO_WORKER)
+        sequencer._runner.pause_or_raise(Error("no worker"), NO_WORKER)

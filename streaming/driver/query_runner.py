@@ -1,0 +1,190 @@
+"""Starts and stops the job's streaming query, and decides whether a failed query may restart."""
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from pyspark.sql import SparkSession
+from pyspark.sql.streaming.query import StreamingQuery
+from structlog.typing import FilteringBoundLogger
+
+from totalorder.config import Settings
+from totalorder.errors import Error
+from totalorder.kafka.retry import RetryDeadline
+from totalorder.sequencer.wire.signing import Signatures
+from totalorder.streaming.checkpoint.directory import (
+    QUERY,
+    logged_end,
+    read_seeds,
+)
+from totalorder.streaming.checkpoint.domain_record import DomainRecord
+from totalorder.streaming.checkpoint.files import FileStore, HadoopStore
+from totalorder.streaming.checkpoint.mailbox import SourceMailbox
+from totalorder.streaming.checkpoint.replay import EarlierOutput
+from totalorder.streaming.driver.record_keeper import RecordKeeper, first_names
+from totalorder.streaming.query.plan import start_query
+from totalorder.streaming.query.progress import BatchProgress, ProgressReader
+from totalorder.streaming.query.warmup import await_worker
+from totalorder.streaming.spark.watchdog import Watchdog
+from totalorder.streaming.spark.worker_errors import (
+    has_timed_out,
+    is_passing,
+    is_refused_for_now,
+    say_trace,
+)
+
+READY = "sequencer ready"
+"""The log event that announces that the job can process its first batch."""
+_READY_POLL_S = 0.02
+_BATCH_GRACE_S = 20.0
+_READY_TIMEOUT_S = 120.0
+_REVIVALS_S = 300.0
+"""How long the job keeps restarting a query that fails with transient errors and completes no batch."""
+_REVIVAL_PAUSE_S = 1.0
+
+
+def query_checkpoint(settings: Settings, store: FileStore) -> str:
+    """Returns the location of Spark's part of the checkpoint."""
+    if isinstance(store, HadoopStore):
+        return f"{store.root}/{QUERY}"
+    return str(Path(settings.checkpoint_dir).absolute() / QUERY)
+
+
+class QueryRunner:
+    """Runs one query at a time. `within` marks a blocking call to Spark for the watchdog.
+
+    Attributes:
+        query: The current query, if one was started and has not been stopped.
+        is_ready: Whether that query has finished its first trigger.
+    """
+
+    _spark: SparkSession
+    _keeper: RecordKeeper
+
+    def __init__(
+        self,
+        settings: Settings,
+        log: FilteringBoundLogger,
+        *,
+        stopping: threading.Event,
+        watchdog: Watchdog,
+        within: Callable[[str], contextlib.AbstractContextManager[None]],
+    ) -> None:
+        self.query: StreamingQuery | None = None
+        self.is_ready = False
+        self._settings = settings
+        self._log = log
+        self._stopping = stopping
+        self._watchdog = watchdog
+        self._within = within
+        self._mailbox: SourceMailbox | None = None
+        self._progress: ProgressReader | None = None
+        self._has_worked = self._sink_timed_out = False
+        self._revivals = RetryDeadline(_REVIVALS_S, apart_s=_REVIVALS_S)
+
+    def reset(self) -> None:
+        """Discards a query that has ended."""
+        self.query, self.is_ready = None, False
+        self.remove_mailbox()
+
+    def start(self, spark: SparkSession, keeper: RecordKeeper, signatures: Signatures | None) -> None:
+        """Starts the query and waits until it is ready, unless a stop was requested."""
+        if self._stopping.is_set():
+            return
+        self._spark, self._keeper = spark, keeper
+        self._mailbox = SourceMailbox.make()
+        self._mailbox.tell(keeper.record)
+        self._mailbox.give_logged_end(logged_end(keeper.store, self._settings.checkpoint_dir))
+        self._mailbox.give_seeds(read_seeds(keeper.store, keeper.record, self._settings.checkpoint_dir))
+        with self._within("query start-up"):
+            self.query = start_query(
+                spark,
+                self._settings,
+                keeper.record,
+                handover=self._mailbox,
+                earlier=EarlierOutput(at_start=keeper.written, settings=self._settings),
+                signatures=signatures,
+                checkpoint=query_checkpoint(self._settings, keeper.store),
+                is_link_slow=self._sink_timed_out,
+            )
+        self._progress = ProgressReader(self.query, self._mailbox.looks)
+        self._await_ready(self.query)
+
+    def check_ready(self, query: StreamingQuery) -> bool:
+        """Returns whether the first trigger has finished and a Python worker has responded.
+
+        In a new domain the first trigger runs an empty batch, which also warms up Spark.
+        """
+        if not self.is_ready and query.isActive and self._is_first_trigger_over(query):
+            if self._keeper.record.operator == "transformWithState":
+                with self._within("query start-up"):
+                    await_worker(self._spark, query)
+            self.is_ready = True
+            topics = first_names(self._keeper.record.event_topics)
+            hint = "the first batch takes a few more seconds, or up to a minute on a busy machine"
+            self._log.info(READY, topics=topics, checkpoint=self._settings.checkpoint_dir, then=hint)
+        return self.is_ready
+
+    def finished_batches(self) -> Iterator[BatchProgress]:
+        """Yields the progress since the last call. Any progress resets the deadline for restarts."""
+        if self._progress is None:
+            return
+        for batch in self._progress.read():
+            self._revivals.end()
+            self._has_worked |= batch.figures["is_batch"]
+            yield batch
+
+    def update_record(self, record: DomainRecord) -> None:
+        """Passes a saved record to the source, if there is one."""
+        if self._mailbox is not None:
+            self._mailbox.tell(record)
+
+    def take_topics_changed(self) -> bool:
+        """Returns whether the source has reported a topic change since the last call."""
+        return self._mailbox is not None and self._mailbox.take_topics_changed()
+
+    def pause_or_raise(self, error: Error, text: str) -> None:
+        """Pauses and returns if the query may be restarted, otherwise raises `error`. `text` is Spark's message."""
+        self._watchdog.require_movement()
+        self._sink_timed_out |= has_timed_out(text)
+        is_transient = is_passing(text) or is_refused_for_now(text, has_worked=self._has_worked)
+        if is_transient and self._revivals.bears(time.monotonic()):
+            left_s = round(self._revivals.left_s)
+            self._log.warning("starting the query again", reason=error.what, gives_up_in_s=left_s)
+            self._stopping.wait(_REVIVAL_PAUSE_S)
+            return
+        say_trace(self._log, text)
+        raise error
+
+    def stop(self) -> None:
+        """Waits for the current batch, then stops the query. A slow batch is aborted and runs again later."""
+        query = self.query
+        if query is None:
+            return
+        deadline = time.monotonic() + _BATCH_GRACE_S
+        while query.isActive and query.status["isTriggerActive"] and time.monotonic() < deadline:
+            time.sleep(0.005)
+        query.stop()
+        self.query = None
+
+    def remove_mailbox(self) -> None:
+        """Deletes the files that the driver shares with the source."""
+        if self._mailbox is not None:
+            self._mailbox.remove()
+            self._mailbox = None
+
+    def _await_ready(self, query: StreamingQuery) -> None:
+        """Waits until the query is ready or has ended, a stop is requested, or the timeout expires."""
+        deadline = time.monotonic() + _READY_TIMEOUT_S
+        while not self.check_ready(query) and query.isActive and not self._stopping.wait(_READY_POLL_S):
+            self._watchdog.require_movement()
+            if time.monotonic() > deadline:
+                self._log.warning("the first batch is slow", waited_s=_READY_TIMEOUT_S)
+                return
+
+    def _is_first_trigger_over(self, query: StreamingQuery) -> bool:
+        """Returns whether the first trigger has finished, with or without a batch."""
+        assert self._mailbox is not None
+        return query.lastProgress is not None or self._mailbox.is_first_trigger_over

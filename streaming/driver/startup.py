@@ -1,0 +1,139 @@
+"""Prepares a domain for the job: runs the preflight checks, creates its topics and claims it."""
+
+import contextlib
+from dataclasses import replace
+
+from structlog.typing import FilteringBoundLogger
+
+from totalorder.config import Settings
+from totalorder.errors import PreflightFailed
+from totalorder.sequencer.wire.signing import Signatures
+from totalorder.streaming.checkpoint.directory import (
+    RECORD,
+    CheckpointFacts,
+    read_checkpoint,
+)
+from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION, DomainRecord
+from totalorder.streaming.checkpoint.output_tail import read_written
+from totalorder.streaming.driver import claims, log_reader, preflight
+from totalorder.streaming.driver.claims import FirstClaim
+from totalorder.streaming.driver.preflight import Facts
+from totalorder.streaming.driver.record_keeper import RecordKeeper
+from totalorder.streaming.query.operators import choose_operator
+
+
+class Startup:
+    """The steps before the query starts. `run` can be retried if Kafka was unreachable."""
+
+    def __init__(
+        self, settings: Settings, log: FilteringBoundLogger, keeper: RecordKeeper, signatures: Signatures | None
+    ) -> None:
+        self._settings = settings
+        self._log = log
+        self._keeper = keeper
+        self._store = keeper.store
+        self._topics = keeper.topics
+        self._signatures = signatures
+
+    def run(self) -> None:
+        """Runs the checks, creates the domain's topics and writes its record. Initializes the keeper."""
+        settings = self._settings
+        checkpoint = read_checkpoint(self._store, settings.checkpoint_dir)
+        record, facts = checkpoint.record, self._checked_facts(checkpoint)
+        operator = choose_operator(record.operator if record and checkpoint.planned >= 0 else None)
+        if record is None:
+            facts = self._with_own_topics(facts)
+        fit, unfit = preflight.fit(settings, facts)
+        self._keeper.log_rejected({name: (facts.topics[name].topic_id, problems) for name, problems in unfit.items()})
+        if record is None:
+            record = self._create_domain(facts)
+        else:
+            self._require_same_verdicts(record, facts)
+            record = self._claimed(record, facts)
+            self._topics.create(
+                own for own in preflight.missing_own(settings, facts) if own.name not in record.topic_ids
+            )
+            record = self._keeper.without_deleted(
+                record, {name: topic.topic_id for name, topic in facts.topics.items()}
+            )
+            record = self._keeper.without_lost(record, facts.topics, checkpoint, facts.written)
+            record = self._keeper.admit(record, {name: facts.topics[name].topic_id for name in fit})
+        if record.operator != operator:
+            record = replace(record, operator=operator)
+            self._store.write(RECORD, record.encode())
+        self._topics.log_warnings()
+        self._keeper.record, self._keeper.written = record, facts.written
+
+    def _checked_facts(self, checkpoint: CheckpointFacts) -> Facts:
+        """Collects the current facts. Raises PreflightFailed if they do not allow the job to run."""
+        settings, record = self._settings, checkpoint.record
+        names = settings.own_topics.own() | set(settings.topics) | self._topics.selected_ids().keys()
+        found = self._topics.facts(names | (record.topic_ids.keys() if record else set()))
+        claim = None
+        if (record is None or record.claim is None) and settings.own_topics.control in found:
+            claim = claims.first_claim(settings, record.incarnation if record else FIRST_INCARNATION)
+        facts = Facts(
+            topics=found,
+            checkpoint=checkpoint,
+            written=read_written(settings, {name: len(topic.latest) for name, topic in found.items()}),
+            claim=claim,
+            successor=self._successor(checkpoint) if settings.own_topics.control in found else None,
+            there=() if found.keys() >= set(settings.topics) else self._topics.names(),
+        )
+        preflight.check(settings, facts)
+        return facts
+
+    def _require_same_verdicts(self, record: DomainRecord, facts: Facts) -> None:
+        """Raises StateError if the current keys would change a response that a replayed batch has already written."""
+        settings = self._settings
+        reached, control = facts.checkpoint.next_offsets, preflight.control_of(settings, record)
+        if facts.written.answers_are_past(reached, control):
+            verdicts = log_reader.verdicts(settings, log_reader.written_ranges(settings))
+            with contextlib.closing(log_reader.requests(settings, reached.get(control, 0))) as requests:
+                verdicts.require_same(requests, self._signatures)
+
+    def _successor(self, checkpoint: CheckpointFacts) -> FirstClaim | None:
+        """Returns the claim of a checkpoint that took over the domain, if the unread control records contain one."""
+        if checkpoint.record is None:
+            return None
+        reached = checkpoint.next_offsets.get(preflight.control_of(self._settings, checkpoint.record), 0)
+        return claims.successor(self._settings, checkpoint.record, reached)
+
+    def _with_own_topics(self, facts: Facts) -> Facts:
+        """Creates the domain's missing topics and returns the updated facts.
+
+        The checks run again because another sequencer may have just created the topics with different settings.
+        """
+        missing = preflight.missing_own(self._settings, facts)
+        if not missing:
+            return facts
+        self._topics.create(missing)
+        self._log.info("topics created", topics=[topic.name for topic in missing])
+        return self._checked_facts(facts.checkpoint)
+
+    def _create_domain(self, facts: Facts) -> DomainRecord:
+        settings = self._settings
+        known = settings.own_topics.own() - settings.own_topics.replaceable()
+        ids = {name: topic.topic_id for name, topic in facts.topics.items() if name in known}
+        record = DomainRecord.begin(settings, topics=preflight.first_topics(settings, facts), own_ids=ids)
+        try:
+            claimed = self._claimed(record, facts)
+        except PreflightFailed:
+            if self._store.read(RECORD) == record.encode():
+                self._store.remove(RECORD)
+            raise
+        self._log.info("domain begins", claim=claimed.claim)
+        return claimed
+
+    def _claimed(self, record: DomainRecord, facts: Facts) -> DomainRecord:
+        """Claims the domain and returns the record with the claim. Raises PreflightFailed if it has another owner.
+
+        The record is written first, because a claim without a record would reserve the domain for no checkpoint.
+        """
+        if record.claim is not None:
+            return record
+        self._store.write(RECORD, record.encode())
+        first = facts.claim or claims.hold(self._settings, record)
+        record = replace(record, claim=first.offset)
+        self._store.write(RECORD, record.encode())
+        return record
