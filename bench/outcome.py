@@ -47,10 +47,14 @@ def write_text(path: Path, text: str) -> Path:
     return path
 
 
+def write_json(path: Path, data: Mapping[str, Any]) -> Path:
+    """Writes a benchmark's data and returns the path."""
+    return write_text(path, json.dumps(data, indent=1))
+
+
 def write_page(out: Path, name: str, data: Mapping[str, Any], page: str) -> list[Path]:
     """Writes a benchmark's Markdown page and JSON data to `out`."""
-    texts = {f"{name}.json": json.dumps(data, indent=1), f"{name}.md": page}
-    return [write_text(out / file, text) for file, text in texts.items()]
+    return [write_json(out / f"{name}.json", data), write_text(out / f"{name}.md", page)]
 
 
 @dataclass(frozen=True, kw_only=True)

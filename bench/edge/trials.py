@@ -9,8 +9,8 @@ from random import Random
 
 import numpy as np
 
-from totalorder.bench.edge.usage import CpuMeter, resident_mb
 from totalorder.bench.peers.nats import NatsServer
+from totalorder.bench.usage import CpuMeter, resident_mb
 from totalorder.demo.processes import Process, Processes
 from totalorder.edge.demo.check import check, first_deliveries
 from totalorder.edge.demo.cluster import MEMBER_PROGRAM, TIMEOUT_S, Cluster

@@ -1,6 +1,5 @@
 """Runs the experiments and compares them with the statements in the paper's text."""
 
-import json
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -9,7 +8,7 @@ import numpy as np
 from totalorder.bench.epto.figures import Curve, Figures, of, run_figures
 from totalorder.bench.epto.plots import draw
 from totalorder.bench.epto.scenario import ROUND_TICKS, Algorithm, any_hole_bound, hole_bound
-from totalorder.bench.outcome import Outcome, Request, Table, write_text
+from totalorder.bench.outcome import Outcome, Request, Table, write_json
 
 _ROUND_MS = 20
 """The length of an edge group's round."""
@@ -26,7 +25,7 @@ def run(request: Request) -> Outcome:
     data = {"3": bounds, **{name: [curve.result.summary() for curve in curves] for name, curves in figures.items()}}
 
     def write() -> list[Path]:
-        return [*draw(figures, request.out), write_text(request.out / "epto.json", json.dumps(data, indent=1))]
+        return [*draw(figures, request.out), write_json(request.out / "epto.json", data)]
 
     details = [_details(name, curves) for name, curves in figures.items() if name != "hold"]
     return Outcome(data=data, tables=[*details, _hold(figures["hold"]), _comparison(figures)], write=write)

@@ -19,6 +19,7 @@ from totalorder.bench.export import copiers
 from totalorder.bench.live.cluster import Cluster
 from totalorder.bench.live.load import READY_TIMEOUT_S, Receiver, Worker, fill, publish_paced
 from totalorder.bench.outcome import Outcome, Request, Size, Table
+from totalorder.bench.usage import cpu_seconds
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python import clients
 from totalorder.subscriber import Reader
@@ -109,7 +110,7 @@ def _copy(cluster: Cluster, process: psutil.Process, targets: Sequence[str], eve
                 logs = "\n".join(path.read_text()[-2_000:] for path in cluster.folder.glob("*.log"))
                 raise Error(f"The process that writes {targets[0]} has ended:\n{logs}")
             copied = sum(end.offset for end in admin.list_partition_offsets(places).values())
-            samples.append((time.monotonic(), copied, sum(process.cpu_times()[:2]), process.memory_info().rss / 1e6))
+            samples.append((time.monotonic(), copied, cpu_seconds(process), process.memory_info().rss / 1e6))
             return bool(copied >= events)
 
         _wait(is_done, f"copying to {targets[0]}")

@@ -4,7 +4,6 @@ Timestamp size is computed from the subscriptions, and the traffic between the p
 Latency and throughput are measured on the real job.
 """
 
-import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -15,7 +14,7 @@ from totalorder.bench.figures.page import page
 from totalorder.bench.figures.panels import draw_all
 from totalorder.bench.figures.paper import SERVERS, Forwarded, forwarded_by_site
 from totalorder.bench.figures.size import TimestampSize, timestamp_sizes
-from totalorder.bench.outcome import Outcome, Request, Say, Size, Table, write_text
+from totalorder.bench.outcome import Outcome, Request, Say, Size, Table, write_json, write_text
 from totalorder.bench.workload import SHAPES, Workload
 
 TOPICS = 1_000
@@ -110,8 +109,8 @@ def run(request: Request) -> Outcome:
     shown = tables(data)
 
     def write() -> list[Path]:
-        texts = {"figures.json": json.dumps(data, indent=1), "index.md": page(shown)}
-        return [*draw_all(request.out, data), *(write_text(request.out / name, text) for name, text in texts.items())]
+        out, text = request.out, page(shown)
+        return [*draw_all(out, data), write_json(out / "figures.json", data), write_text(out / "index.md", text)]
 
     return Outcome(data=data, tables=shown, write=write)
 

@@ -21,6 +21,7 @@ from totalorder.bench.rates.deployment import Deployment, deployed
 from totalorder.bench.rates.producer import JavaProducer
 from totalorder.bench.rates.ramp import arrivals
 from totalorder.bench.rates.readers import receive
+from totalorder.bench.usage import cpu_seconds
 from totalorder.demo.processes import Process
 from totalorder.errors import Error
 from totalorder.java import SHORT_RUN
@@ -176,7 +177,7 @@ class _Run:
 
 
 def _cpu_s(family: Iterable[Any]) -> float:
-    return float(sum(sum(process.cpu_times()[:2]) for process in family if process.is_running()))
+    return float(sum(cpu_seconds(process) for process in family if process.is_running()))
 
 
 def longest_pause_s(rows: Floats, started: float) -> float:

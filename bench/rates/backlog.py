@@ -14,7 +14,8 @@ from totalorder.bench.outcome import Say
 from totalorder.bench.rates.deployment import Deployment
 from totalorder.bench.rates.plan import SPARSE_PARTITIONS, Plan
 from totalorder.bench.rates.producer import JavaProducer
-from totalorder.bench.rates.readers import SUBSCRIBING, Cost, Reading, peak_mb, read_backlog
+from totalorder.bench.rates.readers import SUBSCRIBING, Cost, Reading, read_backlog
+from totalorder.bench.usage import cpu_seconds, peak_mb
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python.clients import admin
 
@@ -68,9 +69,9 @@ def _read(deployment: Deployment, reading: Reading) -> Cost:
 def _export(deployment: Deployment, reading: Reading) -> Cost:
     with deployment.exporting(reading) as (process, target):
         usage = psutil.Process(process.pid)
-        started, cpu_s = time.monotonic(), sum(usage.cpu_times()[:2])
+        started, cpu_s = time.monotonic(), cpu_seconds(usage)
         _wait_until_written(deployment, target)
-        cpu_s, seconds = sum(usage.cpu_times()[:2]) - cpu_s, time.monotonic() - started
+        cpu_s, seconds = cpu_seconds(usage) - cpu_s, time.monotonic() - started
         return replace(_read(deployment, target), cpu_s=cpu_s, seconds=seconds, peak_mb=peak_mb(process.pid))
 
 

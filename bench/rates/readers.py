@@ -6,7 +6,6 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass, replace
 from itertools import islice
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -16,6 +15,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 from totalorder import Reader, Subscriber
 from totalorder.bench.live.load import READY_TIMEOUT_S, note_arrivals
 from totalorder.bench.rates.producer import VALUE
+from totalorder.bench.usage import peak_mb
 
 Read = Callable[[], Sequence[Any]]
 """Returns the next values, or none after a short wait."""
@@ -188,8 +188,3 @@ def _warm_up(reading: Reading) -> None:
         time.sleep(_IDLE_S)
         if time.process_time() - cpu_s < _IDLE_S * _IDLE_SHARE:
             return
-
-
-def peak_mb(pid: int | str = "self") -> float:
-    """Returns the highest resident size that a process has had. `getrusage` would include its parent's."""
-    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1_024 / 1e6

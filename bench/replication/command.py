@@ -1,11 +1,10 @@
 """`totalorder bench replication`: runs the experiments and presents them."""
 
-import json
 from collections.abc import Mapping, Sequence
 from math import isnan
 from pathlib import Path
 
-from totalorder.bench.outcome import Outcome, Request, Table, write_text
+from totalorder.bench.outcome import Outcome, Request, Table, write_json
 from totalorder.bench.replication import experiments, published
 from totalorder.bench.replication.experiments import FREE_INDEX, INCREMENTAL, PRODUCT, mean
 from totalorder.bench.replication.metrics import Metrics
@@ -35,7 +34,7 @@ def run(request: Request) -> Outcome:
         from totalorder.bench.replication import plots
 
         return [
-            write_text(request.out / "replication.json", json.dumps(data, indent=1)),
+            write_json(request.out / "replication.json", data),
             plots.failover(request.out / "replication-failover.png", found),
             plots.balancing(request.out / "replication-balancing.png", found),
         ]

@@ -1,13 +1,12 @@
 """`totalorder bench scribe`: runs the simulations and presents them."""
 
-import json
 from collections.abc import Mapping
 from math import ceil, log
 from pathlib import Path
 
 import numpy as np
 
-from totalorder.bench.outcome import Outcome, Request, Table, write_text
+from totalorder.bench.outcome import Outcome, Request, Table, write_json
 from totalorder.bench.scribe import published
 from totalorder.bench.scribe.joins import JoinedNetwork
 from totalorder.bench.scribe.overlay import Overlay
@@ -84,8 +83,7 @@ def run(request: Request) -> Outcome:
     def write() -> list[Path]:
         from totalorder.bench.scribe.plots import plot
 
-        text = json.dumps(data, indent=1)
-        return [write_text(request.out / "scribe.json", text), plot(request.out / "scribe.png", lookups, costs)]
+        return [write_json(request.out / "scribe.json", data), plot(request.out / "scribe.png", lookups, costs)]
 
     trees_table = Table(
         title=f"{sizes[-1]:,} nodes in {len(costs.rad):,} groups, on {len(costs.stress):,} links. "

@@ -1,11 +1,10 @@
 """Runs the simulations and compares them with the statements in the paper's text."""
 
-import json
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
-from totalorder.bench.outcome import Outcome, Request, Table, write_text
+from totalorder.bench.outcome import Outcome, Request, Table, write_json
 from totalorder.bench.sites.chain import run_chain
 from totalorder.bench.sites.deployment import Deployment, Result
 from totalorder.bench.sites.merge import run_merge
@@ -43,7 +42,7 @@ def run(request: Request) -> Outcome:
 
     def write() -> list[Path]:
         image = draw(by_rate, by_size, _RATE, request.out / "sites.png")
-        return [image, write_text(request.out / "sites.json", json.dumps(data, indent=1))]
+        return [image, write_json(request.out / "sites.json", data)]
 
     return Outcome(data=data, tables=[_comparison(by_rate, by_size, sizes[-1])], write=write)
 

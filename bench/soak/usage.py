@@ -12,6 +12,8 @@ from pathlib import Path
 
 import psutil
 
+from totalorder.bench.usage import cpu_seconds
+
 MB = 1e6
 
 
@@ -33,7 +35,7 @@ def usage_of(pid: int) -> dict[str, float]:
                 found["python_mb"] += memory.uss + memory.swap
             found["files"] += process.num_fds()
             found["threads"] += process.num_threads()
-            found["cpu_s"] += sum(process.cpu_times()[:4])
+            found["cpu_s"] += cpu_seconds(process, children=True)
     return {name: round(value / MB if name.endswith("_mb") else value, 2) for name, value in found.items()}
 
 

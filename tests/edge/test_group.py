@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import functools
-import inspect
 import shutil
 import socket
 import sqlite3
@@ -11,6 +10,7 @@ import time
 
 import pytest
 from harness.small_disk import Full, NotMounted, small_disk
+from waiting import async_wait_until
 
 from totalorder import errors
 from totalorder.edge import EdgeGroup, Faults, Missed, Place, generate_key, node
@@ -48,11 +48,6 @@ async def take(group, count, *, ack=True):
     if ack:
         await group.ack(items[-1])
     return items
-
-
-async def until(condition):
-    while not (await result if inspect.isawaitable(result := condition()) else result):
-        await asyncio.sleep(0.01)
 
 
 async def status_until(group, condition):
@@ -130,7 +125,7 @@ async def test_events_that_all_journals_deleted_are_reported_as_missed(member):
             with contextlib.suppress(errors.EventsLost):  # Trimming overtook this very replay.
                 return [event async for event in a.replay()] == []
 
-        await until(trimmed)
+        await async_wait_until(trimmed, "trimming", bound_s=120)
         with pytest.raises(errors.EventsLost, match="Cannot replay"):
             await anext(a.replay(after=old[0]))
         await a.publish("t", b"new")
@@ -164,7 +159,9 @@ async def test_steady_trimming_does_not_overtake_a_replay_from_the_oldest_event(
         async for event in a.replay():
             if not replayed:
                 start = a._node.member.state.round
-                await until(lambda start=start: a._node.member.state.round > start + 100)
+                await async_wait_until(
+                    lambda start=start: a._node.member.state.round > start + 100, "100 more rounds", bound_s=120
+                )
             replayed.append(event.place)
         assert replayed == places[600 - len(replayed) :]
 
@@ -221,10 +218,14 @@ async def test_a_wrong_key_is_reported_on_both_sides_and_can_be_fixed_while_runn
     file.write_text(generate_key())
     async with member("a") as a, member("b", a, key=file) as b:
         await b.publish("t", b"alone")
-        await until(lambda: "No other member responds" in caplog.text and "Datagram rejected" in caplog.text)
+        await async_wait_until(
+            lambda: "No other member responds" in caplog.text and "Datagram rejected" in caplog.text,
+            "both warnings",
+            bound_s=120,
+        )
         assert (await a.status())["datagrams"]["sent"] == 0
         file.write_text("half a ke")
-        await until(lambda: "keeps its current keys" in caplog.text)
+        await async_wait_until(lambda: "keeps its current keys" in caplog.text, "the warning about keys", bound_s=120)
         file.write_text(KEY)
         assert values(await take(a, 1)) == [b"alone"]
 
@@ -398,7 +399,9 @@ async def test_a_step_of_the_clock_does_not_affect_health_or_metrics(member, tmp
     async with member("a"):
         monkeypatch.setattr(time, "time", lambda: real() + step_s)
         assert running.health().state == "ok"
-        await until(lambda: abs(read_status(tmp_path / "a")["time"] - time.time()) < 600)
+        await async_wait_until(
+            lambda: abs(read_status(tmp_path / "a")["time"] - time.time()) < 600, "a current status", bound_s=120
+        )
         assert (running.health().state, bool(list(running.collect()))) == ("ok", True)
     monkeypatch.setattr(time, "time", lambda: real() + 2 * step_s)
     assert metrics().health().state == "starting", "an earlier process wrote this status"

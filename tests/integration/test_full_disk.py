@@ -9,7 +9,7 @@ from harness.small_disk import Full, NotMounted, small_disk
 from harness.spark_job import by_engine, read_log
 from harness.spark_shared import settings_for
 from pyspark.sql import SparkSession
-from waiting import wait_until
+from waiting import wait_for_events, wait_until
 
 from totalorder.broker import LocalBroker
 from totalorder.config import Settings
@@ -39,11 +39,6 @@ def publish(servers: str, topics: tuple[str, ...], count: int) -> None:
         for number in range(count):
             producer.send(topics[number % len(topics)], value=b"%d" % number)
         producer.flush(60)
-
-
-def until(job: Sequencer, events: int) -> None:
-    wait_until(lambda: job.wait(0) or job.processed.events >= events, f"{events} events", bound_s=BOUND_S)
-    assert not job.wait(0)
 
 
 def until_on_full_disk(full: Full, what: str, condition: Callable[[], bool]) -> None:
@@ -83,7 +78,7 @@ def test_full_checkpoint_disk_stops_the_job_and_a_restart_continues_the_order(
 
     with Sequencer(settings, spark=spark) as job:
         publish(servers, topics, 10)
-        until(job, 10)
+        wait_for_events(job, 10)
         with Full(disk) as full:
             publish(servers, topics, 10)
             with pytest.raises(Error, match="Disk is full") as told:
@@ -112,7 +107,7 @@ def test_full_broker_disk_is_an_outage_until_space_is_freed(
         settings = settings_for(unique_name("full"), servers, tmp_path / "checkpoint", topics=("a",))
         with Sequencer(settings, spark=spark) as job, kafka_clients.producer(servers) as producer:
             producer.send("a", value=b"before").get(60)
-            until(job, 1)
+            wait_for_events(job, 1)
             with Full(disk) as full:
                 late = producer.send("a", value=b"on a full disk")
                 until_on_full_disk(full, "Kafka has ended itself", lambda: not broker.running)
@@ -122,5 +117,5 @@ def test_full_broker_disk_is_an_outage_until_space_is_freed(
             broker.start()
             late.get(60)
             producer.send("a", value=b"behind").get(60)
-            until(job, 3)
+            wait_for_events(job, 3)
         check(settings, 3)

@@ -9,7 +9,7 @@ from harness.frozen_broker import frozen
 from harness.spark_shared import settings_for
 from pyspark.sql import SparkSession
 from structlog.testing import capture_logs
-from waiting import wait_until
+from waiting import wait_for_job
 
 from totalorder.broker import LocalBroker
 from totalorder.errors import BrokerUnavailable
@@ -35,11 +35,11 @@ def test_frozen_broker_is_tolerated_and_logged(
         settings = settings_for(unique_name("frozen"), broker.bootstrap_servers, tmp_path, **more)
         with Sequencer(settings, spark=spark) as sequencer, capture_logs() as logs:
             with frozen(broker):
-                until(sequencer, lambda: sequencer.broker_is_away)
-            until(sequencer, lambda: not sequencer.broker_is_away)
+                wait_for_job(sequencer, lambda: sequencer.broker_is_away, "the outage is noticed")
+            wait_for_job(sequencer, lambda: not sequencer.broker_is_away, "the outage is over")
             with kafka_clients.producer(broker.bootstrap_servers) as producer:
                 producer.send("a", value=b"after").get(60)
-            until(sequencer, lambda: sequencer.processed.events == 1)
+            wait_for_job(sequencer, lambda: sequencer.processed.events == 1, "one event")
         begins, *_, ends = [line for line in logs if line["event"].startswith("the broker")]
         assert (begins["event"], begins["gives_up_in_s"]) == ("the broker does not answer", 60)
         assert "did not answer in time" in begins["reason"]
@@ -62,7 +62,7 @@ def test_lineage_retries_an_unresponsive_broker(
     with kafka_clients.producer(broker.bootstrap_servers) as producer:
         producer.send(topic, value=b"v").get(60)
     with Sequencer(settings_for(domain, broker.bootstrap_servers, tmp_path / "c", topics=(topic,)), spark=spark) as job:
-        until(job, lambda: job.processed.events == 1)
+        wait_for_job(job, lambda: job.processed.events == 1, "one event")
     facts, asked = TopicAdmin.facts, count()
 
     def every_other(topics: TopicAdmin, names: Iterable[str]) -> dict[str, TopicFacts]:
@@ -76,9 +76,3 @@ def test_lineage_retries_an_unresponsive_broker(
         assert lineage.wait(BOUND_S)
         assert lineage.written.events == 1
     assert next(asked) == 8, "at start-up, after Spark starts, and before and after reading events"
-
-
-def until(sequencer: Sequencer, condition: Callable[[], bool]) -> None:
-    """Wait for a condition, and raise the job's error if it fails."""
-    wait_until(lambda: sequencer.wait(0) or condition(), "the job reacts to the broker's state", bound_s=BOUND_S)
-    assert not sequencer.wait(0)

@@ -17,7 +17,7 @@ from harness.spark_shared import settings_for
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
 from structlog.testing import capture_logs
-from waiting import wait_until
+from waiting import wait_for_events
 
 from totalorder.broker import LocalBroker
 from totalorder.kafka.kafka_python import clients as kafka_clients
@@ -30,7 +30,6 @@ pytestmark = [pytest.mark.broker, pytest.mark.spark]
 AGAIN = "starting the query again"
 SOURCE = "python_streaming_source_runner"
 DAEMON = "totalorder.streaming.daemon"
-BOUND_S = 150.0
 # Spark gives a worker 10 s to start. The first query's state worker exceeds that once.
 SLOW_ONCE = """#!/bin/sh
 case "$*" in
@@ -108,8 +107,7 @@ def test_job_survives_a_killed_python_process(
             producer.flush(60)
 
     def until(job: Sequencer, events: int) -> None:
-        wait_until(lambda: job.wait(0) or job.processed.events >= events, f"{events} events", bound_s=BOUND_S)
-        assert not job.wait(0)
+        wait_for_events(job, events)
         assert job.processed.events == events
 
     with Sequencer(settings, spark=spark) as job, capture_logs() as logs:

@@ -16,7 +16,7 @@ from harness.spark_process import SequencerProcess
 from harness.spark_shared import settings_for
 from pyspark.sql import SparkSession
 from structlog.testing import capture_logs
-from waiting import is_alive, wait_until
+from waiting import is_alive, wait_for_job, wait_until
 
 from totalorder.broker import LocalBroker
 from totalorder.errors import Error
@@ -58,11 +58,6 @@ def words(logs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     return [line for line in logs if line["event"] in (STANDS, GOES_ON)]
 
 
-def until(job: Sequencer, condition: Callable[[], bool], what: str) -> None:
-    wait_until(lambda: job.wait(0) or condition(), what, bound_s=BOUND_S)
-    assert not job.wait(0)
-
-
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "step"),
@@ -89,13 +84,13 @@ def test_suspended_python_process_is_logged_and_ends_the_job_at_the_timeout(
         job.start()
         try:
             publish(broker, topic, 10)
-            until(job, lambda: job.processed.events == 10, "ten events")
+            wait_for_job(job, lambda: job.processed.events == 10, "ten events")
             stopped = stop(name)
             publish(broker, topic, 10)
-            until(job, lambda: bool(words(logs)), "the stall is logged")
+            wait_for_job(job, lambda: bool(words(logs)), "the stall is logged")
             for pid in stopped:
                 os.kill(pid, signal.SIGCONT)
-            until(job, lambda: job.processed.events == 20, "the job resumes")
+            wait_for_job(job, lambda: job.processed.events == 20, "the job resumes")
             wait_until(lambda: job.stands_still_s == 0, "the stall is over", bound_s=BOUND_S)
             stopped = stop(name)
             publish(broker, topic, 10)
@@ -115,7 +110,7 @@ def test_suspended_python_process_is_logged_and_ends_the_job_at_the_timeout(
     assert max(line.get("stood_s", 0) for line in logs if line["event"] == "batches") >= 4
     wait_until(lambda: not any(is_alive(pid) for pid in stopped), "stopped processes exit", bound_s=BOUND_S)
     with Sequencer(settings, spark=spark) as again:
-        until(again, lambda: again.processed.events >= 10, "the batch runs again")
+        wait_for_job(again, lambda: again.processed.events >= 10, "the batch runs again")
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,13 @@
 """Waiting for a condition, with a bound."""
 
+import asyncio
+import inspect
 import time
 from collections.abc import Callable
+from typing import Any
 
 BOUND_S = 30.0
+JOB_BOUND_S = 150.0
 _PAUSE_S = 0.02
 
 
@@ -13,6 +17,25 @@ def wait_until(condition: Callable[[], bool], what: str, *, bound_s: float = BOU
     while not condition():
         assert time.monotonic() < deadline, f"not within {bound_s:g} s: {what}"
         time.sleep(_PAUSE_S)
+
+
+async def async_wait_until(condition: Callable[[], Any], what: str, *, bound_s: float = BOUND_S) -> None:
+    """Like `wait_until`, in an event loop. `condition` may return an awaitable."""
+    deadline = time.monotonic() + bound_s
+    while not (await result if inspect.isawaitable(result := condition()) else result):
+        assert time.monotonic() < deadline, f"not within {bound_s:g} s: {what}"
+        await asyncio.sleep(0.01)
+
+
+def wait_for_job(job: Any, condition: Callable[[], bool], what: str) -> None:
+    """Wait for a condition while a `Sequencer` runs. Fail as soon as the job ends, with its error if it has one."""
+    wait_until(lambda: job.wait(0) or condition(), what, bound_s=JOB_BOUND_S)
+    assert not job.wait(0)
+
+
+def wait_for_events(job: Any, events: int) -> None:
+    """Wait until a `Sequencer` has stamped at least this many events."""
+    wait_for_job(job, lambda: job.processed.events >= events, f"{events} events")
 
 
 def is_alive(pid: int) -> bool:

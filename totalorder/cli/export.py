@@ -20,7 +20,7 @@ from totalorder.cli.jobs.options import (
     command_of,
     given_flags,
 )
-from totalorder.cli.options import collecting_rarely, kafka_settings, pairs, stopping_on_signals
+from totalorder.cli.options import collecting_rarely, kafka_settings, logging_to, pairs, stopping_on_signals
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -213,11 +213,7 @@ def _logging(log_format: str) -> Iterator[None]:
     configure_logging(log_format)
     with ExitStack() as stack:
         for name in ("totalorder.cdc", "totalorder.export", "totalorder.subscriber"):
-            log, handler = logging.getLogger(name), _Forward()
-            stack.callback(log.setLevel, log.level)
-            stack.callback(log.removeHandler, handler)
-            log.setLevel(logging.INFO)
-            log.addHandler(handler)
+            stack.enter_context(logging_to(_Forward(), name, logging.INFO))
         yield
 
 

@@ -5,6 +5,7 @@ Use options as annotations: `def run(servers: BootstrapServers = DEFAULT_BOOTSTR
 
 import gc
 import json
+import logging
 import re
 import signal
 import sys
@@ -181,3 +182,18 @@ def printable(value: bytes) -> str:
     """Decodes bytes as one line of text, escaping control characters so that they cannot affect the terminal."""
     text = value.decode("utf-8", "backslashreplace")
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+
+
+@contextmanager
+def logging_to(handler: logging.Handler, name: str, level: int | None = None) -> Iterator[logging.Logger]:
+    """Adds a handler to the logger `name` during the block, and restores the logger's level afterwards."""
+    log = logging.getLogger(name)
+    previous = log.level
+    log.addHandler(handler)
+    if level is not None:
+        log.setLevel(level)
+    try:
+        yield log
+    finally:
+        log.removeHandler(handler)
+        log.setLevel(previous)

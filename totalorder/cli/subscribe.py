@@ -24,6 +24,7 @@ from totalorder.cli.options import (
     OnLost,
     Where,
     kafka_settings,
+    logging_to,
     notice_if_slow,
     printable,
 )
@@ -191,19 +192,14 @@ def saying(*, as_json: bool) -> Iterator[logging.Logger]:
 
     With `as_json`, an error that ends the block is printed as a JSON line too.
     """
-    log, output = logging.getLogger("totalorder.subscriber"), _StderrHandler(as_json=as_json)
-    level = log.level
-    log.addHandler(output)
     try:
-        yield log
+        with logging_to(_StderrHandler(as_json=as_json), "totalorder.subscriber") as log:
+            yield log
     except Error as error:
         if not as_json or isinstance(error, Defect):
             raise
         print(json.dumps({"level": "error", "said": str(error)}), file=sys.stderr, flush=True)
         raise typer.Exit(2 if isinstance(error, SettingsError) else 1) from None
-    finally:
-        log.removeHandler(output)
-        log.setLevel(level)
 
 
 def _print_start(subscriber: "Subscriber", *, as_json: bool) -> None:

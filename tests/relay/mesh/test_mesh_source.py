@@ -9,8 +9,9 @@ import msgspec
 import pytest
 import uvloop
 from relay_mesh.certificates import Authority
-from relay_mesh.loopback import Mesh, Order, until
+from relay_mesh.loopback import Mesh, Order
 from relay_server.link import Link, reserved_port
+from waiting import async_wait_until
 
 from totalorder.errors import Error, SettingsError
 from totalorder.relay.core.spans import Span
@@ -86,10 +87,12 @@ def test_the_feed_serves_each_event_once_and_a_dead_root_is_succeeded(run, tls, 
         await mesh.stop(root)
         mesh.order.publish("orders", count=20)
         await mesh.complete("orders")
-        await until(lambda: len(mesh.readers("orders")) == 1, "one new root")
+        await async_wait_until(lambda: len(mesh.readers("orders")) == 1, "one new root")
         for member in mesh.members:
             member.source.release("orders")
-        await until(lambda: not any(m.rings or m.source.status()["trees"] for m in mesh.members), "the tree is gone")
+        await async_wait_until(
+            lambda: not any(m.rings or m.source.status()["trees"] for m in mesh.members), "the tree is gone"
+        )
 
     run(scenario, loop)
 
@@ -105,7 +108,7 @@ def test_a_replacement_stops_the_old_relay_and_gets_history_from_its_parent(run)
         old, stopped = next(member for member in mesh.members if member is not root), []
         old.source.on_replaced = lambda: stopped.append(True)
         new = await mesh.start(replaces=old.source.peer.hex_id, join=[root.address], tuning=PATIENT)
-        await until(lambda: stopped, "the old relay learns of its replacement")
+        await async_wait_until(lambda: stopped, "the old relay learns of its replacement")
         await mesh.stop(old)
         await mesh.follow("orders")
         await mesh.complete("orders")
@@ -123,7 +126,7 @@ def test_a_root_reports_an_error_of_its_feed(run):
     async def scenario(mesh):
         member = await mesh.start(order=Broken())
         member.source.want("orders")
-        await until(lambda: member.errors, "the error reaches the server")
+        await async_wait_until(lambda: member.errors, "the error reaches the server")
         assert member.errors[0].what == "Not authorized"
 
     run(scenario)
@@ -168,8 +171,8 @@ def test_a_relay_that_does_not_belong_is_refused(run, tls, tmp_path, difference,
         }
         ours = await mesh.start(**tls)
         stranger = await mesh.start(**settings[difference])
-        await until(lambda: any(text in stranger.problems for text in its_problem.split("|")), its_problem)
-        await until(lambda: our_problem in ours.problems, our_problem)
+        await async_wait_until(lambda: any(text in stranger.problems for text in its_problem.split("|")), its_problem)
+        await async_wait_until(lambda: our_problem in ours.problems, our_problem)
         assert ours.peers == stranger.peers == set()
 
     run(scenario)
@@ -181,7 +184,9 @@ def test_a_connection_without_a_certificate_gets_nothing(run, tls):
         context = ssl.create_default_context(cafile=tls["ca"])
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         assert await closed(*await connect(member, ssl=context)) == b""
-        await until(lambda: "peer did not return a certificate" in member.problems, "the refusal is reported")
+        await async_wait_until(
+            lambda: "peer did not return a certificate" in member.problems, "the refusal is reported"
+        )
 
     run(scenario)
 
@@ -198,7 +203,7 @@ def test_a_connection_without_a_certificate_gets_nothing(run, tls):
 def test_a_bad_frame_closes_only_its_own_link(run, introduced, data, problem):
     async def scenario(mesh):
         first, _ = await mesh.start(tuning=PATIENT), await mesh.start(tuning=PATIENT)
-        await until(lambda: first.peers, "the second relay joins")
+        await async_wait_until(lambda: first.peers, "the second relay joins")
         reader, writer = await connect(first)
         writer.write(hello(first.address) * introduced + data)
         await closed(reader, writer)
@@ -240,7 +245,7 @@ def test_a_relay_without_tls_does_not_connect_beyond_loopback(run, monkeypatch):
 
         monkeypatch.setattr(asyncio, "open_connection", refuse)
         writer.write(hello(member.address) + frame(Peers([Peer("1" * 32, "relay.invalid:8471")])))
-        await until(lambda: "relay.invalid:8471: Mutual TLS is required" in member.problems, "the refusal")
+        await async_wait_until(lambda: "relay.invalid:8471: Mutual TLS is required" in member.problems, "the refusal")
         writer.transport.abort()
         assert dialled == []
 
@@ -264,12 +269,12 @@ def test_a_child_that_never_reads_has_no_queue_and_is_removed(run, monkeypatch):
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         writers.append((await connect(root))[1])
         writers[0].write(hello(address) + frame(Want("orders", None)))
-        await until(lambda: len(writers) == 2, "the root connects to its child")
+        await async_wait_until(lambda: len(writers) == 2, "the root connects to its child")
         mesh.order.publish("orders", b"x" * 100_000, count=300)
         await mesh.complete("orders")
         assert 0 < root.source._links._outbound[address].queued < 500_000
         monkeypatch.setattr(links, "WRITE_S", 0.2)
-        await until(lambda: address not in root.tree("orders")["children"], "the child is removed")
+        await async_wait_until(lambda: address not in root.tree("orders")["children"], "the child is removed")
         server.close()
         for writer in writers:
             writer.transport.abort()
@@ -315,7 +320,9 @@ def test_an_idle_link_closes_without_a_failure_and_opens_again(run, monkeypatch)
         quiet = Tuning(ping_s=1000, peer_timeout_s=2000, maintain_s=1000, tick_s=0.02)
         first, second = await mesh.start(tuning=quiet), await mesh.start(tuning=quiet)
         await mesh.follow()
-        await until(lambda: not any(link.queued for m in mesh.members for link in outbound(m).values()), "all is sent")
+        await async_wait_until(
+            lambda: not any(link.queued for m in mesh.members for link in outbound(m).values()), "all is sent"
+        )
         for member in mesh.members:
             member.source._links.tick(asyncio.get_running_loop().time() + links.IDLE_S + 1)
             assert outbound(member) == {}

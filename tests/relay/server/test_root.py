@@ -5,7 +5,7 @@ import random
 
 import pytest
 from relay_server.memory_feed import MemoryFeed
-from waiting import BOUND_S
+from waiting import BOUND_S, async_wait_until
 
 from totalorder.relay.core.rings import Outcome, RingStore
 from totalorder.relay.server.root import RootReader
@@ -29,12 +29,6 @@ class Sink:
         self.outcomes.add(error)
 
 
-async def until(condition):
-    async with asyncio.timeout(BOUND_S):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
 @pytest.mark.parametrize("seed", range(3))
 def test_rings_stay_complete_while_trees_come_and_go(order, seed):
     rng, trees = random.Random(seed), ["a", "b", "c", "*"]
@@ -54,8 +48,14 @@ def test_rings_stay_complete_while_trees_come_and_go(order, seed):
                 root.stop(tree)
                 sink.rings.drop(tree)
             await asyncio.sleep(rng.choice((0, 0.005, 0.03)))
-        await until(lambda: all(tree in sink.rings and sink.rings[tree].high == order.end for tree in root.trees))
-        await until(lambda: feed.reading == 1 and sink.current >= root.trees)
+        await async_wait_until(
+            lambda: all(tree in sink.rings and sink.rings[tree].high == order.end for tree in root.trees),
+            "all trees reach the end",
+            bound_s=BOUND_S,
+        )
+        await async_wait_until(
+            lambda: feed.reading == 1 and sink.current >= root.trees, "all trees are current", bound_s=BOUND_S
+        )
         assert set(sink.rings) == root.trees
         for tree, ring in sink.rings.items():
             assert ring.low <= (starts[tree] or 0)
@@ -77,7 +77,7 @@ def test_a_tree_whose_position_has_expired_restarts_near_the_present(order):
         sink = Sink()
         root = RootReader(MemoryFeed(order), sink)
         root.read("a", 2)
-        await until(lambda: "a" in sink.current)
+        await async_wait_until(lambda: "a" in sink.current, "the tree is current", bound_s=BOUND_S)
         await root.close()
         assert (sink.rings["a"].low, sink.rings["a"].high) == (10, 11)
 

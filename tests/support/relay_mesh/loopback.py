@@ -1,9 +1,10 @@
 """Mesh sources in one event loop, with real sockets on loopback and an order in memory."""
 
 import asyncio
-import time
 from collections import Counter
 from contextlib import suppress
+
+from waiting import async_wait_until
 
 from totalorder.relay.core.rings import RingStore
 from totalorder.relay.core.spans import EventEntry, belongs_to
@@ -11,13 +12,6 @@ from totalorder.relay.mesh.settings import MeshSettings
 from totalorder.relay.mesh.source import MeshSource
 from totalorder.relay.server.feed import Chunk
 from totalorder.subscriber import Position
-
-
-async def until(condition, what):
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline, f"not within 30 s: {what}"
-        await asyncio.sleep(0.01)
 
 
 class Order:
@@ -111,12 +105,14 @@ class Mesh:
 
     async def follow(self, *trees):
         """Makes every member want the trees, and waits until they are settled."""
-        await until(lambda: all(len(m.peers) == len(self.members) - 1 for m in self.members), "all know each other")
+        await async_wait_until(
+            lambda: all(len(m.peers) == len(self.members) - 1 for m in self.members), "all know each other"
+        )
         for member in self.members:
             for tree in trees:
                 member.source.want(tree)
-        await until(lambda: all(m.current >= set(trees) for m in self.members), "all trees are current")
-        await until(lambda: all(len(self.readers(tree)) == 1 for tree in trees), "each tree has one root")
+        await async_wait_until(lambda: all(m.current >= set(trees) for m in self.members), "all trees are current")
+        await async_wait_until(lambda: all(len(self.readers(tree)) == 1 for tree in trees), "each tree has one root")
 
     def readers(self, tree):
         return [member for member in self.members if member.tree(tree).get("reads_kafka")]
@@ -125,4 +121,4 @@ class Mesh:
         """Waits until every member has exactly the published events of the trees."""
         for tree in trees:
             expected = [entry for entry in self.order.entries if belongs_to(entry, tree)]
-            await until(lambda: all(m.entries(tree) == expected for m in self.members), f"all have {tree}")  # noqa: B023
+            await async_wait_until(lambda: all(m.entries(tree) == expected for m in self.members), f"all have {tree}")  # noqa: B023

@@ -20,6 +20,7 @@ from totalorder.cli.options import (
     collecting_rarely,
     escape_controls,
     kafka_settings,
+    logging_to,
     stopping_on_signals,
 )
 from totalorder.errors import SettingsError
@@ -179,14 +180,8 @@ class _Formatter(logging.Formatter):
 @contextmanager
 def _logging() -> Iterator[None]:
     """Prints the library's log during the block. Errors are omitted, because they are printed on exit."""
-    log, handler = logging.getLogger("totalorder"), logging.StreamHandler(sys.stderr)
+    handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_Formatter())
     handler.addFilter(lambda record: record.levelno < logging.ERROR)
-    level = log.level
-    log.addHandler(handler)
-    log.setLevel(logging.INFO)
-    try:
+    with logging_to(handler, "totalorder", logging.INFO):
         yield
-    finally:
-        log.removeHandler(handler)
-        log.setLevel(level)

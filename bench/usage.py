@@ -1,9 +1,10 @@
-"""CPU time and memory, from Linux's /proc."""
+"""CPU time and memory of processes, on Linux."""
 
 import os
 import time
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 _TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -11,6 +12,16 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 def resident_mb(pid: int) -> float:
     """Returns the resident memory of a process."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
+
+
+def peak_mb(pid: int | str = "self") -> float:
+    """Returns the highest resident size that a process has had. `getrusage` would include its parent's."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1_024 / 1e6
+
+
+def cpu_seconds(process: Any, *, children: bool = False) -> float:
+    """Returns the user and system time of a `psutil.Process`. `children` adds the children that it has waited for."""
+    return float(sum(process.cpu_times()[: 4 if children else 2]))
 
 
 class CpuMeter:
