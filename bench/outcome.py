@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-Say = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 """A callback that prints one line of progress."""
 
 
@@ -87,7 +87,7 @@ class Request:
     """
 
     size: Size
-    say: Say
+    say: ProgressCallback
     out: Path
     beside: Path | None = None
     flags: Mapping[str, Any] = field(default_factory=dict)

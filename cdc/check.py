@@ -74,7 +74,7 @@ _OVERRIDES = "snapshot.select.statement.overrides"
 _OWN_ROWS = re.compile(r'select\s+\*\s+from\s+only\s+([\w.]|"[^"]*")+;?', re.IGNORECASE)
 _FILTERS = [f"{kind}.{mode}.list" for kind in ("schema", "table", "column") for mode in ("include", "exclude")]
 _SAMPLE = 20
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 
 
 class Finding(NamedTuple):
@@ -235,7 +235,7 @@ def check_topics(
     if len(absent) == 1:
         yield Finding(f"Topic {absent[0]} does not exist yet, so it was not checked", is_problem=False)
     elif absent:
-        yield Finding(f"Topics {few(absent, _MOST_NAMED)} do not exist yet, so they were not checked", is_problem=False)
+        yield Finding(f"Topics {few(absent, _MAX_NAMED)} do not exist yet, so they were not checked", is_problem=False)
 
 
 def _newest(transport: Transport, partitions: list[Partition]) -> list[Record]:

@@ -48,9 +48,9 @@ _FEW = 100
 """A smaller batch shows that there is no backlog."""
 _CHECK_S = 1.0
 _IDLE_SAVE_S = 60.0
-_MOST_UNSAVED = 200_000
+_MAX_UNSAVED = 200_000
 """The subscriber keeps each unacknowledged event in memory, so beyond this many they are acknowledged early."""
-_MOST_UNACKNOWLEDGED = 1_000_000
+_MAX_UNACKNOWLEDGED = 1_000_000
 
 
 class Transactions:
@@ -280,7 +280,7 @@ class Transactions:
             raise advised from None
         with self._internals.guard:
             self._assembler.feed(batch, is_last=len(batch) < _FEW)
-        if batch.sequence - self._passed > _MOST_UNSAVED:
+        if batch.sequence - self._passed > _MAX_UNSAVED:
             self._pass(batch[-1])
 
     def _numbered(self, item: Item) -> Transaction | Event:
@@ -406,7 +406,7 @@ class Transactions:
         """Do the periodic work."""
         now = self._options.clock()
         self._check_at = now + _CHECK_S
-        if len(self._events) > _MOST_UNACKNOWLEDGED:
+        if len(self._events) > _MAX_UNACKNOWLEDGED:
             raise LimitExceeded(
                 f"Too many unacknowledged events: {len(self._events)} were delivered and not acknowledged",
                 remedy="Call ack() as you process items",

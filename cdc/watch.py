@@ -15,7 +15,7 @@ LONG_WAIT_S = 60.0
 """Delivery stops after this long without progress, if restarts of the connector have made the counts ambiguous."""
 _STEP_S = 2.0
 """At most this much time counts between two checks, because an application that is not polling is not waiting."""
-_MOST_AGAIN_S = 600.0
+_MAX_AGAIN_S = 600.0
 _CAUGHT_UP_S = 2.0
 
 
@@ -79,7 +79,7 @@ class Watch:
             hold = subscriber.hold = Hold(wait=Wait(kind="transaction", topic=waiting[0]), for_s=self._waited_s)
             if self._waited_s >= self._report_at_s:
                 subscriber.is_stalled = True
-                self._report_at_s += min(self._waited_s, _MOST_AGAIN_S)
+                self._report_at_s += min(self._waited_s, _MAX_AGAIN_S)
                 LOG.warning(
                     "Waited %.0f s for %s: %s. Check that the connector is running, and that the domain reads all its "
                     "topics",

@@ -86,13 +86,13 @@ class Journal:
                 remedy="Check the group's name, or use another directory.",
             )
 
-    def take_handed(self) -> int | None:
+    def take_last_delivered(self) -> int | None:
         """Return the number of the last delivery that the previous run's application saw, or None after a crash."""
         handed: int | None = self._db.execute("SELECT handed FROM member").fetchone()[0]
-        self.set_handed(None)
+        self.set_last_delivered(None)
         return handed
 
-    def set_handed(self, number: int | None) -> None:
+    def set_last_delivered(self, number: int | None) -> None:
         """Store the number of the last delivery that the application saw. It is durable after the next commit."""
         self._db.execute("UPDATE member SET handed = ?", (number,))
 

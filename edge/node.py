@@ -170,7 +170,7 @@ class Node:
         self.member = Member(source, named, self._journal, Random(), self._resolve())
         self._codec = DatagramCodec(settings.group, source, keys)
         self.monitor = Monitor(settings, self.member, self.network, self._codec)
-        handed = self._journal.take_handed()
+        handed = self._journal.take_last_delivered()
         self._redelivered_up_to = self.member.state.deliveries if handed is None else handed
         self._newcomer = not self.member.state.joined
         self.member.commit()
@@ -251,7 +251,7 @@ class Node:
                 "member sends them when it runs again.",
                 self._path,
             )
-        self._journal.set_handed(max(self.handed, self._redelivered_up_to))
+        self._journal.set_last_delivered(max(self.handed, self._redelivered_up_to))
         member.commit()
 
     def _end(self) -> None:

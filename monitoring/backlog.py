@@ -7,7 +7,7 @@ from totalorder.monitoring.probe import KafkaProbe, Offsets, Span
 
 MAX_FETCHES = 400
 """The most partitions whose first pending record is fetched, for all readers together."""
-_LEAST_FETCHES = 4
+_MIN_FETCHES = 4
 
 
 def backlogs(probe: KafkaProbe, readers: Sequence[tuple[Offsets, Offsets]], now_ms: int | None = None) -> list[Backlog]:
@@ -17,7 +17,7 @@ def backlogs(probe: KafkaProbe, readers: Sequence[tuple[Offsets, Offsets]], now_
     from the records' timestamps, except those that are missing or after `now_ms`.
     """
     pending = [_pending(offsets, targets) for offsets, targets in readers]
-    each = max(_LEAST_FETCHES, MAX_FETCHES // max(1, sum(map(bool, pending))))
+    each = max(_MIN_FETCHES, MAX_FETCHES // max(1, sum(map(bool, pending))))
     furthest = sorted(pending, key=lambda spans: -sum(end - begin for _, begin, end in spans))
     times = probe.first_times([span for spans in furthest for span in spans[:each]][:MAX_FETCHES])
     return [_backlog(*reader, spans, times, now_ms) for reader, spans in zip(readers, pending, strict=True)]

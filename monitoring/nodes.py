@@ -38,7 +38,7 @@ class RelayMetrics:
         """Starts to report on a relay. Call this in its event loop. A leaf learns its domain from its upstream."""
         self.families, self._running = Families(domain=domain), (relay, asyncio.get_running_loop())
 
-    def _ask(self, question: Callable[[RunningRelay], Status]) -> Status | None:
+    def _call_in_loop(self, question: Callable[[RunningRelay], Status]) -> Status | None:
         """Runs a function in the relay's event loop. Returns None if there is none or it does not respond."""
         if self._running is None:
             return None
@@ -54,14 +54,14 @@ class RelayMetrics:
         """A relay is live if its event loop responds, and ready if its own `/health` succeeds."""
         if self._running is None:
             return Health(state="starting")
-        found = self._ask(lambda relay: relay.health())
+        found = self._call_in_loop(lambda relay: relay.health())
         if found is None:
             return Health(state="unresponsive", live=False)
         return Health(state="ok" if found["status"] == "lagging" else found["status"])  # It still serves from memory.
 
     def collect(self) -> Iterator[Metric]:
         """See `Component`."""
-        if (status := self._ask(lambda relay: relay.status())) is None:
+        if (status := self._call_in_loop(lambda relay: relay.status())) is None:
             return
         gauge, counter, counts = self.families.gauge, self.families.counter, status["counters"]
         clients = {state: status["clients"][state] for state in ("connected", "behind", "replaying")}

@@ -12,7 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 _PIP_AUDIT = "pip-audit==2.10.1"
-_ASK = (
+_AUDIT_ARGUMENTS = (
     "--requirement",
     "constraints.txt",
     "--no-deps",
@@ -58,7 +58,9 @@ def main() -> int:
     """Returns 0 if all packages are clean, 1 if any is vulnerable or unchecked, and 2 if the audit could not run."""
     try:
         program = installed()
-        done = subprocess.run([program, *_ASK], cwd=ROOT, capture_output=True, text=True, timeout=_WAIT_S, check=False)
+        done = subprocess.run(
+            [program, *_AUDIT_ARGUMENTS], cwd=ROOT, capture_output=True, text=True, timeout=_WAIT_S, check=False
+        )
     except (subprocess.SubprocessError, OSError) as error:
         print(f"audit-deps: {error}: nothing was audited", file=sys.stderr)
         return 2

@@ -40,7 +40,7 @@ ROOT = Path(__file__).resolve().parent.parent
 LISTS = ROOT / "tests" / "mutants"
 _LEFT_OUT = shutil.ignore_patterns(".git", ".venv", ".cache", ".hypothesis", "build", "dist", "*.egg-info", "bench-*")
 _LONGEST_S = 1_800.0
-_LEAST_S, _TIMES = 60.0, 5.0
+_MIN_S, _TIMES = 60.0, 5.0
 _END_S = 10.0
 _NO_TESTS, _FOREIGN = 5, 77
 """Results of a test run: pytest's exit code for no tests, and our code for sources imported from another tree."""
@@ -50,7 +50,7 @@ _FORKS = multiprocessing.get_context("forkserver")
 Stage = tuple[str, ...]
 
 
-class Unfit(Exception):
+class MutantError(Exception):
     """The mutants cannot be run, because a mutant file or the repository is invalid."""
 
 
@@ -66,17 +66,19 @@ class Mutant:
     equivalent: str
 
     def mutated(self, source: str) -> str:
-        """Returns the mutated source. Raises Unfit if the mutant does not match, is invalid or changes nothing."""
+        """Returns the mutated source. Raises MutantError if it does not match, is invalid or changes nothing."""
         count = source.count(self.old)
         if count != 1:
-            raise Unfit(f"{self.name}: the text to replace occurs {count} times in {self.file}, but must occur once")
+            raise MutantError(
+                f"{self.name}: the text to replace occurs {count} times in {self.file}, but must occur once"
+            )
         changed = source.replace(self.old, self.new)
         try:
             same = ast.dump(ast.parse(changed)) == ast.dump(ast.parse(source))
         except SyntaxError as error:
-            raise Unfit(f"{self.name}: the mutated {self.file} is not valid Python ({error})") from None
+            raise MutantError(f"{self.name}: the mutated {self.file} is not valid Python ({error})") from None
         if same:
-            raise Unfit(f"{self.name} changes nothing")
+            raise MutantError(f"{self.name} changes nothing")
         return changed
 
 
@@ -108,7 +110,7 @@ def main() -> int:
             if any(text in mutant.name for text in options.only or [""])
         ]
         if not mutants:
-            raise Unfit(f"no mutant's name contains any of {options.only}")
+            raise MutantError(f"no mutant's name contains any of {options.only}")
         for mutant in mutants:
             mutant.mutated((ROOT / mutant.file).read_text(encoding="utf-8"))
         if options.check:
@@ -118,7 +120,7 @@ def main() -> int:
         os.environ["PYTHONHASHSEED"] = "0"
         _FORKS.set_forkserver_preload(["__main__", *_SLOW])
         outcomes = run(mutants, options.jobs)
-    except Unfit as unfit:
+    except MutantError as unfit:
         print(f"mutants: {unfit}", file=sys.stderr)
         return 2
     return _report(outcomes)
@@ -134,14 +136,14 @@ def _options() -> argparse.Namespace:
 
 
 def load() -> list[Mutant]:
-    """Loads all mutants. Raises Unfit if a file has unknown fields or duplicate names."""
+    """Loads all mutants. Raises MutantError if a file has unknown fields or duplicate names."""
     found: list[Mutant] = []
     for path in sorted(LISTS.glob("*.toml")):
         content = tomllib.loads(path.read_text(encoding="utf-8"))
         stages = tuple(tuple(stage) for stage in content["stages"])
         for one in content["mutants"]:
             if unknown := one.keys() - {"name", "old", "new", "equivalent"}:
-                raise Unfit(f"{path.name} has unknown fields: {', '.join(sorted(unknown))}")
+                raise MutantError(f"{path.name} has unknown fields: {', '.join(sorted(unknown))}")
             found.append(
                 Mutant(
                     name=f"{path.stem}/{one['name']}",
@@ -154,7 +156,7 @@ def load() -> list[Mutant]:
             )
     names = [mutant.name for mutant in found]
     if twice := sorted({name for name in names if names.count(name) > 1}):
-        raise Unfit(f"duplicate mutant names: {', '.join(twice)}")
+        raise MutantError(f"duplicate mutant names: {', '.join(twice)}")
     return found
 
 
@@ -230,12 +232,12 @@ class Tree:
         subprocess.run([sys.executable, root / "scripts" / "link_tree.py"], check=True)
 
     def baseline(self, stage: Stage) -> float:
-        """Runs a stage without a mutant and returns its time limit in seconds. Raises Unfit if it fails."""
+        """Runs a stage without a mutant and returns its time limit in seconds. Raises MutantError if it fails."""
         print(f"without a mutant: {' '.join(stage)}", flush=True)
         began_s = time.monotonic()
         if killer := self._run(stage, _LONGEST_S):
-            raise Unfit(f"a test fails without a mutant: {killer}")
-        return max(_LEAST_S, _TIMES * (time.monotonic() - began_s))
+            raise MutantError(f"a test fails without a mutant: {killer}")
+        return max(_MIN_S, _TIMES * (time.monotonic() - began_s))
 
     def attempt(self, mutant: Mutant, limits: dict[Stage, float]) -> Outcome:
         """Runs the stages until a test fails."""
@@ -266,14 +268,14 @@ class Tree:
         self._process.join(_END_S if in_time else 0)
         self._kill()
         if self._is_over:
-            raise Unfit("the run was interrupted")
+            raise MutantError("the run was interrupted")
         if not in_time:
             return f"timeout: {' '.join(stage)} took more than {limit_s:.0f} s"
         output = self._output.read_text(encoding="utf-8", errors="replace")
         if code == _FOREIGN:
-            raise Unfit("the tests imported sources from outside their copy of the repository")
+            raise MutantError("the tests imported sources from outside their copy of the repository")
         if code == _NO_TESTS:
-            raise Unfit(f"{' '.join(stage)} has no tests:\n{output}")
+            raise MutantError(f"{' '.join(stage)} has no tests:\n{output}")
         return "" if code == 0 else _killer(output)
 
     def end(self) -> None:

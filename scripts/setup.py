@@ -44,7 +44,7 @@ def main() -> None:
         fetch_jars("connect", "debezium-3.7")
 
 
-def say(text: str) -> None:
+def report(text: str) -> None:
     print(f"set-up: {text}", file=sys.stderr, flush=True)
 
 
@@ -77,7 +77,7 @@ def install_packages() -> None:
     if not runs(VENV_PYTHON):
         make_venv()
     STAMP.unlink(missing_ok=True)
-    say("installing Python packages (about 500 MB the first time)")
+    report("installing Python packages (about 500 MB the first time)")
     # Install the build tools first and disable build isolation, which would use their latest, unpinned versions.
     pip("setuptools")
     # Skip dependency resolution: all packages are pinned. pip would compile bytecode on one core.
@@ -89,7 +89,7 @@ def install_packages() -> None:
 
 def compile_code() -> None:
     """Fills the caches of Python and numba."""
-    say("compiling the packages and the kernels")
+    report("compiling the packages and the kernels")
     subprocess.run([str(VENV_PYTHON), str(ROOT / "scripts" / "bytecode.py")], check=True)
     programs = (
         "from totalorder.sequencer import kernel; kernel.warm()",
@@ -116,7 +116,7 @@ def runs(python: Path) -> bool:
 
 
 def make_venv() -> None:
-    say(f"creating {VENV} with Python {platform.python_version()}")
+    report(f"creating {VENV} with Python {platform.python_version()}")
     if VENV.exists():
         shutil.rmtree(VENV)
     if not has_ensurepip():
@@ -149,7 +149,7 @@ def ensure_java() -> None:
     try:
         find_java()
     except EnvironmentProblem as problem:
-        say(problem.what)
+        report(problem.what)
         if not apt_install(JAVA_PACKAGES):
             fail(problem.remedy)
         find_java()
@@ -185,7 +185,7 @@ def fetch_npm_packages() -> None:
         ]
 
     if packages := missing():
-        say(f"downloading {len(packages)} npm packages")
+        report(f"downloading {len(packages)} npm packages")
         NPM_ARCHIVES.mkdir(parents=True, exist_ok=True)
         command = ["npm", "pack", "--loglevel=error", "--ignore-scripts", *packages]
         if subprocess.run(command, cwd=NPM_ARCHIVES, stdout=subprocess.DEVNULL, check=False).returncode != 0:
@@ -207,7 +207,7 @@ def apt_install(names: "tuple[str, ...]") -> bool:
         return False
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     for arguments in (["update", "-q"], *(["install", "-q", "-y", "--no-install-recommends", name] for name in names)):
-        say(f"apt-get {' '.join(arguments)}")
+        report(f"apt-get {' '.join(arguments)}")
         done = subprocess.run([*become_root, apt, *arguments], env=environment, stdout=sys.stderr, check=False)
         if arguments[0] == "install" and done.returncode == 0:
             return True

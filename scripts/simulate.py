@@ -20,7 +20,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests" / "support"
 from sim.run import STEPS, Case, Outcome, run, shrink
 from sim.simulation import FAULTS
 
-_TELL_S = 10
+_REPORT_S = 10
 _RUNS_EACH = 200
 """A worker is replaced after this many simulations, because anything still blocked at the end of one is never freed."""
 _PROCESSES = multiprocessing.get_context("spawn")
@@ -38,7 +38,7 @@ def main(arguments: list[str] | None = None) -> int:
             done.append(outcome)
             if outcome.failure:
                 break
-            if time.monotonic() - told >= _TELL_S:
+            if time.monotonic() - told >= _REPORT_S:
                 told = time.monotonic()
                 print(_progress(done, len(cases), told - began), flush=True)
     if done[-1].failure:

@@ -24,7 +24,7 @@ from totalorder.sequencer.wire.control import (
     Claim,
     Retire,
     claim_in,
-    may_say,
+    may_be_kind,
     parse_request,
     skips_in,
 )
@@ -379,7 +379,7 @@ def _require_undisputed(config: EngineConfig, claims: Iterable[Claim]) -> None:
 
 def _retired_by(value: bytes, signatures: Signatures | None) -> KafkaTopic | None:
     """Returns the Kafka topic that a control record retires, or None if it is not a valid retire request."""
-    if not may_say(b"retire", value):
+    if not may_be_kind(b"retire", value):
         return None
     try:
         request = parse_request(value, signatures)

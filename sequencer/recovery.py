@@ -44,7 +44,7 @@ _ANOTHER = "The settings differ from the domain's, or a program other than the s
 _FORMER_KEYS = (
     "Use the control_key_file that the sequencer last ran with, and pass any removed keys with --former-key-file"
 )
-_GONE = (
+_DELETED_REMEDY = (
     "Recovery needs all stamps since the last snapshot, or since the domain started. Restore a copy of the "
     "checkpoint that covers everything stamped, or start a new domain. Increase the retention of the stamps topic"
 )
@@ -69,13 +69,13 @@ def require_all(domain: str, bounds: Mapping[int, tuple[int, int]], *, behind: S
             raise StateError(
                 f"Stamps have expired: {domain}.stamps[{partition}] starts at offset {begin}, but recovery needs it "
                 f"from offset {first}",
-                remedy=_GONE,
+                remedy=_DELETED_REMEDY,
             )
         if end < first:
             raise StateError(
                 f"Stamps were truncated: {domain}.stamps[{partition}] ends at offset {end}, but it had reached "
                 f"offset {first}",
-                remedy=_GONE,
+                remedy=_DELETED_REMEDY,
             )
 
 
@@ -109,7 +109,7 @@ class StampsLog:
         try:
             admitted = chain.admit(batch)
         except EventsLost as lost:
-            raise StateError(lost.what, remedy=_GONE) from None
+            raise StateError(lost.what, remedy=_DELETED_REMEDY) from None
         if admitted:
             self._waiting[partition].append(batch)
 
@@ -129,7 +129,7 @@ class StampsLog:
                 raise StateError(
                     f"Stamps are missing: {one.domain}.stamps[{one.partition}] starts with batch {one.batch} and "
                     f"lacks batch {found[0].batch}",
-                    remedy=_GONE,
+                    remedy=_DELETED_REMEDY,
                 )
         _require_one(found)
         return found
@@ -260,7 +260,7 @@ class ControlLog:
 
 @dataclass(kw_only=True)
 class Recovery:
-    """Replays stamps and control records batch by batch. Create it with `from_the_first` or `behind`.
+    """Replays stamps and control records batch by batch. Create it with `from_the_first` or `after_snapshot`.
 
     `config` gives the shards and stamps partitions of the result. Stamps do not depend on the number of shards, so the
     replay uses a single one. Past batches may have fewer stamps partitions, if they have been or will be split.
@@ -298,7 +298,9 @@ class Recovery:
         return cls(config=config, state=state, starts=starts, control=control, keys=keys)
 
     @classmethod
-    def behind(cls, snapshot: Snapshot, config: EngineConfig, control: ControlLog, keys: Keys | None = None) -> Self:
+    def after_snapshot(
+        cls, snapshot: Snapshot, config: EngineConfig, control: ControlLog, keys: Keys | None = None
+    ) -> Self:
         """Starts after a snapshot. `control` must start at the snapshot's control offset.
 
         Raises StateError if the settings differ from the domain's or a control key of the snapshot is missing.

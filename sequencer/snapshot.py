@@ -42,7 +42,7 @@ PART, MARK = "part", "mark"
 _LEVEL = 3
 _LENGTH = struct.Struct("<Q")
 _FOREIGN = "Only the sequencer may write to this topic. Find the other writer and revoke its access"
-_SMALL_BYTES, _MOST_TIMES, _AT_ONCE_BYTES = 16_000_000, 200, 1 << 20
+_SMALL_BYTES, _MAX_TIMES, _AT_ONCE_BYTES = 16_000_000, 200, 1 << 20
 """Limits on decompression. Counters of idle topics compress to almost nothing, names and numbers to about a tenth."""
 _UNITS_A_BYTE = 8
 """JSON values allowed per compressed byte (safe_json.py). A subscription has 26 values and takes at least 7 bytes."""
@@ -231,7 +231,7 @@ def _state(content: bytes, most_units: int) -> State:
 
 def _unpacked(packed: bytes) -> bytes:
     """Decompresses a state, up to a limit that is proportional to its compressed size."""
-    most, content = min(MAX_STATE_BYTES, _SMALL_BYTES + _MOST_TIMES * len(packed)), bytearray()
+    most, content = min(MAX_STATE_BYTES, _SMALL_BYTES + _MAX_TIMES * len(packed)), bytearray()
     try:
         with pa.CompressedInputStream(pa.BufferReader(packed), "zstd") as stream:
             while len(content) <= most and (more := stream.read(_AT_ONCE_BYTES)):

@@ -29,7 +29,7 @@ from totalorder.sequencer.wire.stamps import DIGEST_BYTES
 Ints = npt.NDArray[np.int64]
 _OWN = ("digests", "owed", "rekey", "opening")
 """The hot state fields that differ between shards."""
-_MOST_EXPIRY_MS = MAX_TIME_MS + MAX_LEASE_S * 1000
+_MAX_EXPIRY_MS = MAX_TIME_MS + MAX_LEASE_S * 1000
 
 
 def require_sound(states: Sequence[State], domain: str, batch: int, name: str) -> None:
@@ -102,7 +102,7 @@ def _check_subscription(one: Subscription, topics: int) -> None:
         _are_distinct(one.topics) and all(topic < topics for topic in one.topics),
         "duplicate or unknown subscribed topic",
     )
-    _require(one.lease_ms <= MAX_LEASE_S * 1000 and one.expires_ms <= _MOST_EXPIRY_MS, "a lease is out of range")
+    _require(one.lease_ms <= MAX_LEASE_S * 1000 and one.expires_ms <= _MAX_EXPIRY_MS, "a lease is out of range")
     _require(1 <= one.g <= MAX_COUNT, "a subscription's position is out of range")
 
 
@@ -123,7 +123,7 @@ def _check_hot(hot: Hot, cold: Cold, config: EngineConfig, batch: int) -> None:
 def _check_renewed(hot: Hot, cold: Cold) -> None:
     number, expires_ms = hot.renewed
     _require(_are_within(number, len(cold.subscriptions) - 1), "a renewal refers to an unknown subscription")
-    _require(bool((np.diff(number) > 0).all()) and _are_within(expires_ms, _MOST_EXPIRY_MS), "invalid renewals")
+    _require(bool((np.diff(number) > 0).all()) and _are_within(expires_ms, _MAX_EXPIRY_MS), "invalid renewals")
 
 
 def _check_pending(hot: Hot, cold: Cold, config: EngineConfig) -> None:

@@ -43,7 +43,7 @@ from totalorder.streaming.spark.process_io import configure_logging, end_process
 from totalorder.streaming.spark.session import StartStopped, is_hosted, is_local, prepare
 from totalorder.streaming.spark.stall_detector import StallDetector
 from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
-from totalorder.streaming.spark.worker_errors import error_from, explained, is_no_room, is_refused_for_now, say_trace
+from totalorder.streaming.spark.worker_errors import error_from, explained, is_no_room, is_refused_for_now, log_trace
 from totalorder.wait_notice import while_long
 
 T = TypeVar("T")
@@ -242,7 +242,9 @@ class Lineage:
             self._raise_failure()
         except Error as error:
             is_transient = is_refused_for_now(error.what, has_worked=self.batch_s is not None)
-            if not (is_transient and self._refusals.bears(time.monotonic())) or self._stopping.wait(_REFUSAL_PAUSE_S):
+            if not (is_transient and self._refusals.tolerates(time.monotonic())) or self._stopping.wait(
+                _REFUSAL_PAUSE_S
+            ):
                 raise
             self._log.warning("starting the query again", reason=error.what, gives_up_in_s=round(self._refusals.left_s))
         else:
@@ -336,7 +338,7 @@ class Lineage:
         except (Py4JError, OSError) as error:
             raise self._to_error(error) from error
         if text:
-            say_trace(self._log, text)
+            log_trace(self._log, text)
             raise self._watchdog.verdict or error_from(text, _disks(self.settings))
 
     # --- watchdog hooks -----------------------------------------------------------------------------------------------

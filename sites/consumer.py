@@ -26,7 +26,7 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.start import check_start
 from totalorder.subscriber.validation import check_choice
 
-_MOST_DROPPED = 1_000
+_MAX_DROPPED = 1_000
 """After a filter has dropped this many events in a row, the timeout is checked."""
 _REMEDIES = {
     "domain": "The federation file names the domain of each site",
@@ -136,7 +136,7 @@ class FederationSource(Source):
             raise self._deferred
         found: list[SitePart] = []
         dropped = 0
-        while most > 0 and dropped < _MOST_DROPPED:
+        while most > 0 and dropped < _MAX_DROPPED:
             try:
                 lane = self._peek()
             except Error as error:

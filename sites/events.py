@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 P = TypeVar("P")
-_LEAST_ROWS = 8
+_MIN_ROWS = 8
 """With fewer events per part, a batch builds its events at once, because each part of a column has a fixed cost."""
 
 
@@ -249,7 +249,7 @@ class SiteBatch(RowBatch[T]):
 def batch_of(parts: list[SitePart]) -> SiteBatch[Any]:
     """Return a batch of parts. It stays in columns if all of them are."""
     events = _LazyEvents(parts)
-    if len(events) <= _LEAST_ROWS * len(parts) or any(part.items[0].row is None for part in parts):
+    if len(events) <= _MIN_ROWS * len(parts) or any(part.items[0].row is None for part in parts):
         return SiteBatch(_made(parts))
     return SiteBatch[Any]([])._of((), events)
 

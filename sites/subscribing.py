@@ -28,7 +28,7 @@ _STAMP_WAIT_S = 10.0
 """How long a live event waits for its stamp before it is parked without one."""
 _SUCCESSOR_S = 2.0
 """How long `check_successor` waits for a sign of one. The subscription checks several times in it."""
-_MOST_ID_CHARS = 80
+_MAX_ID_CHARS = 80
 """This leaves room for the name that receipts give the id."""
 
 
@@ -39,8 +39,8 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         super().__init__(options)
         chosen, store, self._guard = self._topics_of(options.topics), options.positions, guard
         check_name(options.id, self.name)
-        if len(options.id) > _MOST_ID_CHARS:
-            raise SettingsError(f"Subscriber id too long: the limit is {_MOST_ID_CHARS} characters with federation=")
+        if len(options.id) > _MAX_ID_CHARS:
+            raise SettingsError(f"Subscriber id too long: the limit is {_MAX_ID_CHARS} characters with federation=")
         self._check_place("start", options.start, "saved", "now", "earliest")
         if store is not None and options.late_limits:
             raise SettingsError(

@@ -47,8 +47,8 @@ SETTLE_S = 5.0
 """How long the domain's topics must receive no writes before recovery treats them as complete."""
 _REPORT_EVERY_S = 5.0
 _LOCK_S = 5.0
-_MOST_NAMED = 10
-_MOST_SNAPSHOTS = 4
+_MAX_NAMED = 10
+_MAX_SNAPSHOTS = 4
 """How many snapshots recovery tries, newest first. There are normally at most two. There can be more if another client
 writes to the state topic or the sequencer has no permission to delete from it."""
 
@@ -243,7 +243,7 @@ class _Recovery:
             self._say(f"claimed incarnation {record.incarnation} of domain {settings.domain}")
         ranges = log_reader.written_ranges(settings) if check else log_reader.settle(settings, settle_s, self._say)
         newest = log_reader.newest_cuts(settings, ranges)
-        marks = log_reader.marks(settings, _MOST_SNAPSHOTS) if settings.own_topics.state in self._own else []
+        marks = log_reader.marks(settings, _MAX_SNAPSHOTS) if settings.own_topics.state in self._own else []
         if not marks:
             self._require_cuts(newest)
         with contextlib.ExitStack() as stack:
@@ -311,10 +311,10 @@ class _Recovery:
         snapshot = log_reader.snapshot(settings, mark)
         self._say(f"starting from the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
         (control_offset,) = (offset for source, offset in mark.ends.items() if source.topic == names.control)
-        made = Recovery.behind(snapshot, self._config(""), control(control_offset), self._keys)
+        made = Recovery.after_snapshot(snapshot, self._config(""), control(control_offset), self._keys)
         log = StampsLog(settings.domain, settings.stamps_partitions, behind=snapshot)
         require_all(settings.domain, self._stamps_in(ranges), behind=mark)
-        self._absorb(made, log, log_reader.behind(ranges, mark, names.stamps))
+        self._absorb(made, log, log_reader.ranges_after(ranges, mark, names.stamps))
         return made, log, snapshot
 
     def _from_the_first(
@@ -396,7 +396,7 @@ class _Recovery:
         present = self._topics.ids(topic.name for topic in absent) if absent else {}
         if names := [topic.name for topic in absent if present.get(topic.name) == topic.topic_id]:
             raise StateError(
-                f"Topics missing from the settings: domain {settings.domain} also reads {few(names, _MOST_NAMED)}",
+                f"Topics missing from the settings: domain {settings.domain} also reads {few(names, _MAX_NAMED)}",
                 remedy="Use the topics (--topics) or topic_pattern (--pattern) that the sequencer ran with. To "
                 "remove a topic from the domain, run `totalorder topics retire` while the job is running",
             )

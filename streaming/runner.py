@@ -37,7 +37,7 @@ from totalorder.streaming.query.progress import BatchProgress
 from totalorder.streaming.spark.session import is_hosted, is_local, prepare, start_session, stop_session
 from totalorder.streaming.spark.stall_detector import StallDetector
 from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
-from totalorder.streaming.spark.worker_errors import error_from, explained, text_of, words_of
+from totalorder.streaming.spark.worker_errors import error_from, explained, failure_message, text_of
 
 _ALIVE_POLL_S = 0.25
 _OUTAGE_POLL_S = 2.0
@@ -186,7 +186,7 @@ class Sequencer:
     @property
     def broker_is_away(self) -> bool:
         """Whether the last request to Kafka went unanswered. The job retries for a limited time."""
-        return self._broker.is_away
+        return self._broker.is_unreachable
 
     @property
     def stands_still_s(self) -> float:
@@ -294,7 +294,7 @@ class Sequencer:
             self._guard.follow(self._keeper.record)
 
     def _handle_snapshots(self) -> None:
-        self._snapshots.see_to_it(self._keeper.record, self._keeper.store, self._keeper.topics)
+        self._snapshots.advance(self._keeper.record, self._keeper.store, self._keeper.topics)
 
     def _is_running(self) -> bool:
         """Returns False if the query has ended and a restart may help. Raises the query's error if it would not.
@@ -310,7 +310,7 @@ class Sequencer:
             self._runner.check_ready(query)
             return True
         failure = query.exception()
-        text = words_of(failure) if failure is not None else "the query ended without an error"
+        text = failure_message(failure) if failure is not None else "the query ended without an error"
         # A topic change may be the cause. A batch replayed without that topic must match the stamps already written.
         before = self._keeper.record
         if not self._broker.answers(self._keeper.refresh_before_restart):
@@ -380,7 +380,7 @@ class Sequencer:
                 self._batches.add(batch)
                 for listener in self.on_batch:
                     listener(batch)
-        self._batches.say_if_due()
+        self._batches.log_if_due()
 
     def _count(self, figures: dict[str, Any]) -> None:
         before = self.processed

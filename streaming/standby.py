@@ -17,7 +17,7 @@ from totalorder.kafka.librdkafka.shared_log import SharedLog, Stopped
 from totalorder.kafka.raw.client import MetadataClient, TopicGone
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import Layout
-from totalorder.streaming.source.sampling.sampler import IDLE_LOOK_MS, LOOK_MS, OffsetSampler
+from totalorder.streaming.source.sampling.sampler import IDLE_LOOK_MS, SAMPLE_MS, OffsetSampler
 from totalorder.streaming.source.sampling.slice_writer import SliceWriter
 
 READY = "sampler ready"
@@ -42,7 +42,7 @@ class StandbySampler:
         bootstrap_servers: str,
         kafka: Mapping[str, str],
         *,
-        look_ms: float = LOOK_MS,
+        look_ms: float = SAMPLE_MS,
         idle_look_ms: float = IDLE_LOOK_MS,
     ) -> None:
         self._servers, self._kafka = bootstrap_servers, kafka

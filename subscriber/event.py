@@ -17,7 +17,7 @@ else:
 P = TypeVar("P")
 AT_ONCE = 64
 """The number of Event objects built in one step. It is small because the caller may want only one."""
-_MOST_ERROR_CHARS = 1_000
+_MAX_ERROR_CHARS = 1_000
 """Error texts are truncated to this length because they may quote a whole payload."""
 
 
@@ -267,7 +267,7 @@ def with_payload(found: Event | Lost | None, deserializer: Callable[[Event], obj
 def describe_error(error: BaseException) -> str:
     """Format an error's type and message, truncated to fit a log line or a record."""
     what = error.what if isinstance(error, Error) else error  # the remedy is meant only for the caller
-    words = f"{type(error).__name__}: {what}"[:_MOST_ERROR_CHARS]
+    words = f"{type(error).__name__}: {what}"[:_MAX_ERROR_CHARS]
     return words.encode("utf-8", "replace").decode()  # lone surrogates cannot be written as UTF-8
 
 

@@ -65,7 +65,7 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
 @pytest.fixture(scope="session", autouse=True)
 def _whole_states() -> Iterator[None]:
     """Enable the expensive invariant checks in the test process."""
-    with invariants.looking(_WALKS_EVERY):
+    with invariants.checking(_WALKS_EVERY):
         yield
 
 

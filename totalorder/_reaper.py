@@ -34,7 +34,7 @@ def main() -> int:
         child = subprocess.Popen(
             sys.argv[5:], stdin=subprocess.DEVNULL, stdout=output, stderr=output, preexec_fn=_before_exec(os.getpid())
         )
-    _say(child.pid)
+    _report(child.pid)
     owner_gone = False
     try:
         owner_gone = _watch(child, owner, grace_s)
@@ -43,7 +43,7 @@ def main() -> int:
         code = child.wait()
         if remove and owner_gone:
             shutil.rmtree(remove, ignore_errors=True)
-        _say(code)
+        _report(code)
     return 0
 
 
@@ -84,7 +84,7 @@ def _watch(child: subprocess.Popen[bytes], owner: int, grace_s: float) -> bool:
     return False
 
 
-def _say(number: int) -> None:
+def _report(number: int) -> None:
     with contextlib.suppress(OSError):  # The owner may have closed the pipe.
         os.write(1, f"{number}\n".encode())
 

@@ -9,7 +9,7 @@ from totalorder.sequencer.wire.key_pairs import KEY_BYTES, PublicKey, SecretKey
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.user_input import decode_text, user_path
 
-_MOST_BYTES = 1_000_000
+_MAX_BYTES = 1_000_000
 
 
 def keys_in(text: str) -> tuple[str, ...]:
@@ -23,9 +23,9 @@ def read_keys(path: str, setting: str = "control_key_file") -> tuple[str, ...]:
     """Reads the keys in a file. Raises SettingsError, which names `setting` and never shows a key."""
     try:
         with user_path(path).open("rb") as file:
-            content = file.read(_MOST_BYTES + 1)
-        if len(content) > _MOST_BYTES:
-            raise SettingsError(f"{setting} {path} has more than {_MOST_BYTES} bytes")
+            content = file.read(_MAX_BYTES + 1)
+        if len(content) > _MAX_BYTES:
+            raise SettingsError(f"{setting} {path} has more than {_MAX_BYTES} bytes")
         text = decode_text(content)
     except OSError as error:
         raise SettingsError(f"{setting} {path} cannot be read: {error.strerror}") from None

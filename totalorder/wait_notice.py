@@ -6,7 +6,7 @@ from threading import Event, Thread, Timer
 
 LONG_S = 3.0
 """Seconds before the first notice."""
-MOST_SILENCE_S = 30.0
+MAX_SILENCE_S = 30.0
 """The longest interval between notices, in seconds."""
 
 
@@ -31,7 +31,7 @@ def while_long(say: Callable[[], object]) -> Iterator[None]:
         pause_s = LONG_S
         while not over.wait(pause_s):
             say()
-            pause_s = min(2 * pause_s, MOST_SILENCE_S)
+            pause_s = min(2 * pause_s, MAX_SILENCE_S)
 
     thread = Thread(target=keep_saying, daemon=True)
     thread.start()

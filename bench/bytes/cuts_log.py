@@ -17,7 +17,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.driver.preflight import own_topics
 from totalorder.streaming.driver.topic_admin import TopicAdmin
 
-LOOK_MS = 5
+SAMPLE_MS = 5
 _TIMEOUT_S = 60.0
 _ID = "AAAAAAAA-AAAA-AAAA-AAAA-AAAAAAAAAAAA"
 
@@ -58,8 +58,8 @@ class CutsLog:
         self._publisher.await_acknowledged(_TIMEOUT_S)
 
     def cut_of(self, batch: Batch, *, is_backlog: bool) -> Cut:
-        """Returns the cut of the next batch, with one slice per LOOK_MS, or a single slice for a backlog."""
-        slices = np.zeros_like(batch.timestamp_ms) if is_backlog else batch.timestamp_ms // LOOK_MS
+        """Returns the cut of the next batch, with one slice per SAMPLE_MS, or a single slice for a backlog."""
+        slices = np.zeros_like(batch.timestamp_ms) if is_backlog else batch.timestamp_ms // SAMPLE_MS
         place = 1 + batch.partition  # The control partition comes first and never advances.
         used, slice_ = np.unique(slices, return_inverse=True)
         advances = np.zeros((len(used), len(self._sources)), dtype=np.int64)

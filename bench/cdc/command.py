@@ -18,7 +18,7 @@ from confluent_kafka import Producer
 
 from totalorder.bench.cdc import assembler
 from totalorder.bench.cdc.row_by_row import apply_row_by_row, batches
-from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
+from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
 from totalorder.broker import LocalBroker
 from totalorder.demo.cdc.deployment import APPLIER_READY, SOURCE, Deployment, deployed
 from totalorder.demo.cdc.postgres import TIMEOUT_S, find_programs
@@ -76,7 +76,7 @@ def run(request: Request) -> Outcome:
     return Outcome(data=data, tables=tables(data))
 
 
-def _assembler_rates(transactions: int, say: Say) -> dict[str, float]:
+def _assembler_rates(transactions: int, say: ProgressCallback) -> dict[str, float]:
     cases = {
         "4 rows": (transactions, 4, False),
         "4 rows, with schemas": (transactions, 4, True),
@@ -92,7 +92,7 @@ def _database(number: int) -> str:
     return f"baseline_{number}"
 
 
-def _write_backlog(shop: Deployment, transactions: int, say: Say) -> None:
+def _write_backlog(shop: Deployment, transactions: int, say: ProgressCallback) -> None:
     """Runs pgbench while the connector is suspended and before the job starts, so that it has the whole machine."""
     postgres = shop.postgres
     postgres.create(SOURCE, "CREATE TABLE large (id int PRIMARY KEY, n int, note text)")
@@ -135,7 +135,7 @@ def _rate(shop: Deployment, database: str, started: float | None = None) -> floa
     return float(len(times) / (times.max() - (started or times.min())))
 
 
-def _backlog(shop: Deployment, transactions: int, say: Say) -> dict[str, float]:
+def _backlog(shop: Deployment, transactions: int, say: ProgressCallback) -> dict[str, float]:
     say("Applying the backlog")
     with _applying(shop) as (_, started):
         shop.until_equal(_COUNT, _REPLICA)
@@ -147,7 +147,7 @@ def _backlog(shop: Deployment, transactions: int, say: Say) -> dict[str, float]:
     return rates
 
 
-def _latency(shop: Deployment, seconds: int, say: Say) -> dict[str, dict[str, float]]:
+def _latency(shop: Deployment, seconds: int, say: ProgressCallback) -> dict[str, dict[str, float]]:
     postgres, polls = shop.postgres, records(shop.servers, [f"{shop.name}.transaction"])
     received: dict[str, float] = {}
 
@@ -190,7 +190,7 @@ def _publish_large(shop: Deployment, rows: int) -> None:
         raise Error(f"Timed out after {TIMEOUT_S:g} s: the broker has not accepted the large transaction")
 
 
-def _peak_mb(shop: Deployment, rows: int, say: Say) -> float:
+def _peak_mb(shop: Deployment, rows: int, say: ProgressCallback) -> float:
     """Samples the applier's resident memory five times a second."""
     say(f"Publishing one transaction of {rows:,} rows")
     _publish_large(shop, rows)

@@ -82,7 +82,7 @@ class Load:
         """Has one member publish the next event."""
         self.count += 1
         self._sent[name] += 1
-        self._members[name].tell(publish=str(self.count), size=VALUE_BYTES)
+        self._members[name].send(publish=str(self.count), size=VALUE_BYTES)
 
     def drain(self) -> None:
         """Waits until every live member has delivered every event, or until deliveries have stalled."""

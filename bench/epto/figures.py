@@ -7,7 +7,7 @@ from functools import cache
 
 from totalorder.bench.epto.measure import Result, measure
 from totalorder.bench.epto.scenario import Algorithm, Network, Scenario, paper_ttl
-from totalorder.bench.outcome import Say, Size
+from totalorder.bench.outcome import ProgressCallback, Size
 
 HOLD = 8
 """The default hold of an edge group, in rounds."""
@@ -60,7 +60,7 @@ def experiments(size: Size) -> dict[str, list[tuple[str, Scenario]]]:
     }
 
 
-def run_figures(size: Size, say: Say) -> Figures:
+def run_figures(size: Size, say: ProgressCallback) -> Figures:
     """Runs every scenario once, with as many seeds as it takes to broadcast enough events."""
     events = size.pick(smoke=1, quick=100, full=250)
 

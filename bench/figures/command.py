@@ -14,7 +14,7 @@ from totalorder.bench.figures.page import page
 from totalorder.bench.figures.panels import draw_all
 from totalorder.bench.figures.paper import SERVERS, Forwarded, forwarded_by_site
 from totalorder.bench.figures.size import TimestampSize, timestamp_sizes
-from totalorder.bench.outcome import Outcome, Request, Say, Size, Table, write_json, write_text
+from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table, write_json, write_text
 from totalorder.bench.workload import SHAPES, Workload
 
 TOPICS = 1_000
@@ -115,7 +115,7 @@ def run(request: Request) -> Outcome:
     return Outcome(data=data, tables=shown, write=write)
 
 
-def _sizes(plan: Plan, say: Say) -> Sizes:
+def _sizes(plan: Plan, say: ProgressCallback) -> Sizes:
     found = {}
     for shape in SHAPES:
         for size in plan.sizes:
@@ -126,7 +126,7 @@ def _sizes(plan: Plan, say: Say) -> Sizes:
     return found
 
 
-def _forwarded(plan: Plan, say: Say) -> dict[tuple[float, int], Forwarded]:
+def _forwarded(plan: Plan, say: ProgressCallback) -> dict[tuple[float, int], Forwarded]:
     say("Computing the traffic between the paper's servers")
     clients = plan.live.subscribers
     return {

@@ -13,7 +13,7 @@ from totalorder.bench.figures.load import Arrival, publish_keys, receive_stamps
 from totalorder.bench.live.cluster import Cluster
 from totalorder.bench.live.load import Receiver, Worker
 from totalorder.bench.live.progress import BatchTimes
-from totalorder.bench.outcome import Say
+from totalorder.bench.outcome import ProgressCallback
 from totalorder.bench.shards.command import topic_name
 from totalorder.bench.workload import Workload
 from totalorder.errors import Error
@@ -23,7 +23,7 @@ from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 Floats = npt.NDArray[np.float64]
 KAFKA_TOPICS = ("a", "b", "c", "d")
 """Each topic has one partition. A key always goes to the same one, as with any producer."""
-_LOOK_S = 0.5
+_CHECK_S = 0.5
 _TIMEOUT_S = 120.0
 
 
@@ -68,7 +68,7 @@ class Domains:
     topics: int = 1_000
 
 
-def measured(domains: Domains, loads: Sequence[Load], say: Say) -> dict[Load, Seen]:
+def measured(domains: Domains, loads: Sequence[Load], say: ProgressCallback) -> dict[Load, Seen]:
     """Runs all loads in one Spark session, grouped by domain."""
     say("Starting a broker and Spark")
     found: dict[Load, Seen] = {}
@@ -151,11 +151,11 @@ class _Domain:
         before = self._log_bytes()
         deadline = time.monotonic() + 3 * seconds + _TIMEOUT_S
         with Worker(publish_keys, self._settings.bootstrap_servers, topics, keys, rate) as publisher:
-            while not publisher.pipe.poll(_LOOK_S):
-                self._times.look()
+            while not publisher.pipe.poll(_CHECK_S):
+                self._times.poll()
                 if time.monotonic() > deadline:
                     raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
-            offsets = self._published.add(topics, publisher.hear("publish", _LOOK_S))
+            offsets = self._published.add(topics, publisher.hear("publish", _CHECK_S))
         self._until_read(count)
         events, stamps = (after - was for after, was in zip(self._log_bytes(), before, strict=True))
         self._phases.append(_Phase(offsets, events, stamps))

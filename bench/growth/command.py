@@ -203,14 +203,14 @@ def slopes_of(points: Sequence[Point], axis: str) -> dict[str, float]:
 def exceeded(slopes: Mapping[str, Mapping[str, float]]) -> list[str]:
     """Returns a message for each exponent that exceeds its limit."""
     return [
-        f"Growth limit exceeded: {_words(name)} has exponent {of[name]:.2f} in {_words(axis)}; the limit is {most:g}"
+        f"Growth limit exceeded: {_label(name)} has exponent {of[name]:.2f} in {_label(axis)}; the limit is {most:g}"
         for axis, of in slopes.items()
         for name, most in CLAIMS.items()
         if most is not None and of[name] > most
     ]
 
 
-def _words(name: str) -> str:
+def _label(name: str) -> str:
     return name.replace("topic_subscription", "topic-subscription").replace("_", " ")
 
 
@@ -232,8 +232,8 @@ def _plot(path: Path, points: Sequence[Point], axis: str) -> Path:
     }
     return line_plot(
         path,
-        title=f"Cost as {_words(axis)} grow (m = 1)",
-        x=_words(axis),
+        title=f"Cost as {_label(axis)} grow (m = 1)",
+        x=_label(axis),
         y="see the legend",
         lines={name: [(getattr(point, axis), of(point)) for point in points] for name, of in shown.items()},
     )
@@ -241,7 +241,7 @@ def _plot(path: Path, points: Sequence[Point], axis: str) -> Path:
 
 def _table(axis: str, points: Sequence[Point]) -> Table:
     return Table(
-        title=f"As {_words(axis)} grow (m = 1; batch: {BATCH:,} events)",
+        title=f"As {_label(axis)} grow (m = 1; batch: {BATCH:,} events)",
         columns=("topics", "pairs", "group", "subs/s", "batch ms", "cold MB", "save ms", "read ms"),
         rows=[
             (
@@ -257,9 +257,9 @@ def _table(axis: str, points: Sequence[Point]) -> Table:
 def _slopes_table(slopes: Mapping[str, Mapping[str, float]]) -> Table:
     return Table(
         title="Growth exponents (1 is linear, 0 is constant)",
-        columns=("measure", *map(_words, slopes), "upper limit"),
+        columns=("measure", *map(_label, slopes), "upper limit"),
         rows=[
-            (_words(name), *(f"{of[name]:.2f}" for of in slopes.values()), "" if most is None else f"{most:g}")
+            (_label(name), *(f"{of[name]:.2f}" for of in slopes.values()), "" if most is None else f"{most:g}")
             for name, most in CLAIMS.items()
         ],
     )

@@ -24,13 +24,13 @@ from typing import Any
 from totalorder.bench.job.command import TOPICS, delays_between, percentiles_ms
 from totalorder.bench.live.load import READY_TIMEOUT_S, Floats, Worker, fill, publish_paced
 from totalorder.bench.live.progress import WHOLE, BatchTime, events_per_s, whole_batches
-from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
+from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
 from totalorder.broker import LocalBroker
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.kafka_python import clients as kafka_clients
 
 _READY = "sequencer ready"
-_LOOK_S = 0.2
+_CHECK_S = 0.2
 _START_S = 180.0
 _END_S = 60.0
 _ARRIVAL_S = 60.0
@@ -122,7 +122,7 @@ def _environment() -> dict[str, str]:
 
 
 class _Turn:
-    def __init__(self, python: str, servers: str, folder: Path, plan: Plan, say: Say) -> None:
+    def __init__(self, python: str, servers: str, folder: Path, plan: Plan, say: ProgressCallback) -> None:
         self._python, self._servers, self._folder, self._plan, self._say = python, servers, folder, plan, say
 
     def run(self, measured: Measured) -> None:
@@ -169,7 +169,7 @@ class _Turn:
     def _publish(self, job: "Job", rate: int, seconds: float) -> tuple[float, int]:
         began, deadline = time.time(), time.monotonic() + 3 * seconds + _ARRIVAL_S
         with Worker(publish_paced, self._servers, TOPICS, rate, seconds) as publisher:
-            while not publisher.ended(_LOOK_S):
+            while not publisher.ended(_CHECK_S):
                 job.raise_if_ended()
                 if time.monotonic() > deadline:
                     raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
@@ -241,7 +241,7 @@ class Job:
             self.raise_if_ended()
             if time.monotonic() > deadline:
                 raise Error(f"Job timed out ({self._command[0]}): {what} took more than {timeout_s:g} s")
-            time.sleep(_LOOK_S)
+            time.sleep(_CHECK_S)
 
     def _lines(self) -> list[str]:
         return self._log.read_text(encoding="utf-8", errors="replace").splitlines()

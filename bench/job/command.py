@@ -35,7 +35,7 @@ from totalorder.bench.live.progress import (
     state_bytes,
     whole_batches,
 )
-from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
+from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
 from totalorder.config import Settings
 from totalorder.errors import Error
 
@@ -49,7 +49,7 @@ SLOWEST = 200
 """The event rate per second of the headline latency figures."""
 _BACKLOG_TIMEOUT_S = 400.0
 _ARRIVAL_TIMEOUT_S = 60.0
-_LOOK_S = 0.5
+_CHECK_S = 0.5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,7 +120,7 @@ def run(request: Request) -> Outcome:
 # --- throughput -------------------------------------------------------------------------------------------------------
 
 
-def _backlogs(cluster: Cluster, plan: Plan, measured: Mapping[str, Measured], say: Say) -> None:
+def _backlogs(cluster: Cluster, plan: Plan, measured: Mapping[str, Measured], say: ProgressCallback) -> None:
     for number in range(plan.rounds + 1):
         for kind in KINDS:
             settings = cluster.settings(f"backlog-{kind}-{number}")
@@ -149,7 +149,7 @@ def _running(cluster: Cluster, kind: str, settings: Settings) -> Iterator[Stream
 class _Delays:
     """One latency trial, with a query, a receiver and a publisher for each rate."""
 
-    def __init__(self, cluster: Cluster, plan: Plan, measured: Measured, say: Say) -> None:
+    def __init__(self, cluster: Cluster, plan: Plan, measured: Measured, say: ProgressCallback) -> None:
         self._cluster = cluster
         self._plan = plan
         self._measured = measured
@@ -164,14 +164,14 @@ class _Delays:
         with _running(cluster, kind, settings) as query, self._receiver(kind, settings.domain) as receiver:
             times = BatchTimes(query)
             sent = self._publish(times, plan.rates[0], settle_s)[1]
-            skipped = len(times.look())
+            skipped = len(times.poll())
             phases = {}
             for rate in plan.rates:
                 began, count = self._publish(times, rate, plan.phase_s)
                 sent += count
                 phases[rate] = (began, count)
                 if rate == plan.rates[0]:
-                    self._measured.small += times.look()[skipped:]
+                    self._measured.small += times.poll()[skipped:]
                     self._measured.stages, self._measured.tasks = stages_and_tasks(cluster.spark, query)
             rows = receiver.all_of(sent, _ARRIVAL_TIMEOUT_S)
             if kind == "job":
@@ -187,8 +187,8 @@ class _Delays:
         """Publishes for `seconds` and returns the start time and the number of events."""
         began = time.time()
         with Worker(publish_paced, self._cluster.servers, TOPICS, rate, seconds) as publisher:
-            while not publisher.ended(_LOOK_S):
-                times.look()
+            while not publisher.ended(_CHECK_S):
+                times.poll()
                 if time.time() - began > 3 * seconds + _ARRIVAL_TIMEOUT_S:
                     raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
         return began, round(rate * seconds)

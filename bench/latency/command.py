@@ -16,7 +16,7 @@ import psutil
 
 from totalorder.bench.job.command import delays_between, percentiles_ms
 from totalorder.bench.live.load import Floats, Receiver
-from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
+from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
 from totalorder.bench.rates.deployment import Deployment, deployed
 from totalorder.bench.rates.producer import JavaProducer
 from totalorder.bench.rates.ramp import arrivals
@@ -66,7 +66,7 @@ def run(request: Request) -> Outcome:
 class _Run:
     """The phases of one run."""
 
-    def __init__(self, plan: Plan, deployment: Deployment, producer: JavaProducer, say: Say) -> None:
+    def __init__(self, plan: Plan, deployment: Deployment, producer: JavaProducer, say: ProgressCallback) -> None:
         self._plan, self._deployment, self._producer, self._say = plan, deployment, producer, say
         self._delays: dict[tuple[str, int, str], list[Floats]] = {}
         """The latencies by case, rate and kind of receiver."""

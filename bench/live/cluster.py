@@ -29,7 +29,7 @@ from totalorder.streaming.spark.process_io import configure_logging
 _COPIES = "copy."
 _CHECKPOINT_FILES = {"spark.sql.streaming.checkpointFileManagerClass"}
 _SEND_S = 30
-_LEAST_FETCH, _MOST_FETCH, _ALL_FETCHES = 2**20, 2**23, 2**26
+_MIN_FETCH, _MAX_FETCH, _ALL_FETCHES = 2**20, 2**23, 2**26
 """The tuned baseline's fetch sizes in bytes: the minimum and maximum per partition, and the overall total."""
 # Spark caches the consumers of finished queries for five minutes, each with megabytes of fetched data. After
 # a few queries they fill the heap, and every later batch causes a full garbage collection.
@@ -163,7 +163,7 @@ class Cluster:
         }
         if not tuned:
             return options
-        fetched = max(_LEAST_FETCH, min(_MOST_FETCH, _ALL_FETCHES // (partitions * len(settings.topics))))
+        fetched = max(_MIN_FETCH, min(_MAX_FETCH, _ALL_FETCHES // (partitions * len(settings.topics))))
         return options | {
             "kafka.fetch.max.wait.ms": "0",
             "kafka.max.poll.records": "50000",

@@ -16,7 +16,7 @@ from totalorder.streaming.query.processor import FIGURES
 from totalorder.streaming.query.progress import OBSERVED, Trigger, behind
 from totalorder.streaming.spark.worker_errors import error_from
 
-_LOOK_S = 0.25
+_CHECK_S = 0.25
 PARTS = ("latestOffset", "queryPlanning", "walCommit", "addBatch", "commitOffsets")
 """Spark's names for the phases of a trigger, in execution order."""
 WHOLE = "triggerExecution"
@@ -31,14 +31,14 @@ class BatchTime:
 
 
 class BatchTimes:
-    """Collects a query's non-empty batches. Spark keeps only a few progress reports, so call `look` often."""
+    """Collects a query's non-empty batches. Spark keeps only a few progress reports, so call `poll` often."""
 
     def __init__(self, query: StreamingQuery) -> None:
         self._query = query
         self._seen: Trigger | None = None
         self._found: dict[int, BatchTime] = {}
 
-    def look(self) -> list[BatchTime]:
+    def poll(self) -> list[BatchTime]:
         """Returns all batches so far, oldest first. Raises Error if the query has failed."""
         for progress in behind(self._query, self._seen):
             self._seen = progress.batchId, progress.timestamp
@@ -51,12 +51,12 @@ class BatchTimes:
     def until_read(self, rows: int, timeout_s: float) -> list[BatchTime]:
         """Waits until the query has read `rows` rows and returns all batches. Raises Error on a timeout."""
         deadline = time.monotonic() + timeout_s
-        found = self.look()
+        found = self.poll()
         while sum(batch.rows for batch in found) < rows:
             if time.monotonic() > deadline:
                 raise Error(f"Backlog timed out: {rows} events took over {timeout_s:g} s", remedy="Use a smaller run")
-            time.sleep(_LOOK_S)
-            found = self.look()
+            time.sleep(_CHECK_S)
+            found = self.poll()
         return found
 
 

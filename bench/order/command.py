@@ -24,15 +24,15 @@ from totalorder.bench.order.load import (
     publish_pairs,
 )
 from totalorder.bench.order.page import Judged, Variant, page, summary, tables
-from totalorder.bench.outcome import Outcome, Request, Say, Size, write_page
+from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, write_page
 from totalorder.config import Settings
 from totalorder.errors import Error
 
 GAPS_MS = (0, 1, 3, 5, 10, 20)
 TOPIC_ORDER = "topic_order"
 """The setting that orders topics when timestamps are equal."""
-_LOOK_S = 0.2
-_PATIENCE_S = 120.0
+_CHECK_S = 0.2
+_TIMEOUT_S = 120.0
 _READING_S = 1.0
 _FIRST = (None, None)
 """The keys of the initial events, one per topic."""
@@ -108,7 +108,7 @@ def run(request: Request) -> Outcome:
 class _Run:
     """Runs one variant with its own domain, job and publishers."""
 
-    def __init__(self, cluster: Cluster, plan: Plan, variant: Variant, say: Say) -> None:
+    def __init__(self, cluster: Cluster, plan: Plan, variant: Variant, say: ProgressCallback) -> None:
         self._cluster, self._plan, self._variant, self._say = cluster, plan, variant, say
         more = {TOPIC_ORDER: variant.topics[::-1]} if variant.kind == TOPIC_ORDER else {}
         self._settings = cluster.settings(f"order-{variant.name}", topics=variant.topics, **more)
@@ -143,23 +143,23 @@ class _Run:
         variant, settings, rate = self._variant, self._settings, self._plan.rate
         arguments = (self._cluster.servers, variant.topics, variant.each, cases, rate)
         work = Worker(publish_after_reading, *arguments, settings.domain) if read else Worker(publish_pairs, *arguments)
-        deadline = time.monotonic() + 2 * len(cases) / rate + 2 * _PATIENCE_S
+        deadline = time.monotonic() + 2 * len(cases) / rate + 2 * _TIMEOUT_S
         with work as publisher:
-            while not publisher.pipe.poll(_LOOK_S):
-                times.look()
+            while not publisher.pipe.poll(_CHECK_S):
+                times.poll()
                 if time.monotonic() > deadline:
                     raise Error("Publisher cannot keep up with the rate", remedy="Try again on an idle machine")
-            pairs: list[Pair] = publisher.hear("publish pairs", _LOOK_S)
+            pairs: list[Pair] = publisher.hear("publish pairs", _CHECK_S)
         return pairs
 
     def _stamps(self, times: BatchTimes, count: int) -> Stamps:
         """Waits until `count` events are stamped and returns the stamps."""
-        deadline = time.monotonic() + _PATIENCE_S
+        deadline = time.monotonic() + _TIMEOUT_S
         while len((stamps := read_stamps(self._settings)).g) < count:
-            times.look()
+            times.poll()
             if time.monotonic() > deadline:
                 raise Error(
-                    f"Stamps missing: {len(stamps.g)} of {count} arrived within {_PATIENCE_S:g} s",
+                    f"Stamps missing: {len(stamps.g)} of {count} arrived within {_TIMEOUT_S:g} s",
                     remedy="This machine is too slow for the load",
                 )
             time.sleep(_READING_S)

@@ -21,7 +21,7 @@ COPIED = "parent's time"
 _VALUE = struct.Struct("<q?91x")
 _WAIT_S = 0.02
 _READ_S = 0.005
-_PATIENCE_S = 90.0
+_TIMEOUT_S = 90.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,7 +119,7 @@ class _Pairs:
         `between` publishes the children and waits. It receives the current time and the next pair's start time.
         """
         began_s, started, count = time.monotonic(), 0, len(self._cases)
-        deadline_s = began_s + 2 * count / rate + _PATIENCE_S
+        deadline_s = began_s + 2 * count / rate + _TIMEOUT_S
         while len(self._children) < count:
             now_s = _before(deadline_s)
             while started < count and now_s >= began_s + started / rate:

@@ -18,14 +18,14 @@ from totalorder.bench.live.cluster import Cluster, copy_of
 from totalorder.bench.live.load import Receiver
 from totalorder.bench.live.memory import memory_of
 from totalorder.bench.live.progress import BatchTimes
-from totalorder.bench.outcome import Outcome, Request, Say, Size, write_page
+from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, write_page
 from totalorder.bench.partitions.page import KINDS, Measured, Phase, page, summary, tables
 from totalorder.bench.rates.producer import JavaProducer
 from totalorder.bench.rates.readers import Reading, receive
 from totalorder.config import Settings
 from totalorder.errors import Error
 
-MOST_IN_TOPIC = 64
+MAX_IN_TOPIC = 64
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +46,7 @@ class Layout:
         count = next(
             count
             for count in range(1, partitions + 1)
-            if partitions % count == 0 and partitions // count <= MOST_IN_TOPIC
+            if partitions % count == 0 and partitions // count <= MAX_IN_TOPIC
         )
         prefix = f"of-{partitions}-{written}" if written else f"of-{partitions}"
         topics = tuple(f"{prefix}-{number}" for number in range(count))
@@ -147,7 +147,7 @@ class _Turn:
     """One trial of one query on one layout, with one receiver for all rates."""
 
     def __init__(
-        self, cluster: Cluster, producer: JavaProducer, plan: Plan, layout: Layout, kind: str, say: Say
+        self, cluster: Cluster, producer: JavaProducer, plan: Plan, layout: Layout, kind: str, say: ProgressCallback
     ) -> None:
         self._cluster = cluster
         self._producer = producer
@@ -172,7 +172,7 @@ class _Turn:
                 for rate in plan.rates:
                     phase = self._phase(query, receiver, rate, plan.phase_s)
                     measured.phases[rate] = phase
-                    self._say(f"{name} at {rate} events/s: {phase.told()}")
+                    self._say(f"{name} at {rate} events/s: {phase.describe()}")
                     if phase.missing:
                         break
                 measured.memory = memory_of(self._cluster.spark)
@@ -209,7 +209,7 @@ class _Turn:
 
     def _phase(self, query: StreamingQuery, receiver: Receiver, rate: int, seconds: float) -> Phase:
         times = BatchTimes(query)
-        before = len(times.look())
+        before = len(times.poll())
         began = time.time()
         acknowledged_s = self._publish(times, rate, seconds)
         rows = receiver.all_of(self._sent, self._plan.patience_s)
@@ -218,7 +218,7 @@ class _Turn:
             delays=delays,
             missing=round(rate * seconds) - len(delays),
             acknowledged_s=acknowledged_s,
-            batches=tuple(times.look()[before:]),
+            batches=tuple(times.poll()[before:]),
         )
 
     def _publish(self, times: BatchTimes, rate: int, seconds: float) -> float:
@@ -227,7 +227,7 @@ class _Turn:
 
         def collect() -> None:
             with suppress(Error):  # The producer must finish before the next trial. `_phase` reports a failed query.
-                times.look()
+                times.poll()
 
         published = self._producer.finish(collect)
         self._sent += published.events

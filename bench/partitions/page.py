@@ -59,7 +59,7 @@ class Phase:
     acknowledged_s: float
     batches: tuple[BatchTime, ...]
 
-    def told(self) -> str:
+    def describe(self) -> str:
         """Return a one-line summary."""
         if self.missing:
             return f"behind, {len(self.delays)} of {len(self.delays) + self.missing} arrived"

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
-from totalorder.bench.outcome import Say
+from totalorder.bench.outcome import ProgressCallback
 from totalorder.bench.peers.judge import Figures, Heard, judge
 from totalorder.bench.peers.kafka import StampCount, domain_of, kafka_topics
 from totalorder.bench.peers.load import CLOCKS_MS, Load, subscriptions
@@ -23,7 +23,7 @@ _READY_TIMEOUT_S = 150.0
 _PUBLISH_TIMEOUT_S = 120.0
 _STAMPS_TIMEOUT_S = 240.0
 _DELIVERY_TIMEOUT_S = 240.0
-_STANDSTILL_S = 15.0
+_STALL_S = 15.0
 """After this long without a delivery, the missing events are counted as lost."""
 _END_TIMEOUT_S = 60.0
 _HEAD_START_S = 0.5
@@ -67,7 +67,7 @@ class Measured:
     stamping_s: float
 
 
-def measure(peer: Peer, plan: Plan, servers: str, say: Say) -> Measured:
+def measure(peer: Peer, plan: Plan, servers: str, say: ProgressCallback) -> Measured:
     """Runs one peer and stops all of its processes, also on failure.
 
     Undelivered events are counted as lost. Raises totalorder.Error if a process dies or a step times out.
@@ -87,7 +87,7 @@ class _Run:
 
     stamping_s = 0.0
 
-    def __init__(self, peer: Peer, plan: Plan, address: str, processes: Processes, say: Say) -> None:
+    def __init__(self, peer: Peer, plan: Plan, address: str, processes: Processes, say: ProgressCallback) -> None:
         self._peer, self._plan, self._address, self._processes, self._say_line = peer, plan, address, processes, say
         self._prefix = f"{peer.name}."
         self._topics = subscriptions(plan.subsets)
@@ -101,7 +101,7 @@ class _Run:
                 client.wait_for_topics(names)
         if self._peer.kind == "totalorder":
             self._start_sequencer(names)
-        self._say("starting subscribers and producers")
+        self._print_progress("starting subscribers and producers")
         common = {"kind": self._peer.kind, "address": self._address, "prefix": self._prefix}
         self._subscribers = {
             name: self._processes.start(
@@ -124,7 +124,7 @@ class _Run:
     def backlog(self) -> Figures:
         """Publishes all events before the subscribers start reading."""
         load = self._plan.loads["backlog"]
-        self._say(f"backlog of {load.count:,} events")
+        self._print_progress(f"backlog of {load.count:,} events")
         self._publish("backlog", time.time())
         if self._peer.kind == "totalorder":
             self._await_stamps(load.count)
@@ -137,18 +137,18 @@ class _Run:
     def live(self) -> Figures:
         """Publishes events while the subscribers are reading."""
         plan = self._plan
-        self._say(f"live tail, {plan.rate:g} events/s for {plan.warm_s + plan.live_s:g} s")
+        self._print_progress(f"live tail, {plan.rate:g} events/s for {plan.warm_s + plan.live_s:g} s")
         start_s = time.time() + _HEAD_START_S
         self._publish("live", start_s)
         self._await_deliveries("live")
-        self._tell(self._subscribers.values(), end=True)
+        self._send_all(self._subscribers.values(), end=True)
         measured_from_us = round((start_s + plan.warm_s) * 1e6)
         return self._judge("live", start_us=round(start_s * 1e6), measured_from_us=measured_from_us)
 
     def end(self) -> None:
         """Stops all processes gracefully."""
         ending = [*self._subscribers.values(), *self._producers]
-        self._tell(ending, stop=True)
+        self._send_all(ending, stop=True)
         self._processes.dismiss(ending, timeout_s=_END_TIMEOUT_S)
         for sequencer in list(self._processes.running):
             sequencer.terminate()
@@ -156,11 +156,11 @@ class _Run:
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
-    def _say(self, text: str) -> None:
+    def _print_progress(self, text: str) -> None:
         self._say_line(f"{self._peer.name}: {text}")
 
     def _start_sequencer(self, topics: list[str]) -> None:
-        self._say("starting the sequencer on Spark")
+        self._print_progress("starting the sequencer on Spark")
         arguments = {
             "--domain": domain_of(self._prefix),
             "--bootstrap-servers": self._address,
@@ -180,13 +180,13 @@ class _Run:
 
     def _publish(self, scene: str, start_s: float) -> None:
         load = self._plan.loads[scene]
-        self._tell(self._producers, scene=scene, load=asdict(load), start=start_s)
+        self._send_all(self._producers, scene=scene, load=asdict(load), start=start_s)
         duration_s = load.count / load.rate if load.rate else 0.0
         self._await_all(self._producers, f"{scene}-published", duration_s + _PUBLISH_TIMEOUT_S)
 
     def _begin(self, scene: str) -> None:
         for name, subscriber in self._subscribers.items():
-            subscriber.tell(scene=scene, path=self._path(name, scene))
+            subscriber.send(scene=scene, path=self._path(name, scene))
 
     def _await_stamps(self, count: int) -> None:
         start_s = time.monotonic()
@@ -198,7 +198,7 @@ class _Run:
         """Waits until all events are delivered or the deliveries stall."""
         load = self._plan.loads[scene]
         wanted = {name: len(load.expected(topics)) for name, topics in self._topics.items()}
-        patience = _Patience()
+        patience = _StallTimer()
 
         def done() -> bool:
             counts = {name: each.status.get(scene, 0) for name, each in self._subscribers.items()}
@@ -223,9 +223,9 @@ class _Run:
     def _path(self, name: str, scene: str) -> str:
         return str(self._processes.folder / f"{name}-{scene}.npy")
 
-    def _tell(self, processes: Iterable[Process], **message: object) -> None:
+    def _send_all(self, processes: Iterable[Process], **message: object) -> None:
         for process in processes:
-            process.tell(**message)
+            process.send(**message)
 
     def _await_all(self, processes: Iterable[Process], status: str, timeout_s: float) -> None:
         awaited = list(processes)
@@ -236,12 +236,12 @@ class _Run:
         )
 
 
-class _Patience:
+class _StallTimer:
     def __init__(self) -> None:
         self._number, self._since_s = -1, time.monotonic()
 
     def exhausted(self, number: int) -> bool:
-        """Returns whether the number has not changed for `_STANDSTILL_S` seconds."""
+        """Returns whether the number has not changed for `_STALL_S` seconds."""
         if number != self._number:
             self._number, self._since_s = number, time.monotonic()
-        return time.monotonic() - self._since_s > _STANDSTILL_S
+        return time.monotonic() - self._since_s > _STALL_S

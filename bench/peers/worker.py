@@ -90,7 +90,7 @@ def subscribe(link: Link) -> None:
     socket.socket = CountingSocket  # type: ignore[misc]
     source = _source(link.spec)
     source.prepare()
-    link.say(ready=True)
+    link.report(ready=True)
     order = link.await_order()
     received = CountingSocket.received
     source.open()
@@ -106,9 +106,9 @@ def _scene(link: Link, source: Source, order: dict[str, Any], received: int) -> 
     while not (following := link.order()):
         for value in source.poll(_POLL_S):
             rows.append((*parse_payload(value), time.time_ns() // 1_000))  # noqa: PERF401  (times each delivery)
-        link.say_sometimes(lambda: {scene: len(rows) + source.dropped - dropped})
+        link.report_throttled(lambda: {scene: len(rows) + source.dropped - dropped})
     np.save(order["path"], np.array(rows, dtype=np.int64).reshape(-1, 3))
-    link.say(**{f"{scene}-received": CountingSocket.received - received})
+    link.report(**{f"{scene}-received": CountingSocket.received - received})
     return following, CountingSocket.received
 
 
@@ -132,12 +132,12 @@ def publish(link: Link) -> None:
     """Publishes this producer's share of each load that the parent requests."""
     spec = link.spec
     with closing(_publisher(spec)) as client:
-        link.say(ready=True)
+        link.report(ready=True)
         while "load" in (order := link.await_order()):
             for made in Load(**order["load"]).share(spec["producer"]):
                 _send(client, made, order["start"] + made.publish_s, CLOCKS_MS[spec["producer"]])
             client.flush()
-            link.say(**{f"{order['scene']}-published": True})
+            link.report(**{f"{order['scene']}-published": True})
 
 
 def _publisher(spec: dict[str, Any]) -> Publisher:

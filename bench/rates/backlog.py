@@ -10,7 +10,7 @@ from kafka import TopicPartition
 from kafka.admin import OffsetSpec
 
 from totalorder.bench.live.load import Worker
-from totalorder.bench.outcome import Say
+from totalorder.bench.outcome import ProgressCallback
 from totalorder.bench.rates.deployment import Deployment
 from totalorder.bench.rates.plan import SPARSE_PARTITIONS, Plan
 from totalorder.bench.rates.producer import JavaProducer
@@ -22,7 +22,7 @@ from totalorder.kafka.kafka_python.clients import admin
 _STALL_S, _CHECK_S = 300.0, 0.05
 
 
-def measure(deployment: Deployment, plan: Plan, compression: str, say: Say) -> list[dict[str, Any]]:
+def measure(deployment: Deployment, plan: Plan, compression: str, say: ProgressCallback) -> list[dict[str, Any]]:
     """Publishes a backlog to empty topics while the job runs, and returns the figures of each way."""
     partitions = len(deployment.topics) * deployment.each
     events, rate = plan.backlog(partitions)

@@ -17,7 +17,7 @@ _SPARSE_SHARE = 5
 """Such a backlog costs the broker more, so by default it is this many times smaller and slower."""
 _BACKLOG_RATE = 50_000
 _CHOICES = {"parts": PARTS, "ways": WAYS, "compression": COMPRESSIONS}
-_MOST = {"partitions": 10_000, "rates": 1_000_000}
+_MAX_VALUES = {"partitions": 10_000, "rates": 1_000_000}
 _ONLY_FOR = {"rates": "latency", "seconds": "latency", "events": "backlog", "backlog_rate": "backlog"}
 
 
@@ -70,10 +70,10 @@ def _parsed(name: str, value: Any) -> Any:
         if not set(words) <= set(_CHOICES[name]):
             raise SettingsError(f"Invalid --{name}: {value!r}", remedy=f"Choose from: {','.join(_CHOICES[name])}")
         return words
-    if name in _MOST:
-        if not all(word.isdecimal() and word[0] != "0" and 1 <= float(word) <= _MOST[name] for word in words):
+    if name in _MAX_VALUES:
+        if not all(word.isdecimal() and word[0] != "0" and 1 <= float(word) <= _MAX_VALUES[name] for word in words):
             raise SettingsError(
-                f"Invalid --{name}: {value!r}", remedy=f"Give numbers from 1 to {_MOST[name]}, such as 300,1000"
+                f"Invalid --{name}: {value!r}", remedy=f"Give numbers from 1 to {_MAX_VALUES[name]}, such as 300,1000"
             )
         return tuple(sorted(map(int, words)))
     return value

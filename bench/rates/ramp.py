@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from totalorder.bench.live.load import Floats, Receiver
-from totalorder.bench.outcome import Say
+from totalorder.bench.outcome import ProgressCallback
 from totalorder.bench.rates.deployment import Deployment
 from totalorder.bench.rates.plan import Plan
 from totalorder.bench.rates.producer import JavaProducer, Published
@@ -22,7 +22,7 @@ _BOUND_FACTOR, _BOUND_MS = 2, 25
 _WARM_UP_RATE = 1_000
 
 
-def measure(deployment: Deployment, plan: Plan, compression: str, say: Say) -> Iterator[dict[str, Any]]:
+def measure(deployment: Deployment, plan: Plan, compression: str, say: ProgressCallback) -> Iterator[dict[str, Any]]:
     """Yields the steps and the highest rates of each way."""
     with JavaProducer(deployment.servers, compression) as producer:
         say("Warming up")
@@ -39,7 +39,9 @@ def _publish(deployment: Deployment, producer: JavaProducer, rate: int, seconds:
     return producer.finish(deployment.processes.check)
 
 
-def _steps(deployment: Deployment, producer: JavaProducer, plan: Plan, way: str, say: Say) -> list[dict[str, Any]]:
+def _steps(
+    deployment: Deployment, producer: JavaProducer, plan: Plan, way: str, say: ProgressCallback
+) -> list[dict[str, Any]]:
     behind_s = _BEHIND_STAMPS_S + (plan.trigger_ms or 0) / 1_000 if way in BY_STAMPS else _BEHIND_S
     readings = {name: deployment.reading(name, plan.client) for name in ("plain", way)}
     with ExitStack() as stack:

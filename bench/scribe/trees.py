@@ -11,7 +11,7 @@ from totalorder.bench.scribe.topology import Floats, Ints
 from totalorder.relay.overlay.ids import ID_SPACE
 
 _SMALLEST_GROUP = 11
-_MOST_GROUPS = 1_500
+_MAX_GROUPS = 1_500
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,7 +70,7 @@ def look_up(overlay: Overlay, count: int, rng: np.random.Generator) -> Lookups:
 
 def group_sizes(nodes: int) -> list[int]:
     """Return sizes that follow a Zipf law. For 100,000 nodes these are 1,500 groups of 11 to 100,000 members."""
-    sizes = (int(nodes * rank**-1.25 + 0.5) for rank in range(1, _MOST_GROUPS + 1))
+    sizes = (int(nodes * rank**-1.25 + 0.5) for rank in range(1, _MAX_GROUPS + 1))
     return [size for size in sizes if size >= _SMALLEST_GROUP]
 
 

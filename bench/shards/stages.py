@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
-_MOST_TASKS = 1_000
+_MAX_TASKS = 1_000
 
 
 class TaskTime(NamedTuple):
@@ -29,7 +29,7 @@ def stage_times(spark: SparkSession, query: StreamingQuery) -> list[Stages]:
 
 
 def _task_times(store: Any, stage: int) -> list[TaskTime]:
-    tasks = store.taskList(stage, 0, _MOST_TASKS)
+    tasks = store.taskList(stage, 0, _MAX_TASKS)
     metrics = [tasks.apply(index).taskMetrics() for index in range(tasks.size())]
     times = [(found.get().executorRunTime(), found.get().executorCpuTime()) for found in metrics if found.isDefined()]
     return [TaskTime(ms=run_ms, java_ms=processor_ns / 1e6) for run_ms, processor_ns in times]

@@ -18,13 +18,13 @@ from totalorder.bench.sites.deployment import (
     simulate,
 )
 
-LOOK_MS, HEARTBEAT_MS = 5.0, 200.0
+SAMPLE_MS, HEARTBEAT_MS = 5.0, 200.0
 """The defaults of the job."""
 
 
 def slice_times(arrivals: Floats, end_ms: float, phase_ms: float, heartbeat_ms: float = HEARTBEAT_MS) -> Floats:
     """Returns the times of a site's slices: each sample that finds new events, and heartbeats in between."""
-    busy = np.unique(np.ceil((arrivals - phase_ms) / LOOK_MS)) * LOOK_MS + phase_ms
+    busy = np.unique(np.ceil((arrivals - phase_ms) / SAMPLE_MS)) * SAMPLE_MS + phase_ms
     bounds = np.concatenate([[phase_ms], busy, [end_ms]])
     return np.concatenate([np.arange(first, last, heartbeat_ms) for first, last in pairwise(bounds)])
 
@@ -44,7 +44,9 @@ def run_merge(deployment: Deployment, rate: float, seconds: float) -> Result:
     requests, rng = simulate(deployment, routes, rate, seconds), np.random.default_rng(1)
     server, audience = requests.topic * SERVERS // TOPICS, deployment.audience(requests.topic, rng)
     end_ms = float(requests.served.max()) + 3 * HEARTBEAT_MS
-    slices = [slice_times(requests.served[server == site], end_ms, site * LOOK_MS / SERVERS) for site in range(SERVERS)]
+    slices = [
+        slice_times(requests.served[server == site], end_ms, site * SAMPLE_MS / SERVERS) for site in range(SERVERS)
+    ]
     times = np.zeros(len(server))
     for site, own in enumerate(slices):
         times[server == site] = own[np.searchsorted(own, requests.served[server == site])]

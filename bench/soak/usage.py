@@ -6,7 +6,7 @@ import os
 import re
 import subprocess
 import sys
-from collections import Counter
+from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,7 +24,7 @@ def _tree(pid: int) -> list[psutil.Process]:
 
 def usage_of(pid: int) -> dict[str, float]:
     """Returns the totals of a process and its descendants. Pages that Python processes share count once."""
-    found: Counter[str] = Counter()
+    found: defaultdict[str, float] = defaultdict(int)
     for process in _tree(pid):
         with suppress(psutil.Error), process.oneshot():
             if process.name() == "java":

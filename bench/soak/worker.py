@@ -37,9 +37,9 @@ class _Tally:
             self._latencies.append(time.time() - event.timestamp_ms / 1000)
         if time.monotonic() >= self._window_end and len(self._latencies) > 1:
             cuts = statistics.quantiles(self._latencies, n=100, method="inclusive")
-            self._link.say(median_s=cuts[49], p99_s=cuts[98])
+            self._link.report(median_s=cuts[49], p99_s=cuts[98])
             self._latencies, self._window_end = [], time.monotonic() + self._window_s
-        self._link.say_sometimes(lambda: {"delivered": self._count})
+        self._link.report_throttled(lambda: {"delivered": self._count})
 
 
 def _subscriber(link: Link) -> None:
@@ -56,7 +56,7 @@ def _subscriber(link: Link) -> None:
         )
         with subscriber:
             collector.add(subscriber)
-            link.say(ready=True)
+            link.report(ready=True)
             until = time.monotonic() + (spec["reopen_s"] or float("inf"))
             while time.monotonic() < until:
                 if batch := subscriber.poll_batch(timeout_s=0.1):
@@ -65,7 +65,7 @@ def _subscriber(link: Link) -> None:
                 tally.add(batch)
                 time.sleep(0 if batch else _PAUSE_S)
         if client == "kafka-python":  # Always measure at the same point of the cycle.
-            link.say(**own_allocations())
+            link.report(**own_allocations())
 
 
 def _relay_client(link: Link) -> None:
@@ -74,7 +74,7 @@ def _relay_client(link: Link) -> None:
     tally = _Tally(link)
     reader: Any = RelayReader(link.spec["topics"], relays=[link.spec["relay"]], outage_timeout_s=300)
     with reader:
-        link.say(ready=True)
+        link.report(ready=True)
         while True:
             tally.add(reader.poll_batch(timeout_s=0.5))
 

@@ -12,7 +12,7 @@ from typing import Any
 from totalorder.bench.live.cluster import Cluster
 from totalorder.bench.live.load import READY_TIMEOUT_S, Worker, fill
 from totalorder.bench.live.progress import BatchTimes
-from totalorder.bench.outcome import Outcome, Request, Say, Size, Table
+from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
 from totalorder.bench.subscriber.readers import (
     COMMITTING,
     OWN_LOOPS,
@@ -87,7 +87,7 @@ def run(request: Request) -> Outcome:
     return Outcome(data=summary(found), tables=tables(found))
 
 
-def _measured(cluster: Cluster, plan: Plan, say: Say) -> Found:
+def _measured(cluster: Cluster, plan: Plan, say: ProgressCallback) -> Found:
     with cluster.sequencing(cluster.settings(_DOMAIN)) as query:
         for layout in plan.layouts:
             topics = LAYOUTS[layout]
@@ -101,7 +101,7 @@ def _measured(cluster: Cluster, plan: Plan, say: Say) -> Found:
         return {layout: _by_turns(cluster, layout, plan, say) for layout in plan.layouts}
 
 
-def _by_turns(cluster: Cluster, layout: str, plan: Plan, say: Say) -> dict[Reader, list[Reading]]:
+def _by_turns(cluster: Cluster, layout: str, plan: Plan, say: ProgressCallback) -> dict[Reader, list[Reading]]:
     found: dict[Reader, list[Reading]] = {reader: [] for reader in plan.readers_of(layout)}
     expected = plan.events_of(layout)
     for turn in range(plan.rounds):

@@ -20,7 +20,7 @@ AT_ONCE = 1_000
 _FEW = 100
 """If every event waits for a save, which takes milliseconds, only the backlog's size divided by this is timed."""
 _POLL_S = 0.5
-_LOOK_S = 0.05
+_CHECK_S = 0.05
 _SETTLE_S = 2.0
 """After its last event, a Subscriber sends receipts, saves its position and polls for more events for a second."""
 _SILENCE_S = 60.0
@@ -121,7 +121,7 @@ def read(
         events = first + _events(take, timed - first)
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - wall_s
         rest = _events(take_rest, expected - events) if timed < expected else 0
-        most_mb = _most_mb()
+        most_mb = _peak_mib()
         _idle(take, min(idle_s, _SETTLE_S))
         idle = _idle(take, idle_s)
     reading = Reading(events=events - first, cpu_s=cpu_s, wall_s=wall_s, first_s=first_s, most_mb=most_mb, idle=idle)
@@ -144,7 +144,7 @@ def _idle(take: Take, seconds: float) -> float:
     return (time.process_time() - cpu_s) / seconds
 
 
-def _most_mb() -> float:
+def _peak_mib() -> float:
     """Returns this program's peak resident size. `getrusage` would include the process's memory before `exec`."""
     lines = Path("/proc/self/status").read_text(encoding="utf-8").splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:")) / 1_024
@@ -244,7 +244,7 @@ def _looping(reader: Reader, settings: Mapping[str, Any], topics: Sequence[str])
 
     def take() -> int:
         nonlocal told
-        if wait([running], _LOOK_S).done:
+        if wait([running], _CHECK_S).done:
             running.result()
         before, told = told, loop.events
         return told - before

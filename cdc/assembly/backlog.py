@@ -14,7 +14,7 @@ Point = tuple[Event | None, Mapping[str, int]]
 """A Cursor whose position is not computed yet: the event to resume after (None at the start), and the marks."""
 _HELD_BYTES = 256
 """A waiting transaction keeps a few times this much in memory, even when its rows are on disk."""
-_LEAST_HELD = 10_000
+_MIN_HELD = 10_000
 _EVENT_BYTES = 600
 _GROUP = 1_000
 
@@ -98,7 +98,7 @@ class Backlog:
     @property
     def is_full(self) -> bool:
         """Whether too many transactions are waiting."""
-        return len(self.held) > max(_LEAST_HELD, self.max_bytes // _HELD_BYTES)
+        return len(self.held) > max(_MIN_HELD, self.max_bytes // _HELD_BYTES)
 
     def full(self, cause: str) -> LimitExceeded:
         """Return the error for a full backlog."""

@@ -30,7 +30,7 @@ _LOG = logging.getLogger("totalorder.cdc")
 _MAX_TRANSACTIONS = 2_000
 """The most source transactions in one commit."""
 _POLL_S = 0.5
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 _CURSORS = "totalorder_cursors"
 _WAITING = "waiting for a snapshot"
 
@@ -109,7 +109,7 @@ class Applier:
     def _follow(self, stream: Transactions, coverage: Coverage) -> None:
         self._stream = stream
         self._subscribers.add(stream)
-        _LOG.info("Replicating %s", few(list(coverage.tables), _MOST_NAMED))
+        _LOG.info("Replicating %s", few(list(coverage.tables), _MAX_NAMED))
         if stream.awaits_snapshot:
             is_new = stream.cursor.marks[f"awaits/{self._prefix}"] == ANY_TIME
             adopt = ". If the target needs no initial rows, give --adopt" * is_new
@@ -135,7 +135,7 @@ class Applier:
         if filled and not self._has_cursor(target):
             raise SettingsError(
                 f"The id {self._options['id']!r} is new to this target, but these tables have rows: "
-                f"{few(filled, _MOST_NAMED)}",
+                f"{few(filled, _MAX_NAMED)}",
                 remedy="Check --to and --id. Empty the tables, or give --adopt to let a snapshot replace their rows",
             )
         target.connection.rollback()

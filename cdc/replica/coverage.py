@@ -17,7 +17,7 @@ from totalorder.errors import SettingsError, StoreUnavailable
 from totalorder.text import few
 
 _OWN_TABLES = ("*.totalorder_*",)
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 
 
 def _qualified(names: Sequence[str]) -> list[str]:
@@ -99,9 +99,9 @@ class Coverage(Choice):
         if not self.tables.keys() >= set(tables):
             self.refresh()
         if unknown := [name for name in tables if name not in self._catalog]:
-            flags = " ".join(f"--exclude-table {quote(name)}" for name in unknown[:_MOST_NAMED])
+            flags = " ".join(f"--exclude-table {quote(name)}" for name in unknown[:_MAX_NAMED])
             raise CannotApply(
-                f"Cannot apply transaction {id}: the target has no table {few(unknown, _MOST_NAMED)}",
+                f"Cannot apply transaction {id}: the target has no table {few(unknown, _MAX_NAMED)}",
                 remedy=f"Create it as in the source and start again, or leave it out with {flags}",
             )
         for name in tables:

@@ -17,7 +17,7 @@ from totalorder.user_input import user_path
 
 _URL = "Write postgresql://USER@HOST:PORT/DATABASE"
 _OWN_TABLES = "totalorder_"
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 _POSTGRES_DEFAULTS = {"connect_timeout": "60", "application_name": "totalorder", "client_encoding": "utf8"}
 _POSTGRES_DEFAULTS |= {"keepalives_idle": "30", "keepalives_interval": "10", "keepalives_count": "3"}
 
@@ -76,7 +76,7 @@ def choose_tables(target: Target, names: Iterable[str] = ()) -> tuple[dict[str, 
             problems.append(f"This user may not change {name}. Grant it SELECT, INSERT, UPDATE and DELETE")
         if table.triggers:
             problems.append(
-                f"{name} has triggers that would repeat the source's work: {few(table.triggers, _MOST_NAMED)}. Run "
+                f"{name} has triggers that would repeat the source's work: {few(table.triggers, _MAX_NAMED)}. Run "
                 "ALTER TABLE … DISABLE TRIGGER USER, or ENABLE ALWAYS TRIGGER for one that is meant for the replica"
                 + (". For a rule, use DISABLE RULE" if table.triggers[-1].startswith("the rule ") else "")
             )

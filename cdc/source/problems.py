@@ -11,7 +11,7 @@ from totalorder.cdc.source.catalog import OPERATIONS, Catalog, SourceTable
 from totalorder.cdc.source.selection import Selection
 from totalorder.text import few
 
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 _SQLITE_DIGITS = 15
 
 
@@ -47,7 +47,7 @@ class SourceCheck:
         yield from self._server()
         yield from self._publication()
         if self._uncaptured:
-            names = few(self._uncaptured, _MOST_NAMED)
+            names = few(self._uncaptured, _MAX_NAMED)
             yield Finding(f"The connector leaves these tables out, so they were not checked: {names}", False)
         if not self.tables:
             yield Finding("The source has no table to replicate. Check --source, --table and --exclude-table")
@@ -137,7 +137,7 @@ class SourceCheck:
             omitted += ["rows"] * (table.name in publication.filtered)
             if omitted:
                 yield Finding(
-                    f"Publication {name} omits {few(omitted, _MOST_NAMED)} of {table.name}. "
+                    f"Publication {name} omits {few(omitted, _MAX_NAMED)} of {table.name}. "
                     f"In the source, run BEGIN; {alter} DROP TABLE ONLY {table.sql_name}; {add}; COMMIT"
                 )
 

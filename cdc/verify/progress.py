@@ -10,7 +10,7 @@ from totalorder.cdc.verify.readers import Reader, Unreadable
 from totalorder.errors import SettingsError
 
 _PROBE_EVERY_S = 1.0
-_MOST_MESSAGES = 100_000
+_MAX_MESSAGES = 100_000
 _SLOT = """
 SELECT slot_name FROM pg_replication_slots
 WHERE database = current_database() AND NOT temporary AND restart_lsn IS NOT NULL AND confirmed_flush_lsn <= %s::pg_lsn
@@ -105,7 +105,7 @@ class Progress:
         query("SELECT pg_copy_logical_replication_slot(%s, %s, true, 'pgoutput')", slots[0][0], name)
         try:
             query("SELECT pg_replication_slot_advance(%s, %s::pg_lsn)", name, start)
-            [(is_pending,)] = query(_PENDING, _MOST_MESSAGES, self._relations, name, _MOST_MESSAGES)
+            [(is_pending,)] = query(_PENDING, _MAX_MESSAGES, self._relations, name, _MAX_MESSAGES)
         finally:  # Most errors have already dropped it.
             query("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s", name)
         self._cause = _LAGS

@@ -35,7 +35,7 @@ _IS_SUSPECT = "SELECT 1 FROM suspects WHERE (pair, key) = (?, ?)"
 _SAMPLES = "SELECT * FROM samples WHERE key = ?"
 _STORED_AS_WRITTEN = ("int2", "int4", "int8", "text", "varchar", "bpchar", "uuid", "enum", "date")
 """The kinds of key that SQLite can look up by their text."""
-_MOST_COLUMNS, _MOST_CHARACTERS = 8, 60
+_MAX_COLUMNS, _MAX_CHARACTERS = 8, 60
 
 
 @contextmanager
@@ -173,7 +173,7 @@ class Comparison:
         match states[_SOURCE].copies, states[_REPLICA].copies:
             case 1, 1:
                 columns = zip(self._pair.columns, *sums.values(), strict=True)
-                what = f"differs in {few([column for column, one, other in columns if one != other], _MOST_COLUMNS)}"
+                what = f"differs in {few([column for column, one, other in columns if one != other], _MAX_COLUMNS)}"
             case 0, 0:
                 what = "was deleted during the comparison"
             case 1, 0:
@@ -186,11 +186,11 @@ class Comparison:
 
     def _label(self, values: Key) -> str:
         named = zip(self._pair.columns[: self._pair.key_length or None], values, strict=False)
-        return few([f"{name}={_shown(value)}" for name, value in named], _MOST_COLUMNS)
+        return few([f"{name}={_shown(value)}" for name, value in named], _MAX_COLUMNS)
 
 
 def _shown(text: str | None) -> str:
     if text is None:
         return "NULL"
-    short = text[:_MOST_CHARACTERS]
+    short = text[:_MAX_CHARACTERS]
     return (short if short.removeprefix("-").isdecimal() else repr(short)) + "…" * (short != text)

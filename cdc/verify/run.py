@@ -14,7 +14,7 @@ from totalorder.cdc.verify.rows import Comparison, scratch_file
 from totalorder.cdc.verify.verdicts import Verdict
 from totalorder.errors import SettingsError
 
-_LEAST_PAUSE_S, _MOST_PAUSE_S = 0.005, 1.0
+_MIN_PAUSE_S, _MAX_PAUSE_S = 0.005, 1.0
 _IDENTITY = "SELECT current_database(), pg_postmaster_start_time()"
 
 
@@ -120,4 +120,4 @@ def _compare(tables: list[Comparison], progress: Progress, report: Report, wait_
     while time.monotonic() < deadline and (waiting := [each for each in tables if each.suspects]):
         # Tables get equal time, because a row that changes all the time needs many samples.
         took_s = recheck(min(waiting, key=spent_s.__getitem__))
-        time.sleep(min(max(took_s, _LEAST_PAUSE_S), _MOST_PAUSE_S))
+        time.sleep(min(max(took_s, _MIN_PAUSE_S), _MAX_PAUSE_S))

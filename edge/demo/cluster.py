@@ -55,13 +55,13 @@ class Cluster:
 
     def publish(self, name: str, label: str, size: int = 0) -> None:
         """Has a member publish an event, without waiting."""
-        self.members[name].tell(publish=label, size=size)
+        self.members[name].send(publish=label, size=size)
 
     def set_faults(self, *, loss: float, side: Collection[str] = ()) -> None:
         """Drops a fraction of all datagrams, and every datagram between `side` and the other members."""
         for name, process in self.members.items():
             block = [address for other, address in self._addresses.items() if (other in side) != (name in side)]
-            process.tell(faults={"loss": loss, "block": block})
+            process.send(faults={"loss": loss, "block": block})
 
     def history(self, name: str) -> History:
         """Returns what a member has published and delivered so far."""

@@ -1,7 +1,7 @@
 """The time by which a relay judges its peers."""
 
 _RISE, _FALL = 0.3, 0.05
-_NORMAL_S, _MOST_S = 0.05, 1.0
+_NORMAL_S, _MAX_S = 0.05, 1.0
 _FACTOR_PER_S = 8
 
 
@@ -28,7 +28,7 @@ class LocalClock:
 
     def tick(self, now: float) -> float:
         """Notes how late a tick is, and returns `running_s`."""
-        late_s, self._ticked_at = min(max(0.0, now - self._ticked_at - self._tick_s), _MOST_S), now
+        late_s, self._ticked_at = min(max(0.0, now - self._ticked_at - self._tick_s), _MAX_S), now
         self._late_s += (late_s - self._late_s) * (_RISE if late_s > self._late_s else _FALL)
         self.timeout_factor = 1 + _FACTOR_PER_S * max(0.0, self._late_s - _NORMAL_S)
         return self.advance(now)

@@ -360,7 +360,7 @@ def without_signature(value: bytes) -> bytes:
         return value
 
 
-def may_say(word: bytes, value: bytes) -> bool:
+def may_be_kind(word: bytes, value: bytes) -> bool:
     """Returns whether a control record could be of this kind, so that most records need not be parsed.
 
     JSON can spell the kind with Unicode escapes, so any record that contains one is a candidate.
@@ -371,7 +371,7 @@ def may_say(word: bytes, value: bytes) -> bool:
 def skips_in(values: Iterable[bytes], signatures: Signatures | None = None) -> Iterator[Skip]:
     """Yields the valid skip requests among the control records."""
     for value in values:
-        if may_say(b"skip", value):
+        if may_be_kind(b"skip", value):
             with suppress(BadRequest):
                 request = parse_request(value, signatures)
                 if isinstance(request, Skip):
@@ -612,13 +612,13 @@ def _lost(first: object, end: object) -> tuple[int, int]:
 
 _COUNTS = {"g", "offset", "generation", "batch", "incarnation", "expires_ms", "answered_g", "lease_s"}
 _TEXTS = {"id", "nonce", "topic", "topic_id", "reason", "topic_by"}
-_LEAST = {"offset": -1}
+_MIN_VALUES = {"offset": -1}
 """An expiry has no control record, so its offset is -1."""
 
 
 def _check_types(record: Mapping[str, Any]) -> None:
     for name in _COUNTS & record.keys():
-        _check_count(name, record[name], _LEAST.get(name, 0))
+        _check_count(name, record[name], _MIN_VALUES.get(name, 0))
     for name in _TEXTS & record.keys():
         _check_text(name, record[name])
     for source in record.get("next_offsets", ()):

@@ -50,7 +50,7 @@ _KEY_EACH_S = 600.0
 """The time after which the next cut is a key cut. On a quiet domain, retention could otherwise delete the only one."""
 _LEVEL = 6
 _LENGTH = struct.Struct("<I")
-_MOST_OFFSET = 1 << 62
+_MAX_OFFSET = 1 << 62
 """An upper bound on offsets that keeps their sums from overflowing."""
 _CHECK_BYTES, _DIGEST_BYTES = 8, 16
 _UNREADABLE = (
@@ -102,12 +102,12 @@ class Cut:
             raise ValueError("a source has a missing or negative start offset")
         self._check_advances()
         if self.times is not None and (
-            len(self.times) != len(self.slice_start) - 1 or min(self.times) < 0 or max(self.times) >= _MOST_OFFSET
+            len(self.times) != len(self.slice_start) - 1 or min(self.times) < 0 or max(self.times) >= _MAX_OFFSET
         ):
             raise ValueError("a slice's time is missing or out of range")
         # Sum as floats first, which cannot overflow. If this check passes, the integer sums cannot either.
         most = self.begins + np.bincount(self.place, self.count, minlength=len(self.begins))
-        if (most >= _MOST_OFFSET).any():
+        if (most >= _MAX_OFFSET).any():
             raise ValueError("a source's end offset is too large")
 
     def _check_advances(self) -> None:
@@ -289,7 +289,7 @@ def _table(domain: str, sources: tuple[Source, ...], topic_order: tuple[str, ...
 
 
 def _check_within(name: str, value: object, least: int) -> None:
-    if type(value) is not int or not least <= value < _MOST_OFFSET:
+    if type(value) is not int or not least <= value < _MAX_OFFSET:
         raise ValueError(f"{name} is out of range")
 
 
@@ -514,7 +514,7 @@ class CutsAssembler:
         if cut.same_as(self._newest[-1]):
             return ()
         others = [known for known in self._newest if not known.same_as(cut)]
-        self._newest = [*others[1 - _MOST_KNOWN :], cut]
+        self._newest = [*others[1 - _MAX_KNOWN :], cut]
         return (cut,)
 
     def _read(self, value: bytes | None, headers: Mapping[str, bytes], before: Iterable[Cut]) -> Cut:
@@ -557,7 +557,7 @@ class CutsAssembler:
         return WireError(f"Invalid record on {self._domain}.cuts: {why}", remedy=_FOREIGN)
 
 
-_MOST_KNOWN = 4
+_MAX_KNOWN = 4
 """The number of versions kept per cut. A job normally has one process, plus at times one that is shutting down."""
 
 

@@ -12,7 +12,7 @@ _each = _chances = 0
 
 
 @contextmanager
-def looking(each: int) -> Iterator[None]:
+def checking(each: int) -> Iterator[None]:
     """Within the block, makes every `each`-th call of `due` return True, or none if `each` is 0.
 
     Counting starts on entry, so a repeated run checks the same states. The setting applies to the whole process.

@@ -259,7 +259,7 @@ def _first(rows: StampRows) -> tuple[int, int]:
     return (int(rows.offset[0]), int(rows.g[0])) if len(rows) else (0, 0)
 
 
-_MOST_ATTEMPTS = 4
+_MAX_ATTEMPTS = 4
 """The number of incomplete attempts kept. A job normally has one process, plus at times one that is shutting down."""
 
 
@@ -321,7 +321,7 @@ class StampsAssembler:
         batch, incarnation, part, parts = self._place(headers)
         key = (incarnation, batch, parts)
         if part == 0:
-            self._attempts = [*self._attempts, _Attempt(key, offset)][-_MOST_ATTEMPTS:]
+            self._attempts = [*self._attempts, _Attempt(key, offset)][-_MAX_ATTEMPTS:]
         going_on = [each for each in self._attempts if each.key == key and len(each.values) == part]
         if not going_on:
             return None  # the rest of a batch that started before the offset at which reading began

@@ -12,7 +12,7 @@ from totalorder.sinks.audit.auditor import (
     Audit,
     Auditor,
     Result,
-    Said,
+    StepReporter as Said,
     Verdict,
     audits,
     check_is_query,

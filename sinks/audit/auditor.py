@@ -63,9 +63,9 @@ _ADVICE = "Set --tables to the root that `totalorder lineage` writes to, which h
 _HEAD = re.compile(r"-- (\w+): (.*)")
 _WORDS = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|--[^\n]*|(?<![:\w]):([A-Za-z_]\w*)|(\w+)""", re.DOTALL)
 _COMMENT = re.compile(r"/\*.*?\*/", re.DOTALL)
-_ASKING = ("SELECT", "WITH", "FROM", "VALUES", "TABLE")
+_QUERY_KEYWORDS = ("SELECT", "WITH", "FROM", "VALUES", "TABLE")
 _CHANGING = {"INSERT", "DELETE", "UPDATE", "MERGE"}
-_FIND_CIRCLE = "find_circle"
+_FIND_CYCLE = "find_circle"
 _CAST_TO_STRING = (
     TimestampType,
     TimestampNTZType,
@@ -101,7 +101,7 @@ ORDER BY subscriber
 # The order in which to read the tables while the job writes. A batch is added after its events, so reading events later
 # misses none. The valid version of a cut is written before its stamps, so cuts are read last.
 READ_ORDER = ("deliveries", "batches", "subscriptions", "sequencing_groups", "events", "cuts")
-Said = Callable[[str], AbstractContextManager[None]]
+StepReporter = Callable[[str], AbstractContextManager[None]]
 """A context manager that shows a progress message while its block runs."""
 _JUDGES = ("always", "never", "min_subscriptions = 1")
 
@@ -295,12 +295,12 @@ def check_is_query(sql: str, where: str) -> None:
     """Raises SettingsError unless the SQL is a read-only query. The tables are evidence and must not be changed."""
     words = [match[2].upper() for match in _WORDS.finditer(_COMMENT.sub(" ", sql)) if match[2]]
     changing = sorted(set(words) & _CHANGING) if words[:1] in (["WITH"], ["FROM"]) else []
-    if words[:1] and words[0] in _ASKING and not changing:
+    if words[:1] and words[0] in _QUERY_KEYWORDS and not changing:
         return
     found = f"it contains {changing[0]}" if changing else f"it begins with {words[0]}" if words else "it is empty"
     raise SettingsError(
         f"Only read-only queries are allowed: {where} is not one, because {found}",
-        remedy=f"Start with one of {', '.join(_ASKING)}. The tables are audit evidence and must not be changed",
+        remedy=f"Start with one of {', '.join(_QUERY_KEYWORDS)}. The tables are audit evidence and must not be changed",
     )
 
 
@@ -362,7 +362,7 @@ class Auditor:
             with spark_errors(where):
                 self._spark.sql(_bound(sql, values))
 
-    def count(self, said: Said) -> None:
+    def count(self, said: StepReporter) -> None:
         """Reads and counts the tables that are not loaded yet, and reports progress through `said`."""
         for at, name in enumerate(self._kept, 1):
             with said(f"Reading table {name}, {at} of {len(self._kept)} …"), spark_errors(f"the table {name}"):
@@ -379,8 +379,8 @@ class Auditor:
         return auditor
 
     def _prepare(self, words: Set[str]) -> None:
-        if _FIND_CIRCLE in words:
-            self._spark.udtf.register(_FIND_CIRCLE, UserDefinedTableFunction(CycleFinder, CycleFinder.RETURNS))
+        if _FIND_CYCLE in words:
+            self._spark.udtf.register(_FIND_CYCLE, UserDefinedTableFunction(CycleFinder, CycleFinder.RETURNS))
         if "baseline" in words:
             self._spark.createDataFrame(self.window.baseline).createOrReplaceTempView("baseline")
         for audit in audits():

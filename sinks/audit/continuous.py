@@ -81,7 +81,7 @@ class ContinuousAudit:
                 self._unproven_since_s = began_s if last.proven_g == last.newest_g else last.unproven_since_s
                 return last
             with self._evidence.locked(self._go_on):
-                outcome = audit_incrementally(self._evidence, ask=self._ask)
+                outcome = audit_incrementally(self._evidence, ask=self._run_audit)
             self.outcome, self._commits, self._unproven_since_s = outcome, changes.commits, outcome.unproven_since_s
             self._report(outcome, time.time() - began_s)
             return outcome
@@ -90,7 +90,7 @@ class ContinuousAudit:
         if self._stopping.is_set():
             raise Stopped
 
-    def _ask(self, auditor: Auditor, audit: Audit, most_rows: int) -> Result:
+    def _run_audit(self, auditor: Auditor, audit: Audit, most_rows: int) -> Result:
         self._go_on()
         return auditor.ask(audit, most_rows=most_rows)
 

@@ -17,12 +17,12 @@ import sqlglot
 from sqlglot import exp
 
 from totalorder.errors import LimitExceeded, SettingsError
-from totalorder.sinks.audit.auditor import Auditor, Said, audits, words_used
+from totalorder.sinks.audit.auditor import Auditor, StepReporter, audits, words_used
 from totalorder.sinks.audit.cycles import CycleFinder
 from totalorder.sinks.audit.window import WHOLE, Window
 
 _CONFIG = {"memory_limit": "2GB", "autoinstall_known_extensions": "false", "preserve_insertion_order": "false"}
-_CIRCLE = re.compile(r"find_circle\(TABLE\((\w+)\) WITH SINGLE PARTITION ORDER BY \(([^)]*)\)\)$")
+_CYCLE_CALL = re.compile(r"find_circle\(TABLE\((\w+)\) WITH SINGLE PARTITION ORDER BY \(([^)]*)\)\)$")
 """Matches the call of a Python table function that only Spark has. Here the query stops at that function's input."""
 _FETCHED = 10_000
 _USE_SPARK = "Run the audits on Spark, with --engine spark"
@@ -83,7 +83,7 @@ class EmbeddedAuditor(Auditor):
         """Accepts only an empty `questions`, because a user's SQL runs on Spark."""
         assert not questions
 
-    def count(self, said: Said) -> None:
+    def count(self, said: StepReporter) -> None:
         """Does nothing, because the tables are already read."""
 
     def query(
@@ -91,7 +91,7 @@ class EmbeddedAuditor(Auditor):
     ) -> tuple[tuple[str, ...], list[tuple[Any, ...]]]:
         """Returns the result that Spark would return. The query must have no parameters and return no times."""
         assert not values
-        given, circles = _CIRCLE.subn(r"\1 ORDER BY \2", sql)
+        given, circles = _CYCLE_CALL.subn(r"\1 ORDER BY \2", sql)
         with _errors(where):
             words = words_used([sql]) if self._views else set()
             for view in [view for view in self._views if view in words]:

@@ -14,7 +14,7 @@ from pyspark.sql import SparkSession
 
 from totalorder.errors import Error, SettingsError, StateError
 from totalorder.sinks.audit import auditor as auditors, boundary
-from totalorder.sinks.audit.auditor import READ_ORDER, Auditor, Said, open_table, words_used
+from totalorder.sinks.audit.auditor import READ_ORDER, Auditor, StepReporter, open_table, words_used
 from totalorder.sinks.audit.embedded import EmbeddedAuditor
 from totalorder.sinks.audit.failures import spark_errors
 from totalorder.sinks.audit.progress import FOLDER, ProgressFiles, files_of
@@ -50,7 +50,7 @@ class Evidence:
     """
 
     def __init__(
-        self, root: str, spark: Callable[[], SparkSession], *, on_spark: bool = False, said: Said = _silently
+        self, root: str, spark: Callable[[], SparkSession], *, on_spark: bool = False, said: StepReporter = _silently
     ) -> None:
         self.root = root.rstrip("/") if "://" in root else os.path.abspath(root)
         self.spark, self.on_spark, self._said = spark, on_spark, said

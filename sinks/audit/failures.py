@@ -12,7 +12,7 @@ from totalorder.streaming.spark.worker_errors import explained, text_of
 
 _CAUSE = re.compile(r"^(?:: |Caused by: )(.+)", re.MULTILINE)
 _EXHAUSTED = re.compile(r"OutOfMemoryError|No space left on device|Disk quota exceeded|Python worker exited")
-_MOST_CHARACTERS = 500
+_MAX_CHARACTERS = 500
 
 
 @contextmanager
@@ -35,7 +35,7 @@ def _failed(error: Exception, where: str) -> Error:
         return explained(error, where)
     shown = causes[:1] if causes[-1] in causes[0] else (causes[0], causes[-1])
     return StateError(
-        f"Spark failed on {where}: {', caused by '.join(cause[:_MOST_CHARACTERS] for cause in shown)}",
+        f"Spark failed on {where}: {', caused by '.join(cause[:_MAX_CHARACTERS] for cause in shown)}",
         remedy="Check that the tables' files are readable, and for a remote store its address, region and keys",
     )
 

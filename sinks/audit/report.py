@@ -16,11 +16,11 @@ from unicodedata import east_asian_width
 from totalorder.errors import SettingsError
 from totalorder.sinks.audit.auditor import Auditor, Result, Verdict, choose
 
-MOST_LANES = 12
-MOST_EVENTS = 48
-MOST_GROUPS = 24
+MAX_LANES = 12
+MAX_EVENTS = 48
+MAX_GROUPS = 24
 """The maximum number of topics, and of subscribers, in the latency charts."""
-MOST_LOST = 12
+MAX_LOST = 12
 """The maximum number of losses that are listed individually."""
 
 # Selects a window of the total order around the first out-of-order delivery, or else around the middle, and the
@@ -94,7 +94,7 @@ def write_report(
     path: Path, auditor: Auditor, results: Sequence[Result], *, tables: str, not_compared: Sequence[str] = ()
 ) -> None:
     """Queries the chart data and writes the report. Raises SettingsError if the file cannot be written."""
-    columns, window = auditor.query(_WINDOW.format(events=MOST_EVENTS, lanes=MOST_LANES))
+    columns, window = auditor.query(_WINDOW.format(events=MAX_EVENTS, lanes=MAX_LANES))
     latency, losses = choose(["latency", "losses"])
     measured = auditor.ask(latency, most_rows=30_000)
     figures = Figures(
@@ -103,7 +103,7 @@ def write_report(
         percentiles=by_group(_as_dicts(measured)),
         known=auditor.known(),
         not_judged=auditor.not_judged(),
-        lost=_as_dicts(auditor.ask(losses, most_rows=MOST_LOST + 1)),
+        lost=_as_dicts(auditor.ask(losses, most_rows=MAX_LOST + 1)),
         after_g=auditor.window.after.g,
         not_compared=not_compared,
     )
@@ -159,9 +159,9 @@ def _lost(rows: Sequence[Mapping[str, Any]]) -> str:
         f"{row['kafka_topic']}[{row['partition']}]@{row['first_lost']} to {row['last_lost']} "
         f"(Kafka's id {row['topic_id']}), {row['how']}{f' by {name}' if (name := row['subscriber']) else ''}, "
         f"at position {row['lost_g']:,}"
-        for row in rows[:MOST_LOST]
+        for row in rows[:MAX_LOST]
     ]
-    more = "; and more" if len(rows) > MOST_LOST else ""
+    more = "; and more" if len(rows) > MAX_LOST else ""
     return f"Lost: {'; '.join(places)}{more}."
 
 
@@ -377,7 +377,7 @@ def _svg(height: float, content: str, label: str) -> str:
 
 _FLOOR, _TALL = 160, 136
 """The histogram's baseline and its maximum bar height."""
-_MOST_STEPS = 4
+_MAX_STEPS = 4
 _HISTOGRAM = "publish → deliver in milliseconds; bar height: number of deliveries"
 _STAGES = (
     ("to_stamp", "publish → stamp"),
@@ -397,7 +397,7 @@ def _latencies(figures: Figures) -> Iterator[str]:
     )
     for kind in ("topic", "subscriber"):
         rows = [row for row in figures.percentiles if row[kind] is not None]
-        busiest = sorted(rows, key=lambda row: -row["deliveries"])[:MOST_GROUPS]
+        busiest = sorted(rows, key=lambda row: -row["deliveries"])[:MAX_GROUPS]
         note = f"The {len(busiest)} busiest of {len(rows)}. " if len(busiest) < len(rows) else ""
         yield _section(
             f"Publish → deliver, by {kind}",
@@ -438,7 +438,7 @@ def _histogram(bins: Mapping[int, int]) -> str:
 def _round_steps(most: int) -> list[int]:
     """Returns 0 and a few round numbers, the last of which is at least `most`."""
     step = next(
-        factor * 10**power for power in range(20) for factor in (1, 2, 5) if factor * 10**power * _MOST_STEPS >= most
+        factor * 10**power for power in range(20) for factor in (1, 2, 5) if factor * 10**power * _MAX_STEPS >= most
     )
     return list(range(0, most + step, step))
 

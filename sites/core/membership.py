@@ -24,7 +24,7 @@ NOTICE_MS = 4_000
 
 A subscriber that has seen a site's frontier at t, and then finds no rejoin there, can deliver through t + NOTICE_MS.
 """
-_MOST_BYTES = 4_096
+_MAX_BYTES = 4_096
 
 
 class Member(NamedTuple):
@@ -86,7 +86,7 @@ def encode_entry(federation: str, entry: Entry) -> bytes:
 def decode_entry(value: bytes | None) -> tuple[str, Entry]:
     """Return the federation's name and the entry of a record. Raises WireError."""
     try:
-        found = parse_json(value or b"", _MOST_BYTES)
+        found = parse_json(value or b"", _MAX_BYTES)
         if found["version"] != VERSION:
             raise ValueError(f"it has version {found['version']!r:.20}, but this release reads version {VERSION}")
         federation, site = text(found["federation"]), text(found["site"])

@@ -17,7 +17,7 @@ from totalorder.sites.core.position import AFTER_ALL, Cursor, FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule, all_topics, remaining, topics_at
 from totalorder.sites.core.stamps import AwaitedStamp
 
-_MOST_MARKS = 64
+_MAX_MARKS = 64
 
 
 class Item(NamedTuple):
@@ -123,7 +123,7 @@ class Lane:
         self.newest_ms = max(self.newest_ms, frontier_ms)
         if g > self.read_g:
             self.read_g = g
-            if len(self._marks) == _MOST_MARKS:
+            if len(self._marks) == _MAX_MARKS:
                 self._marks.pop()
             self._marks.append((self.newest_ms, g))
 

@@ -16,7 +16,7 @@ from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule
 
 VERSION = 1
-MOST_BYTES = 900_000
+MAX_BYTES = 900_000
 KEY_PREFIX = "#sites/"
 """No subscriber id contains '#', so subscribers of a single domain ignore these records."""
 
@@ -92,9 +92,9 @@ def encode_saved(saved: Saved) -> bytes:
             for phase in progress.schedule
         ]
     value = json.dumps(found, separators=(",", ":")).encode()
-    if len(value) > MOST_BYTES:
+    if len(value) > MAX_BYTES:
         raise SettingsError(
-            f"Subscription too large: its topics and pending changes take more than {MOST_BYTES:,} bytes",
+            f"Subscription too large: its topics and pending changes take more than {MAX_BYTES:,} bytes",
             remedy="Use fewer topics, or acknowledge the events before earlier changes first",
         )
     return value
@@ -103,7 +103,7 @@ def encode_saved(saved: Saved) -> bytes:
 def decode_saved(value: bytes) -> Saved:
     """Decode a record. Raises WireError."""
     try:
-        found = parse_json(value, MOST_BYTES)
+        found = parse_json(value, MAX_BYTES)
         if found["version"] != VERSION:
             raise ValueError(f"it has version {found['version']!r:.20}, but this release reads version {VERSION}")
         return Saved(

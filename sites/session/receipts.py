@@ -27,7 +27,7 @@ from totalorder.sites.session.links import Links
 from totalorder.subscriber.event import Lost
 
 _SEND_S = 1.0
-_MOST = 200_000
+_MAX_RECEIPTS = 200_000
 """With this many unsent receipts for one site, the subscriber stops. Half of them may be waiting for stamps."""
 _LAST_S = 10.0
 """How long the last receipts wait for their stamps."""
@@ -80,12 +80,12 @@ class SiteReceipts:
             source, offset, n = records[item.row or 0]
             topic = item.topic or source.topic
             waiting.append(_Receipt(topic, source, is_late, item.stamp, sequence, offset, n, item.g or 0, *shared))
-        if len(waiting) >= _MOST:
+        if len(waiting) >= _MAX_RECEIPTS:
             raise BrokerUnavailable(
-                f"Receipts cannot be sent: site {site!r} has not accepted the last {_MOST:,}",
+                f"Receipts cannot be sent: site {site!r} has not accepted the last {_MAX_RECEIPTS:,}",
                 remedy="Check its brokers, or set receipts=False",
             )
-        if len(waiting) % (_MOST // 10) < len(part.items):
+        if len(waiting) % (_MAX_RECEIPTS // 10) < len(part.items):
             self._send_at = 0.0
 
     def finish(self, *, waits: bool) -> None:

@@ -16,7 +16,7 @@ from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.saved import KEY_PREFIX, Process
 from totalorder.subscriber.positions.store import Holder, PositionStore, check_held
 
-MOST_CHARS = 300
+MAX_CHARS = 300
 """The width of the table's column for the position."""
 
 
@@ -93,9 +93,9 @@ class StoredPosition:
 
 
 def _fitting(position: FederationPosition) -> FederationPosition:
-    if len(str(position)) > MOST_CHARS:
+    if len(str(position)) > MAX_CHARS:
         raise SettingsError(
-            f"Too many sites for a position store: the position needs more than {MOST_CHARS} characters",
+            f"Too many sites for a position store: the position needs more than {MAX_CHARS} characters",
             remedy="Store str(event.position) in a column of your own, and resume with a Reader",
         )
     return position
@@ -103,7 +103,7 @@ def _fitting(position: FederationPosition) -> FederationPosition:
 
 def has_room(federation: str, sites: Iterable[str], *, is_live: bool) -> bool:
     """Return whether every position of these sites fits the column. The widths allow g up to 2^48."""
-    return len(federation) + 44 + 72 * is_live + sum(len(site) + 48 for site in sites) <= MOST_CHARS
+    return len(federation) + 44 + 72 * is_live + sum(len(site) + 48 for site in sites) <= MAX_CHARS
 
 
 def check_room(federation: str, sites: list[str], *, is_live: bool) -> None:

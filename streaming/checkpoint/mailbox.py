@@ -36,7 +36,7 @@ class SourceMailbox:
         """Removes the directory after the query has ended."""
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def tell(self, record: DomainRecord) -> None:
+    def give_record(self, record: DomainRecord) -> None:
         """Passes the record to the source. It must already be saved in the checkpoint."""
         self._write(_RECORD, record.encode())
 
@@ -74,7 +74,7 @@ class SourceMailbox:
         found = sorted(self.folder.glob(f"{_SEED}-*"), key=lambda path: int(path.name.partition("-")[2]))
         return [path.read_bytes() for path in found]
 
-    def say_first_trigger_over(self) -> None:
+    def report_first_trigger_over(self) -> None:
         """Reports the end of the first trigger. The source calls this once."""
         (self.folder / _LOOKED).touch()
 
@@ -83,7 +83,7 @@ class SourceMailbox:
         """Whether Spark has polled the source a second time, which means that the first trigger has finished."""
         return (self.folder / _LOOKED).exists()
 
-    def say_topics_changed(self) -> None:
+    def report_topics_changed(self) -> None:
         """Makes the driver check the topics now instead of at its next poll. The source calls this."""
         (self.folder / _CHANGED).touch()
 
@@ -95,7 +95,7 @@ class SourceMailbox:
             return False
         return True
 
-    def say_looks(self, figures: Mapping[str, Any]) -> None:
+    def report_sampling(self, figures: Mapping[str, Any]) -> None:
         """Publishes the offset sampling statistics. The source calls this for each batch that it plans."""
         self._write(_FIGURES, json.dumps(figures))
 

@@ -29,7 +29,7 @@ VERSION = 2
 """Version 2 entries come from the slice log. Version 1 entries are still read, and replayed by their own rule."""
 MAX_PLACES = 100_000
 """The maximum number of partitions in a domain."""
-MAX_LOOKS = 2_000
+MAX_SAMPLES = 2_000
 """The maximum number of offset samples in one batch."""
 MAX_ADVANCES = 100_000
 """The maximum number of advances in all samples of one batch, in addition to one per partition."""
@@ -92,7 +92,7 @@ class SampleColumns:
         return _ints(self.sizes), _ints(self.places), _ints(self.counts)
 
     @cached_property
-    def look_of(self) -> Ints:
+    def sample_of(self) -> Ints:
         """The index of the sample that each advance belongs to."""
         return np.repeat(np.arange(len(self.sizes)), self.columns[0])
 
@@ -122,7 +122,7 @@ class BatchEnd:
     topic_order: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        problem = _problem_of_ends(self) or _problem_of_looks(self) or _problem_of_times(self)
+        problem = _problem_of_ends(self) or _problem_of_samples(self) or _problem_of_times(self)
         if problem:
             raise StateError(f"Invalid batch offsets: {problem}", remedy=_REMEDY)
 
@@ -245,7 +245,7 @@ def _slice_ends(begins: Ints, end: BatchEnd) -> tuple[list[tuple[int, int]], lis
         raise _too_short(end, looked)
     rest = np.flatnonzero(looked < end.flat)
     place = np.concatenate((places, rest))
-    slice_number = np.concatenate((end.looks.look_of, np.full(len(rest), len(end.looks))))
+    slice_number = np.concatenate((end.looks.sample_of, np.full(len(rest), len(end.looks))))
     count = np.concatenate((counts, (end.flat - looked)[rest]))
     by_place = np.argsort(place, kind="stable")
     bounds = np.searchsorted(place[by_place], np.arange(len(begins) + 1))
@@ -326,12 +326,12 @@ def _problem_of_ends(end: BatchEnd) -> str:
     return ""
 
 
-def _problem_of_looks(end: BatchEnd) -> str:
+def _problem_of_samples(end: BatchEnd) -> str:
     """Describes the first problem in the samples, or returns an empty string. The other fields must be valid."""
     looks = end.looks
     if not looks.sizes:
         return "there are advances without a sample" if looks.places or looks.counts else ""
-    if len(looks) > MAX_LOOKS or len(looks.places) > MAX_ADVANCES + len(end.flat):
+    if len(looks) > MAX_SAMPLES or len(looks.places) > MAX_ADVANCES + len(end.flat):
         return f"{len(looks):,} samples with {len(looks.places):,} advances are too many"
     try:
         sizes, places, counts = looks.columns
@@ -343,7 +343,7 @@ def _problem_of_looks(end: BatchEnd) -> str:
         return "an advance refers to an unknown partition"
     if counts.min() < 1 or counts.max() > MAX_OFFSET:
         return "the count of an advance is out of range"
-    if np.any((np.diff(looks.look_of) == 0) & (np.diff(places) <= 0)):
+    if np.any((np.diff(looks.sample_of) == 0) & (np.diff(places) <= 0)):
         return "the partition indexes of a sample are not ascending"
     if np.any(np.bincount(places, weights=counts, minlength=len(end.flat)) > end.flat):
         return "the samples exceed the end offsets"

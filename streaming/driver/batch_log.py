@@ -37,7 +37,7 @@ class BatchLog:
         """Records a finished batch."""
         self._gathered.append(batch)
 
-    def say_if_due(self) -> None:
+    def log_if_due(self) -> None:
         """Logs the collected batches if a summary is due."""
         if self._verbose or self._logged_s is None or self._now_s() - self._logged_s >= PERIOD_S:
             self.say()

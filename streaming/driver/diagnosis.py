@@ -177,7 +177,7 @@ class _Checks:
             return
         facts = self._facts(admin, checkpoint)
         preflight.check(settings, facts)
-        for problems in preflight.fit(settings, facts)[1].values():
+        for problems in preflight.validate_selected(settings, facts)[1].values():
             self._add("topics", "warning", f"The job will leave out a topic. {'. '.join(problems)}")
         for name in preflight.selected(settings, facts):
             if (risk := preflight.compaction_risk(facts.topics[name])) is not None:
@@ -212,7 +212,7 @@ def _connect_librdkafka(settings: Settings) -> None:
         client.poll(0)
         last.raise_refusal(settings.bootstrap_servers, LoginHistory())  # This client logs in for the first time.
         raise BrokerUnavailable(
-            f"librdkafka cannot connect to {settings.bootstrap_servers}{last.said()}",
+            f"librdkafka cannot connect to {settings.bootstrap_servers}{last.hint()}",
             remedy="If it cannot verify a certificate, set kafka.ssl.ca.location",
         ) from None
 

@@ -65,7 +65,7 @@ def snapshot(settings: Settings, mark: SnapshotMark) -> Snapshot:
     return assembler.snapshot()
 
 
-def behind(ranges: Ranges, mark: SnapshotMark, stamps: str) -> Ranges:
+def ranges_after(ranges: Ranges, mark: SnapshotMark, stamps: str) -> Ranges:
     """Narrows the stamps ranges to the offsets that can contain batches after the snapshot."""
     begins = dict(enumerate(mark.stamps_begins))
     return {

@@ -24,7 +24,7 @@ from totalorder.streaming.driver.own_topics import (
 from totalorder.text import did_you_mean
 
 _RECOVER = "rebuild the checkpoint from Kafka by running `totalorder recover` with an empty directory"
-LEAST_COMPACTION_LAG_MS = 3_600_000
+MIN_COMPACTION_LAG_MS = 3_600_000
 """The job warns about a compacted event topic with a shorter min.compaction.lag.ms."""
 
 
@@ -103,12 +103,12 @@ def selected(settings: Settings, facts: Facts) -> tuple[str, ...]:
     return tuple(sorted(name for name in facts.topics if settings.selects(name)))
 
 
-def fit(settings: Settings, facts: Facts) -> tuple[tuple[str, ...], dict[str, list[str]]]:
+def validate_selected(settings: Settings, facts: Facts) -> tuple[tuple[str, ...], dict[str, list[str]]]:
     """Returns the newly selected topics that can be admitted, and the problems of those that cannot."""
     record = facts.checkpoint.record
     known = record.known_ids if record is not None else frozenset()
     problems = {
-        name: [] if record is None else list(vet_new(name, facts.topics[name]))
+        name: [] if record is None else list(validate_new(name, facts.topics[name]))
         for name in selected(settings, facts)
         if facts.topics[name].topic_id not in known
     }
@@ -117,14 +117,14 @@ def fit(settings: Settings, facts: Facts) -> tuple[tuple[str, ...], dict[str, li
     }
 
 
-def gone(record: DomainRecord, present: Mapping[str, str]) -> tuple[EventTopic, ...]:
+def deleted(record: DomainRecord, present: Mapping[str, str]) -> tuple[EventTopic, ...]:
     """Returns the active event topics that were deleted or recreated. `present` maps topic names to ids."""
     return tuple(topic for topic in record.read_topics if present.get(topic.name) != topic.topic_id)
 
 
 def first_topics(settings: Settings, facts: Facts) -> tuple[EventTopic, ...]:
     """Returns the topics of a new domain, with `starting_offsets` resolved to an offset for each partition."""
-    names, _ = fit(settings, facts)
+    names, _ = validate_selected(settings, facts)
     return tuple(_first(name, facts.topics[name], settings.starting_offsets) for name in names)
 
 
@@ -137,7 +137,7 @@ def _first(name: str, topic: TopicFacts, starting_offsets: str) -> EventTopic:
 def compaction_risk(topic: TopicFacts) -> str | None:
     """Returns a remedy if compaction may remove records so soon that an interrupted batch cannot run again."""
     lag_ms = int(topic.configs.get("min.compaction.lag.ms", "0"))
-    if "compact" not in topic.configs.get("cleanup.policy", "delete") or lag_ms >= LEAST_COMPACTION_LAG_MS:
+    if "compact" not in topic.configs.get("cleanup.policy", "delete") or lag_ms >= MIN_COMPACTION_LAG_MS:
         return None
     return (
         f"min.compaction.lag.ms is {lag_ms}. Set it above the job's longest downtime: if compaction removes a record "
@@ -145,7 +145,7 @@ def compaction_risk(topic: TopicFacts) -> str | None:
     )
 
 
-def vet_new(name: str, topic: TopicFacts) -> Iterator[str]:
+def validate_new(name: str, topic: TopicFacts) -> Iterator[str]:
     """Yields the problems of a topic that is added to an existing domain. Such a topic is read from offset 0."""
     for partition, offset in sorted(topic.earliest.items()):
         if offset > 0:
@@ -277,7 +277,7 @@ def losses(
     return found
 
 
-def must_plan_anew(
+def must_replan(
     settings: Settings,
     record: DomainRecord,
     lost: Mapping[Source, tuple[int, int]],

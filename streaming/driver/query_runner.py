@@ -14,11 +14,7 @@ from totalorder.config import Settings
 from totalorder.errors import Error
 from totalorder.kafka.retry import RetryDeadline
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.streaming.checkpoint.directory import (
-    QUERY,
-    logged_end,
-    read_seeds,
-)
+from totalorder.streaming.checkpoint.directory import QUERY, logged_end, read_seeds
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.files import FileStore, HadoopStore
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
@@ -28,21 +24,16 @@ from totalorder.streaming.query.plan import start_query
 from totalorder.streaming.query.progress import BatchProgress, ProgressReader
 from totalorder.streaming.query.warmup import await_worker
 from totalorder.streaming.spark.watchdog import Watchdog
-from totalorder.streaming.spark.worker_errors import (
-    has_timed_out,
-    is_passing,
-    is_refused_for_now,
-    say_trace,
-)
+from totalorder.streaming.spark.worker_errors import has_timed_out, is_refused_for_now, is_transient_failure, log_trace
 
 READY = "sequencer ready"
 """The log event that announces that the job can process its first batch."""
 _READY_POLL_S = 0.02
 _BATCH_GRACE_S = 20.0
 _READY_TIMEOUT_S = 120.0
-_REVIVALS_S = 300.0
+_RESTARTS_S = 300.0
 """How long the job keeps restarting a query that fails with transient errors and completes no batch."""
-_REVIVAL_PAUSE_S = 1.0
+_RESTART_PAUSE_S = 1.0
 
 
 def query_checkpoint(settings: Settings, store: FileStore) -> str:
@@ -82,7 +73,7 @@ class QueryRunner:
         self._mailbox: SourceMailbox | None = None
         self._progress: ProgressReader | None = None
         self._has_worked = self._sink_timed_out = False
-        self._revivals = RetryDeadline(_REVIVALS_S, apart_s=_REVIVALS_S)
+        self._restarts = RetryDeadline(_RESTARTS_S, apart_s=_RESTARTS_S)
 
     def reset(self) -> None:
         """Discards a query that has ended."""
@@ -95,7 +86,7 @@ class QueryRunner:
             return
         self._spark, self._keeper = spark, keeper
         self._mailbox = SourceMailbox.make()
-        self._mailbox.tell(keeper.record)
+        self._mailbox.give_record(keeper.record)
         self._mailbox.give_logged_end(logged_end(keeper.store, self._settings.checkpoint_dir))
         self._mailbox.give_seeds(read_seeds(keeper.store, keeper.record, self._settings.checkpoint_dir))
         with self._within("query start-up"):
@@ -132,14 +123,14 @@ class QueryRunner:
         if self._progress is None:
             return
         for batch in self._progress.read():
-            self._revivals.end()
+            self._restarts.end()
             self._has_worked |= batch.figures["is_batch"]
             yield batch
 
     def update_record(self, record: DomainRecord) -> None:
         """Passes a saved record to the source, if there is one."""
         if self._mailbox is not None:
-            self._mailbox.tell(record)
+            self._mailbox.give_record(record)
 
     def take_topics_changed(self) -> bool:
         """Returns whether the source has reported a topic change since the last call."""
@@ -149,13 +140,13 @@ class QueryRunner:
         """Pauses and returns if the query may be restarted, otherwise raises `error`. `text` is Spark's message."""
         self._watchdog.require_movement()
         self._sink_timed_out |= has_timed_out(text)
-        is_transient = is_passing(text) or is_refused_for_now(text, has_worked=self._has_worked)
-        if is_transient and self._revivals.bears(time.monotonic()):
-            left_s = round(self._revivals.left_s)
+        is_transient = is_transient_failure(text) or is_refused_for_now(text, has_worked=self._has_worked)
+        if is_transient and self._restarts.tolerates(time.monotonic()):
+            left_s = round(self._restarts.left_s)
             self._log.warning("starting the query again", reason=error.what, gives_up_in_s=left_s)
-            self._stopping.wait(_REVIVAL_PAUSE_S)
+            self._stopping.wait(_RESTART_PAUSE_S)
             return
-        say_trace(self._log, text)
+        log_trace(self._log, text)
         raise error
 
     def stop(self) -> None:

@@ -7,12 +7,7 @@ from structlog.typing import FilteringBoundLogger
 
 from totalorder.config import Settings
 from totalorder.sequencer.wire.stamps import KafkaTopic
-from totalorder.streaming.checkpoint.directory import (
-    QUERY,
-    RECORD,
-    CheckpointFacts,
-    read_checkpoint,
-)
+from totalorder.streaming.checkpoint.directory import QUERY, RECORD, CheckpointFacts, read_checkpoint
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, changed
 from totalorder.streaming.checkpoint.files import FileStore
 from totalorder.streaming.checkpoint.output_tail import OutputTail, read_written
@@ -20,7 +15,7 @@ from totalorder.streaming.driver import preflight
 from totalorder.streaming.driver.preflight import TopicFacts
 from totalorder.streaming.driver.topic_admin import TopicAdmin
 
-_MOST_NAMES = 20
+_MAX_NAMES = 20
 
 
 class RecordKeeper:
@@ -102,8 +97,8 @@ class RecordKeeper:
 
         Raises StateError if a topic was deleted and `on_topic_deleted` is "stop".
         """
-        missed = {topic.name: topic for topic in preflight.gone(record, present)}
-        names = self.topics.gone({name: topic.topic_id for name, topic in missed.items()}) if missed else set()
+        missed = {topic.name: topic for topic in preflight.deleted(record, present)}
+        names = self.topics.deleted({name: topic.topic_id for name, topic in missed.items()}) if missed else set()
         if not names:
             return record
         if self._settings.on_topic_deleted == "stop":
@@ -125,7 +120,7 @@ class RecordKeeper:
         if self._settings.on_data_loss == "fail":
             return record
         lost = preflight.losses(record, found, checkpoint.next_offsets)
-        if preflight.must_plan_anew(self._settings, record, lost, checkpoint, written):
+        if preflight.must_replan(self._settings, record, lost, checkpoint, written):
             self.store.remove(f"{QUERY}/offsets/{checkpoint.planned}")
         for source, (begin, end) in sorted(lost.items()):
             place = {"topic": source.topic, "id": source.topic_id, "partition": source.partition}
@@ -181,12 +176,12 @@ class RecordKeeper:
     def _admissible(self, new: dict[str, str]) -> dict[str, str]:
         """Returns the new topics that can be admitted. The job logs each of the others once and ignores it."""
         found = self.topics.facts(new) if new else {}
-        problems = {name: (facts.topic_id, list(preflight.vet_new(name, facts))) for name, facts in found.items()}
+        problems = {name: (facts.topic_id, list(preflight.validate_new(name, facts))) for name, facts in found.items()}
         self.log_rejected({name: (topic_id, texts) for name, (topic_id, texts) in problems.items() if texts})
         return {name: topic_id for name, (topic_id, texts) in problems.items() if not texts}
 
 
 def first_names(names: Collection[str]) -> list[str]:
     """Returns the first few names for a log line. A pattern can match ten thousand topics."""
-    more = len(names) - _MOST_NAMES
-    return [*sorted(names)[:_MOST_NAMES], *([f"and {more:,} more"] if more > 0 else [])]
+    more = len(names) - _MAX_NAMES
+    return [*sorted(names)[:_MAX_NAMES], *([f"and {more:,} more"] if more > 0 else [])]

@@ -41,7 +41,7 @@ class _Request:
 class Snapshots:
     """Schedules the snapshots of one run of the job.
 
-    Pass each finished batch to `note`, and call `see_to_it` whenever `is_due` is true. `keys` are the fingerprints of
+    Pass each finished batch to `note`, and call `advance` whenever `is_due` is true. `keys` are the fingerprints of
     the job's control keys. A failed snapshot is logged and does not stop the job.
     """
 
@@ -65,7 +65,7 @@ class Snapshots:
         """Whether it is time to request a snapshot or to mark one complete."""
         return self._now_s() >= self._next_s and (self._snapshot_batch is not None or self._newest > self._marked)
 
-    def see_to_it(self, record: DomainRecord, store: FileStore, topics: TopicAdmin) -> None:
+    def advance(self, record: DomainRecord, store: FileStore, topics: TopicAdmin) -> None:
         """Requests or marks a snapshot. If this raises BrokerUnavailable, the step becomes due again shortly."""
         self._next_s = self._now_s() + _RETRY_S
         try:

@@ -8,11 +8,7 @@ from structlog.typing import FilteringBoundLogger
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.streaming.checkpoint.directory import (
-    RECORD,
-    CheckpointFacts,
-    read_checkpoint,
-)
+from totalorder.streaming.checkpoint.directory import RECORD, CheckpointFacts, read_checkpoint
 from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION, DomainRecord
 from totalorder.streaming.checkpoint.output_tail import read_written
 from totalorder.streaming.driver import claims, log_reader, preflight
@@ -43,7 +39,7 @@ class Startup:
         operator = choose_operator(record.operator if record and checkpoint.planned >= 0 else None)
         if record is None:
             facts = self._with_own_topics(facts)
-        fit, unfit = preflight.fit(settings, facts)
+        fit, unfit = preflight.validate_selected(settings, facts)
         self._keeper.log_rejected({name: (facts.topics[name].topic_id, problems) for name, problems in unfit.items()})
         if record is None:
             record = self._create_domain(facts)

@@ -106,10 +106,10 @@ class TopicAdmin:
         """Kafka's ids of those topics that exist."""
         return _ids(self._described(names))
 
-    def gone(self, topic_ids: Mapping[str, str]) -> set[str]:
+    def deleted(self, topic_ids: Mapping[str, str]) -> set[str]:
         """Returns the names of the topics whose given ids no broker knows, after retrying briefly."""
         with self._raw_client() as client:
-            return client.gone(topic_ids)
+            return client.deleted(topic_ids)
 
     def _raw_client(self) -> contextlib.closing[MetadataClient]:
         given = self._settings

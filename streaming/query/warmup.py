@@ -39,10 +39,10 @@ def await_worker(spark: SparkSession, query: StreamingQuery) -> None:
     """
     progress = query.lastProgress
     if progress is None or "addBatch" not in progress.durationMs:
-        _ask_worker(spark)
+        _probe_worker(spark)
 
 
-def _ask_worker(spark: SparkSession) -> None:
+def _probe_worker(spark: SparkSession) -> None:
     jvm: Any = spark.sparkContext._jvm
     function = _wrap_function(spark.sparkContext, _nothing, IntegerType())
     runner = jvm.org.apache.spark.api.python.StreamingPythonRunner.apply(function, "", "", _STATE_WORKER)

@@ -233,7 +233,7 @@ class SourceCoordinator:
         """Passes the sampling statistics to the driver, at most once per second."""
         if time.monotonic() >= self._reported_s + _REPORT_EVERY_S:
             self._reported_s = time.monotonic()
-            self._mailbox.say_looks(self.figures())
+            self._mailbox.report_sampling(self.figures())
 
     def _tie_order(self, topic_order: Sequence[str]) -> list[int]:
         """Returns the numbers of the topics in `topic_order`, in that order."""
@@ -254,7 +254,7 @@ class SourceCoordinator:
         names = [topic.name for topic in self._read.values()]
         found, until_s = self._metadata.topics(names), time.monotonic() + self._settings.broker_timeout_s
         while missed := self._missed(found) - self._gone:
-            gone = self._metadata.gone({self._read[number].name: self._read[number].topic_id for number in missed})
+            gone = self._metadata.deleted({self._read[number].name: self._read[number].topic_id for number in missed})
             for number in missed:
                 if self._read[number].name in gone:
                     self._mark_deleted(number, found)
@@ -280,7 +280,7 @@ class SourceCoordinator:
         if number == CONTROL or not self._settings.retires_deleted:
             raise changed(topic.name, is_there=topic.name in found, is_own=number == CONTROL)
         self._gone.add(number)
-        self._mailbox.say_topics_changed()
+        self._mailbox.report_topics_changed()
 
     def _tolerate_disagreement(self, number: int, until_s: float) -> None:
         if time.monotonic() > until_s:
@@ -455,10 +455,10 @@ class SourceCoordinator:
 
     # --- status and shutdown ------------------------------------------------------------------------------------------
 
-    def say_first_trigger_over(self) -> None:
+    def report_first_trigger_over(self) -> None:
         """Reports the end of the first trigger to the driver, once."""
         if not self._reported_first_trigger:
-            self._mailbox.say_first_trigger_over()
+            self._mailbox.report_first_trigger_over()
             self._reported_first_trigger = True
 
     def figures(self) -> dict[str, Any]:

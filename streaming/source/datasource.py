@@ -100,7 +100,7 @@ class CutReader(_SimpleStreamReaderWrapper):
             is_first, self._is_first_trigger = self._is_first_trigger, False
             wait_s = 0.0 if is_first else _IDLE_WAIT_S
             if not is_first:
-                coordinator.say_first_trigger_over()
+                coordinator.report_first_trigger_over()
             begin = BatchEnd.decode(start, "the offset in Spark's log")
             if is_first and coordinator.is_beginning(begin):
                 return start

@@ -111,7 +111,7 @@ def plan(
     whole = int(np.searchsorted(np.cumsum(np.add.reduceat(waiting.counts, bounds[:-1])), limit, side="right"))
     if whole or not waiting.is_backlog:
         whole = max(whole, 1)
-        end = end_at(begin, waiting, waiting.ends_after(whole), _looks(waiting, whole - 1))
+        end = end_at(begin, waiting, waiting.ends_after(whole), _first_samples(waiting, whole - 1))
         return PlannedBatch(end=end, waiting=total, taken=int(waiting.counts[: bounds[whole]].sum()))
     search = _Search(waiting, limit=limit, now_ms=now_ms, times=times)
     if last is not None and last.backlog is not None and last.end == begin:
@@ -135,7 +135,7 @@ def end_at(begin: BatchEnd, waiting: PendingSlices, ends: Ints, looks: SampleCol
     return BatchEnd(cut=begin.cut + 1, ends=by_topic, looks=looks, times=times, topic_order=waiting.topic_order)
 
 
-def _looks(waiting: PendingSlices, count: int) -> SampleColumns:
+def _first_samples(waiting: PendingSlices, count: int) -> SampleColumns:
     """Returns the first `count` samples."""
     sizes = waiting.sizes[:count]
     advances = int(sizes.sum())
@@ -185,7 +185,7 @@ class _Search:
     def run(self, tie_order: Sequence[int]) -> Ints:
         """Runs the search and returns the end offset of each partition."""
         while self._count(self._low) < _ENOUGH * self._limit and not self._is_exact():
-            self._ask(self._next_ms())
+            self._probe(self._next_ms())
         return self._with_ties(tie_order) if self._is_exact() else self._low.ends
 
     def backlog(self) -> Backlog:
@@ -235,7 +235,7 @@ class _Search:
     def _inside(self, time_ms: int) -> int:
         return min(max(time_ms, self._low.time_ms + 1), self._high.time_ms - 1)
 
-    def _ask(self, time_ms: int) -> None:
+    def _probe(self, time_ms: int) -> None:
         low, high = self._low.ends, self._high.ends
         open_ = np.flatnonzero(low < high)
         answers = self._times.offsets_at(open_.tolist(), time_ms)

@@ -19,7 +19,7 @@ from totalorder.sequencer.wire.slices.records import Ints, Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.interval import SampleStatistics
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
-from totalorder.streaming.source.sampling.slice_writer import NEW_LOG, LogRecord, SliceWriter, log_is_gone
+from totalorder.streaming.source.sampling.slice_writer import NEW_LOG, LogRecord, SliceWriter, log_truncated
 from totalorder.streaming.source.settings import SourceSettings
 from totalorder.streaming.source.slice_queue import PendingSlices, SliceQueue
 
@@ -61,7 +61,7 @@ class SliceFeed:
         if self._topic_id is None:
             found = self._metadata.topics([self.topic]).get(self.topic)
             if found is None:
-                raise log_is_gone(self.topic, is_there=False)
+                raise log_truncated(self.topic, is_there=False)
             self.writer.open(self._first_offset(), int(self._metadata.ends([(self.topic, 0)])[0]))
             self._topic_id = found.topic_id
 
@@ -69,8 +69,8 @@ class SliceFeed:
         """Raises StateError if the log's topic was deleted or recreated since `open`."""
         found = self._metadata.topics([self.topic]).get(self.topic)
         is_changed = found is None or found.topic_id != self._topic_id
-        if is_changed and self._metadata.gone({self.topic: self._topic_id or ""}):
-            raise log_is_gone(self.topic, is_there=found is not None)
+        if is_changed and self._metadata.deleted({self.topic: self._topic_id or ""}):
+            raise log_truncated(self.topic, is_there=found is not None)
 
     def watch(self, layout: Layout, begins: Ints, known: Sequence[int], time_ms: int) -> None:
         """Samples the layout's partitions from now on.
@@ -127,7 +127,7 @@ class SliceFeed:
         try:
             return int(self._metadata.earliest([(self.topic, 0)])[0])
         except TopicGone:
-            raise log_is_gone(self.topic, is_there=False) from None
+            raise log_truncated(self.topic, is_there=False) from None
 
     def _start_of(self, queue: SliceQueue) -> int:
         """Returns the offset of the log from which to feed a new queue."""

@@ -12,7 +12,7 @@ import numpy as np
 from totalorder.sequencer.wire.slices.log import SliceLog
 from totalorder.sequencer.wire.slices.records import Ints, KeyRecord, Layout
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.checkpoint.offset_log import MAX_ADVANCES, MAX_LOOKS, places_of
+from totalorder.streaming.checkpoint.offset_log import MAX_ADVANCES, MAX_SAMPLES, places_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,7 +101,7 @@ class SliceQueue:
     @property
     def is_full(self) -> bool:
         """Whether the queue has as many slices as one batch can take."""
-        return len(self._slices) >= MAX_LOOKS or self._advances >= MAX_ADVANCES
+        return len(self._slices) >= MAX_SAMPLES or self._advances >= MAX_ADVANCES
 
     def precedes(self, key: KeyRecord) -> bool:
         """Returns whether batches have taken everything before a key record."""

@@ -58,7 +58,7 @@ class StallDetector:
         longest_s, self._longest_s = self._longest_s, 0.0
         return longest_s
 
-    def see(self, sight: JobObservation) -> Error | None:
+    def observe(self, sight: JobObservation) -> Error | None:
         """Records an observation. Returns the error that must end the job if it has been stalled for too long."""
         self._since_s += max(0.0, self._now_s() - self._seen_s - _UNSEEN_S)
         self._seen_s = self._now_s()

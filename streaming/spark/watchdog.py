@@ -77,12 +77,12 @@ def ask(query: StreamingQuery | None) -> Status:
     another thread is shutting down the session.
     """
     try:
-        return _ask(query)
+        return _request_status(query)
     except Exception:
         return Status()
 
 
-def _ask(query: StreamingQuery | None) -> Status:
+def _request_status(query: StreamingQuery | None) -> Status:
     context, gateway = SparkContext._active_spark_context, SparkContext._gateway
     if gateway is not None and (query is None or context is None):
         gateway.jvm.java.lang.System.nanoTime()
@@ -118,7 +118,7 @@ class Probe:
     """Polls the JVM's status in a separate thread."""
 
     def __init__(self, ask: Callable[[], Status]) -> None:
-        self._ask = ask
+        self._request_status = ask
         self.answer = Status()
         self.asked_s: float | None = None
         """When the outstanding request was sent, or None if there is none."""
@@ -136,7 +136,7 @@ class Probe:
     def _run(self) -> None:
         while not self._over.wait(_PERIOD_S):
             self.asked_s = time.monotonic()
-            self.answer = self._ask()
+            self.answer = self._request_status()
             self.asked_s = None
 
 
@@ -179,7 +179,7 @@ class Watchdog:
     def _run(self) -> None:
         while not self._over.wait(_PERIOD_S):
             if self.verdict is None:
-                self.verdict = self._standstill.see(self.sight())
+                self.verdict = self._standstill.observe(self.sight())
             if self.verdict is not None and time.monotonic() >= self._end_again_s:
                 self._end_again_s = time.monotonic() + _END_S
                 self._end(self.verdict)

@@ -76,7 +76,7 @@ def limit_state_calls(client: Any) -> None:
         connection.settimeout(STATE_TIMEOUT_S)
 
 
-def words_of(failure: BaseException) -> str:
+def failure_message(failure: BaseException) -> str:
     """Returns Spark's message for a failed query. A cause that only the JVM's stack trace shows is put first."""
     trace = getattr(getattr(failure, "_cause", None), "_stackTrace", "")
     if _SOURCE_ENDED.match(trace):
@@ -99,8 +99,8 @@ def has_timed_out(message: str) -> bool:
     return _RETRIABLE.search(message) is not None
 
 
-def is_passing(message: str) -> bool:
-    """Returns whether a query failure is transient, so that a restart may help. `message` comes from `words_of`.
+def is_transient_failure(message: str) -> bool:
+    """Returns whether a query failure is transient, so that a restart may help. `message` comes from `failure_message`.
 
     A killed source or worker counts as transient. Its replacement starts from Spark's log and Kafka, as it would if the
     whole job had been killed, and supersedes any cut that was published but never run.
@@ -157,7 +157,7 @@ def error_from(message: str, disks: Iterable[str] = ()) -> Error:
     return Error(f"The Spark query failed: {first}", remedy="The log has the full stack trace. It is safe to restart")
 
 
-def say_trace(log: Any, message: str) -> None:
+def log_trace(log: Any, message: str) -> None:
     """Logs Spark's full message for a failed query, unless it is an ordinary totalorder error.
 
     A Defect is logged too, for the bug report. Spark's own logging of query failures is turned off, because it would
@@ -190,7 +190,7 @@ def explained(error: Exception, job: str, disks: Iterable[str] = ()) -> Error:
         return defect
     if is_no_room(error):
         return no_room(str(error), disks)
-    if isinstance(error, Py4JNetworkError | ConnectionError) or type(error) is Py4JError or not is_told(error):
+    if isinstance(error, Py4JNetworkError | ConnectionError) or type(error) is Py4JError or not has_message(error):
         return Error("Spark's JVM has exited", remedy="Check its log and its memory limit. It is safe to restart")
     if isinstance(error, PySparkException | Py4JError):
         return error_from(str(error), disks)
@@ -217,10 +217,10 @@ def _ours(line: str) -> Error:
 
 def text_of(error: BaseException) -> str:
     """Returns the exception's message, or its class name if the message is unavailable."""
-    return str(error) if is_told(error) else type(error).__name__
+    return str(error) if has_message(error) else type(error).__name__
 
 
-def is_told(error: BaseException) -> bool:
+def has_message(error: BaseException) -> bool:
     """Returns whether the exception's message is available. A Java exception needs the JVM, which may have exited."""
     try:
         str(error)

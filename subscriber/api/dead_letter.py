@@ -18,7 +18,7 @@ from totalorder.subscriber.monitoring.reporter import LOG
 
 VERSION = 1
 HEADER, KEY_HEADER = "totalorder.parked", "totalorder.key"
-_MOST_BYTES = 1 << 20
+_MAX_BYTES = 1 << 20
 """The header's size limit, the same as a record's. Names and error text are bounded; each null header adds a number."""
 Headers = tuple[tuple[str, bytes | None], ...]
 
@@ -89,7 +89,7 @@ class ParkedEvent:
     def _read(cls, record: Record) -> "ParkedEvent":
         if len(record.headers) < 2 or [name for name, _ in record.headers[-2:]] != [KEY_HEADER, HEADER]:
             raise ValueError(f"its last headers are not {KEY_HEADER} and {HEADER}")
-        head = parse_json(record.headers[-1][1] or b"", _MOST_BYTES)
+        head = parse_json(record.headers[-1][1] or b"", _MAX_BYTES)
         if not isinstance(head, dict) or head.get("v") != VERSION:
             raise ValueError(f"its header {HEADER} is not of version {VERSION}")
         about = _about(head)

@@ -6,7 +6,7 @@ from totalorder.errors import HandlerFailed, SettingsError
 from totalorder.subscriber.event import Event, Lost, describe_error, place
 from totalorder.subscriber.validation import check_count, check_seconds
 
-_MOST_DOUBLINGS = 64
+_MAX_DOUBLINGS = 64
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,7 +43,7 @@ class Retry:
         """
         if self.times is not None and failures > self.times:
             return None
-        return min(self.most_s, self.first_s * 2.0 ** min(failures - 1, _MOST_DOUBLINGS))
+        return min(self.most_s, self.first_s * 2.0 ** min(failures - 1, _MAX_DOUBLINGS))
 
 
 @dataclass(frozen=True, kw_only=True)

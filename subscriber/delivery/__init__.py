@@ -46,5 +46,5 @@ A loss of unstamped records has its own g (`Skipped`). It is reported once the f
 events are delivered, and before any later event.
 
 A machine cannot continue past deleted stamps. It is halted, and a successor starts at the position that
-`stamp_gap.leap` computes.
+`stamp_gap.skip_gap` computes.
 """

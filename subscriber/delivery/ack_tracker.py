@@ -18,7 +18,7 @@ MAX_UNACKNOWLEDGED = 1_000_000
 """More unacknowledged deliveries than this mean that the application is not calling `ack`."""
 MAX_COMPACTED = 10_000_000
 """The limit for compacted events after an unacknowledged delivery. Each takes about 100 bytes of memory."""
-_MOST_UNSETTLED = 10_000
+_MAX_UNSETTLED = 10_000
 """Acknowledged stamps stay in memory until they are settled, so settle at this count even if nobody needs a position.
 """
 
@@ -82,7 +82,7 @@ class AckTracker:
         self.compacted += compacted
         self.unskipped += compacted
         assert self._settled <= self.sequence <= self.delivered, "only delivered events can be acknowledged"
-        if self.sequence - self._settled > _MOST_UNSETTLED:
+        if self.sequence - self._settled > _MAX_UNSETTLED:
             self.settle()
         self.delivered += count
         self._waiting.append(item)

@@ -200,7 +200,7 @@ class Events:
         is_active = held.item(1, 0) in self._sets.topics and held.item(0, 0) >= state.delivered_to
         return is_active and not state.closed and state.source not in self._skipped
 
-    def gone(self, source: Source, offset: int) -> bool:
+    def note_deleted(self, source: Source, offset: int) -> bool:
         """Record that Kafka has deleted a partition's records below `offset`. Returns False if that changes nothing."""
         state = self.read.get(source)
         if state is None or offset <= state.received_to:
@@ -290,7 +290,7 @@ class Events:
 
     # --- stamps -------------------------------------------------------------------------------------------------------
 
-    def owe(self, rows: Rows, batch: int) -> None:
+    def mark_pending(self, rows: Rows, batch: int) -> None:
         """Mark the events of a batch's rows as pending, and make sure that their partitions are read."""
         grouped = BySource(rows)
         stamped, is_rising = grouped.pending()

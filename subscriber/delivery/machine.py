@@ -33,7 +33,7 @@ from totalorder.subscriber.delivery.events import EventBlock, Events, ranges
 from totalorder.subscriber.delivery.order import Found, Line, Order, Pool
 from totalorder.subscriber.delivery.pattern_scope import if_all_match, is_open, patterns_of
 from totalorder.subscriber.delivery.rows import Rows, groups
-from totalorder.subscriber.delivery.stamp_gap import DeliveryProgress, Hole, StampsAfterGap, leap
+from totalorder.subscriber.delivery.stamp_gap import DeliveryProgress, Hole, StampsAfterGap, skip_gap
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
 from totalorder.subscriber.delivery.topic_sets import TopicSets
@@ -157,12 +157,12 @@ class DeliveryMachine:
             self._advance()
         return self._flush()
 
-    def gone(self, source: Source, offset: int) -> list[Effect]:
+    def note_deleted(self, source: Source, offset: int) -> list[Effect]:
         """Process the deletion of an event partition's records below `offset`.
 
         `GONE` means that the topic was deleted or recreated.
         """
-        if not self._over and self._events.gone(source, offset):
+        if not self._over and self._events.note_deleted(source, offset):
             self._advance()
         return self._flush()
 
@@ -225,7 +225,7 @@ class DeliveryMachine:
 
     def successor(self, beyond: StampsAfterGap) -> tuple["DeliveryMachine", list[Effect]]:
         """Return a machine that resumes after the gap, and its first effects, which report any skipped events."""
-        position, passed_over = leap(self._reached(), self.changes, self._notices, beyond)
+        position, passed_over = skip_gap(self._reached(), self.changes, self._notices, beyond)
         later = DeliveryMachine(
             id=self._id,
             nonce=self._nonce,
@@ -237,7 +237,7 @@ class DeliveryMachine:
             **self._limits,
         )
         if passed_over is not None:
-            later._effects.append(self._passing(passed_over, position.g))
+            later._effects.append(self._skipped_range(passed_over, position.g))
         later._succeed(self, self._acked.delivered + (passed_over is not None))
         return later, later._flush()
 
@@ -256,7 +256,7 @@ class DeliveryMachine:
             retired=[one for one in self._of_topics if isinstance(one, Retired) and one.g > self._g],
         )
 
-    def _passing(self, passed_over: PassedOver, g: int) -> DeliverLost:
+    def _skipped_range(self, passed_over: PassedOver, g: int) -> DeliverLost:
         assert self._hole is not None
         source, begin, end = self._hole
         return DeliverLost(
@@ -609,7 +609,7 @@ class DeliveryMachine:
             if self._sets.admitted:
                 self._follow_admitted()
             if len(rows):
-                self._events.owe(rows, batch)
+                self._events.mark_pending(rows, batch)
                 self._order.add(partition, rows)
         if self._stamps.follow_split() or moved:
             self._settle()

@@ -22,7 +22,7 @@ from totalorder.subscriber.delivery.rows import Rows, counts, groups
 Found = npt.NDArray[np.int8]
 Taken = tuple[Rows, Found]
 Clock = Mapping[int, int]
-_FIRST, _MOST = 16, 4_096
+_FIRST, _MAX_SIZE = 16, 4_096
 """The least and most rows examined at once. The window grows with the arrived events, not with the queue."""
 _SMALL = 256
 """Consecutive blocks with fewer rows than this are merged."""
@@ -159,7 +159,7 @@ class Line:
         A large batch is taken in pieces, because a merge needs several times the memory of its rows.
         """
         queues = [queue for queue in self._unplaced.values() if queue]
-        through = min([certain, *(int(queue[0].g[_MOST - 1]) for queue in queues if len(queue[0]) > _MOST)])
+        through = min([certain, *(int(queue[0].g[_MAX_SIZE - 1]) for queue in queues if len(queue[0]) > _MAX_SIZE)])
         return [front for queue in queues for front in _fronts(queue, through)]
 
     def _place(self, rows: Rows) -> None:
@@ -201,7 +201,7 @@ class Line:
         rows = self._placed[0]
         if not events.has_come(int(rows.source[0]), int(rows.offset[0])):
             return None
-        most = min(_MOST, int(np.searchsorted(rows.g, through, side="right")))
+        most = min(_MAX_SIZE, int(np.searchsorted(rows.g, through, side="right")))
         count = min(_FIRST, most)
         while count < most and events.has_come(int(rows.source[count - 1]), int(rows.offset[count - 1])):
             count = min(4 * count, most)

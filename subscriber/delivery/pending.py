@@ -4,7 +4,7 @@ import numpy as np
 import numpy.typing as npt
 
 Ints = npt.NDArray[np.int64]
-_LEAST = 16
+_MIN_SIZE = 16
 _EMPTY: Ints = np.empty((3, 0), dtype=np.int64)
 """Shared by all partitions without pending events, so that one that is no longer read uses no memory."""
 
@@ -104,7 +104,7 @@ class PendingOffsets:
         if self._end + count <= self._table.shape[1]:
             return
         kept = self._table[:, self._acknowledged : self._end]
-        self._table = np.empty((3, max(_LEAST, 2 * kept.shape[1] + count)), dtype=np.int64)
+        self._table = np.empty((3, max(_MIN_SIZE, 2 * kept.shape[1] + count)), dtype=np.int64)
         self._table[:, : kept.shape[1]] = kept
         self._delivered -= self._acknowledged
         self._acknowledged, self._end = 0, kept.shape[1]

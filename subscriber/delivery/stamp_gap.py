@@ -53,7 +53,7 @@ class StampsAfterGap:
     first_offsets: Mapping[Source, int]
 
 
-def leap(
+def skip_gap(
     reached: DeliveryProgress, switches: Sequence[TopicSetChange], losses: Sequence[Skipped], beyond: StampsAfterGap
 ) -> tuple[Progress, PassedOver | None]:
     """Return the position at `beyond.g` and the events skipped to get there, or None if certainly none are.

@@ -26,7 +26,7 @@ from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.start import ms_of
 
 T = TypeVar("T")
-_MOST_WALKS = 5
+_MAX_WALKS = 5
 """The maximum number of scans for the earliest position while retention keeps deleting stamps."""
 
 
@@ -137,7 +137,7 @@ class StartLocator:
                 after_batch = missing.batch - 1
             except EventsLost as lost:
                 walks += 1
-                if walks == _MOST_WALKS or not self.log.has_moved(lost):
+                if walks == _MAX_WALKS or not self.log.has_moved(lost):
                     raise
                 trimmed = max([trimmed, *(source.partition for source in lost.gone)])
             else:

@@ -25,10 +25,10 @@ from totalorder.subscriber.reading.topic_filter import TopicFilter
 Others = Callable[[list[Record], bool], None]
 _WAIT_S = 0.2
 _ALL = 2**63 - 1
-_MOST_WAITING = 50_000
+_MAX_WAITING = 50_000
 LAST_RECORDS = 16
 """How many final records of each partition are searched for the newest batch, which stale duplicates may follow."""
-_MOST_DIGITS = len(str(MAX_PARTS))
+_MAX_DIGITS = len(str(MAX_PARTS))
 _KEEP_LONGER = (
     "Increase the retention of the stamps topic. Events cannot be ordered without their stamps; to read what "
     "remains, use "
@@ -52,7 +52,7 @@ def probe_of(record: Record, domain: str) -> StampsProbe:
     if (batch.domain, batch.partition) != (domain, record.partition):
         raise WireError(f"Invalid stamps record: {where} belongs to another domain or partition")
     part = headers_of(record).get("part", b"")
-    if not part.isdigit() or len(part) > _MOST_DIGITS:
+    if not part.isdigit() or len(part) > _MAX_DIGITS:
         raise WireError(f"Invalid stamps record: {where} has no valid part header")
     return StampsProbe.at(record.offset, int(part), batch)
 
@@ -242,7 +242,7 @@ class StampsScanner:
             after=after,
             effects=effects,
             contradicts=lambda what: Contradiction(f"the stamps of domain {self._domain!r}: {what}"),
-            max_waiting=_MOST_WAITING,
+            max_waiting=_MAX_WAITING,
         )
         self.restarts = batches.restarts
         reading: dict[int, StampsAssembler] = {}

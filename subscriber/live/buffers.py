@@ -105,7 +105,7 @@ class Buffers:
         if buffer.is_paused and buffer.records.count <= self.most // 2:
             self.resume(source)
 
-    def gone(self, source: Source, offset: int) -> None:
+    def note_deleted(self, source: Source, offset: int) -> None:
         """Note that Kafka has deleted a partition's records below `offset`, or its topic if that is `GONE`."""
         if source not in self._buffers:
             return

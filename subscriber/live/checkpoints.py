@@ -9,7 +9,7 @@ from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 
 CONTROL = Source("", "", 0)
 """Stands for the control topic's partition, whose topic id neither stamps nor responses give."""
-_MOST_WAITING = 256
+_MAX_WAITING = 256
 """With more batches than this waiting for delivery, the newest are merged."""
 
 
@@ -68,7 +68,7 @@ class CheckpointQueue:
         if batch.g <= self._g:
             return
         self._g, ends = batch.g, batch.next_offsets
-        merged = self._batches.pop()[2] if len(self._batches) >= _MOST_WAITING else {}
+        merged = self._batches.pop()[2] if len(self._batches) >= _MAX_WAITING else {}
         merged.update(ends)
         self._batches.append((batch.g, batch.batch, merged, ends))
 

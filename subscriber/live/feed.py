@@ -155,7 +155,7 @@ class LiveFeed:
             if partition == self._log:
                 self._lose(f"the topic {self._names.slices} was deleted")
             else:
-                self._machine.gone(partition.source, GONE)
+                self._machine.note_deleted(partition.source, GONE)
         self._apply_reads()
         while self.fetched.awaited:
             source = self.fetched.awaited.pop()
@@ -192,7 +192,7 @@ class LiveFeed:
                 if not all(self._machine.has_stamped(source, offset - 1) for source, offset in lost.gone.items()):
                     self._warn(f"Kafka deleted records before they were fetched: {lost.what}")
                 for source, offset in lost.gone.items():
-                    self._machine.gone(CONTROL if source.topic == self._names.control else source, offset)
+                    self._machine.note_deleted(CONTROL if source.topic == self._names.control else source, offset)
         except Error as error:
             if not _is_denied(error):
                 raise

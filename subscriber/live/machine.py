@@ -24,9 +24,9 @@ from totalorder.subscriber.live.late import LateRanges
 from totalorder.subscriber.live.runs import Blocks, Row, Run, ordered_run, unordered_run
 from totalorder.subscriber.live.slices import QueuedSlice
 
-MOST_ORDERED = 20_000
+MAX_ORDERED = 20_000
 """A slice with more offsets than this in the partitions being read is delivered by its stamps, to bound the memory."""
-_MOST_SLICES = 20_000
+_MAX_SLICES = 20_000
 _RUN = 4_096
 """A run takes no further slice once it has this many offsets."""
 
@@ -249,9 +249,9 @@ class LiveMachine:
         if self._is_stale:
             self._advance()
 
-    def gone(self, source: Source, offset: int) -> None:
-        """See Buffers.gone."""
-        self.buffers.gone(source, offset)
+    def note_deleted(self, source: Source, offset: int) -> None:
+        """See Buffers.note_deleted."""
+        self.buffers.note_deleted(source, offset)
         self._advance()
 
     def set_compacted(self, source: Source, *, is_compacted: bool) -> None:
@@ -336,7 +336,7 @@ class LiveMachine:
     @property
     def is_full(self) -> bool:
         """Whether to stop reading the log until the stamps or the application have caught up."""
-        return len(self._slices) >= _MOST_SLICES and not self._ahead
+        return len(self._slices) >= _MAX_SLICES and not self._ahead
 
     @property
     def waiting_slice(self) -> int | None:
@@ -467,7 +467,7 @@ class LiveMachine:
         if not self._orders or queued.is_backlog:
             return False
         sizes = (end - queued.begins[at] for at, end in queued.ends.items() if at in self._concerned)
-        return queued.size <= MOST_ORDERED or sum(sizes) <= MOST_ORDERED
+        return queued.size <= MAX_ORDERED or sum(sizes) <= MAX_ORDERED
 
     def _is_done(self, queued: QueuedSlice) -> bool:
         """Work on the first slice. Return whether it has nothing left for the application."""

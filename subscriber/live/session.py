@@ -38,7 +38,7 @@ _STAMPS_WAIT_S = 0.05
 """The longest wait for stamps before the log is read again."""
 _STAMPS_LEAD_S = 1.0
 """After an event whose stamp came first, stamps are awaited for this long unless live delivery takes over."""
-_MOST_POLLS = 50
+_MAX_POLLS = 50
 _BACKLOG, _BACKLOG_S = 5, 0.05
 """With stamps for this many times `max_buffered` undelivered events, only they deliver, for at least this long."""
 _AT_ONCE_S = 0.02
@@ -235,7 +235,7 @@ class LiveSession(Observer, ABC, Generic[S]):
     def _read_stamps(self, timeout_s: float) -> int:
         """Poll the stamped session until it has nothing more, or has events for the application."""
         came = 0
-        for _ in range(_MOST_POLLS):
+        for _ in range(_MAX_POLLS):
             came += (more := self._stamped.pump(0.0 if came else timeout_s))
             self._confirm()
             if not more or self._stamped.ready:
@@ -481,7 +481,7 @@ class LiveSession(Observer, ABC, Generic[S]):
             self._feed.open({source: offset + 1}, self.reach)
         while self._feed.is_open and not self.machine.has_read(source, offset):
             idle += not self._feed.pump(_STAMPS_WAIT_S, is_searching=True)
-            if idle >= _MOST_POLLS or self._clock() >= deadline:
+            if idle >= _MAX_POLLS or self._clock() >= deadline:
                 break
         if not self.machine.has_read(source, offset):
             self._seek_slices_at = self._clock() + _LOG_PAUSE_S

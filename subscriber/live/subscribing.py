@@ -22,7 +22,7 @@ CLOSE_WAIT_S = 10.0
 """How long `close` waits for the stamps of the last deliveries."""
 _RESERVE_S = 2.0
 """A reservation reaches about this far ahead at the domain's current rate."""
-_LEAST_AHEAD = 32
+_MIN_AHEAD = 32
 _ACTIVE_S = 10.0
 """Reservations are extended in advance for this long after a delivery."""
 _FOLLOW_S = 5.0
@@ -46,7 +46,7 @@ class LiveSubscription(LiveSession[Session]):
         """Whether only what is already stamped is to be delivered."""
         self._topics: tuple[str, ...] | str | None = None
         """The topics that the machine selects, or their pattern."""
-        self._ahead = _LEAST_AHEAD
+        self._ahead = _MIN_AHEAD
         self._rate_since = self._clock(), 0
         self._active_until, self._follow_until = self._clock() + _ACTIVE_S, -math.inf
         self._may_repeat = False
@@ -128,7 +128,7 @@ class LiveSubscription(LiveSession[Session]):
         if now > since:
             # The log is read much faster than it was written when the machine catches up.
             rate = (self.machine.offsets - before) / max(now - since, _RESERVE_S / 4)
-            self._ahead = max(_LEAST_AHEAD, min(8 * self._ahead, math.ceil(rate * _RESERVE_S)))
+            self._ahead = max(_MIN_AHEAD, min(8 * self._ahead, math.ceil(rate * _RESERVE_S)))
             self._rate_since = now, self.machine.offsets
         self._stamped.reserve(min(MAX_COUNT, self._needed_g + self._ahead))
 

@@ -14,10 +14,10 @@ from totalorder.text import few
 
 LOG_WAIT_S: Final = 3.0
 """A wait of at least this many seconds is logged."""
-_AGAIN_S, _MOST_AGAIN_S = 10.0, 600.0
+_AGAIN_S, _MAX_AGAIN_S = 10.0, 600.0
 """The first and the longest interval between reports of a continuing stall."""
 _LOG_INTERVAL_S = 60.0
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 _STEP_S = 2.0
 """At most this much time counts between two checks, because an application that is not polling is not waiting."""
 
@@ -253,7 +253,7 @@ class Monitor:
             text = f"{self._who} is no longer waiting for {stall.wait}; the wait took {for_s:.0f} s"
         else:
             stall.again_at = self._seen_s + stall.pause_s
-            stall.pause_s = min(2 * stall.pause_s, _MOST_AGAIN_S)
+            stall.pause_s = min(2 * stall.pause_s, _MAX_AGAIN_S)
             text = f"{self._who} has waited {for_s:.0f} s for {stall.wait}. {self._remedy(stall.wait, stamps_s)}"
         return LogEntry(level=logging.WARNING, text=text, news=news)
 
@@ -281,4 +281,4 @@ class Monitor:
 
 def named(topics: tuple[str, ...]) -> str:
     """Format topic names for a message, abbreviating a long list."""
-    return f"topics {few(topics, _MOST_NAMED) or 'none'}"
+    return f"topics {few(topics, _MAX_NAMED) or 'none'}"

@@ -15,7 +15,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.waits import Wait
 
 _LOG = logging.getLogger("totalorder.subscriber")
-_MOST = 10
+_MAX_SHOWN = 10
 """The maximum number of topics in one round of warnings or metadata requests."""
 _REQUEST_EACH_S = 30.0
 _EXACT = "(names match exactly; use pattern= or --pattern for a regular expression)"
@@ -34,7 +34,7 @@ def warn_of_unseen(
     Without the domain's list of topics, a Kafka topic that exists and is empty causes no warning.
     """
     if grant.topic_by != "topic":
-        for name in [name for name in sorted(topics) if not grant.clock[name]][:_MOST]:
+        for name in [name for name in sorted(topics) if not grant.clock[name]][:_MAX_SHOWN]:
             _LOG.warning(
                 'no event of topic "%s" in domain %s so far: waiting for the first one %s', name, domain, _EXACT
             )
@@ -47,7 +47,7 @@ def warn_of_unseen(
     for name in absent:
         _LOG.warning(_ABSENT, name)
     held = {at.topic for at, end in transport.end_offsets(present).items() if end} if present else set()
-    for name in sorted(held)[:_MOST]:
+    for name in sorted(held)[:_MAX_SHOWN]:
         if grant.clock[name]:  # It was retired, or recreated and has not been admitted.
             _LOG.warning(_UNREAD, domain, name)
             continue
@@ -56,7 +56,7 @@ def warn_of_unseen(
             name,
             domain,
         )
-    if more := sorted(held)[_MOST:]:
+    if more := sorted(held)[_MAX_SHOWN:]:
         _LOG.warning("domain %s does not seem to read these Kafka topics either: %s", domain, _quoted(more))
 
 
@@ -68,12 +68,12 @@ def warn_of_unread(topics: Collection[str], listed: DomainTopicList, transport: 
     if (read := listed.look_up(transport)) is None:
         return False
     unread = sorted(set(topics) - read.names) if read.topic_by in (None, "topic") else []
-    for name in unread[:_MOST]:
+    for name in unread[:_MAX_SHOWN]:
         if transport.partitions(name):
             _LOG.warning(_UNREAD, listed.domain, name)
         else:
             _LOG.warning(_ABSENT, name)
-    if more := unread[_MOST:]:
+    if more := unread[_MAX_SHOWN:]:
         _LOG.warning("domain %s does not read these topics either: %s", listed.domain, _quoted(more))
     return True
 
@@ -104,7 +104,7 @@ def _missing_and_present(names: Sequence[str], transport: Transport) -> tuple[li
         present += [Partition(name, number) for number in range(count)]
         if not count:
             absent.append(name)
-        if len(absent) == _MOST:
+        if len(absent) == _MAX_SHOWN:
             break
     return absent, present
 
@@ -141,7 +141,7 @@ class UnstampedPartitions:
             self._due.extend(self._next(topics, {source.topic for source in read}))
         if topics and self._due and (name := self._due.popleft()) in topics:
             with suppress(BrokerUnavailable):  # outages are reported elsewhere
-                self._ask(name, {(source.topic, source.partition) for source in read})
+                self._check_topic(name, {(source.topic, source.partition) for source in read})
         return [
             Wait(
                 kind="stamps",
@@ -154,7 +154,7 @@ class UnstampedPartitions:
             if name in topics and not any((source.topic, source.partition) == at[:2] for source in read)
         ]
 
-    def _ask(self, name: str, read: Collection[tuple[str, int]]) -> None:
+    def _check_topic(self, name: str, read: Collection[tuple[str, int]]) -> None:
         count, known = self._transport.partitions(name, once=True), self._counts.get(name)
         partitions = [Partition(name, number) for number in range(count) if (name, number) not in read]
         ends = self._transport.end_offsets(partitions, once=True) if partitions else {}
@@ -175,5 +175,5 @@ class UnstampedPartitions:
 
 
 def _in_turn(names: list[str], turn: int) -> list[str]:
-    first = turn % max(1, math.ceil(len(names) / _MOST)) * _MOST
-    return names[first : first + _MOST]
+    first = turn % max(1, math.ceil(len(names) / _MAX_SHOWN)) * _MAX_SHOWN
+    return names[first : first + _MAX_SHOWN]

@@ -17,9 +17,9 @@ from totalorder.sequencer.wire.stamps import Source
 
 HEADER = "receipts"
 VERSION = 1
-MOST = 32
+MAX_RECEIPTS = 32
 """The most receipts in one header."""
-_MOST_BYTES = 1 << 18
+_MAX_BYTES = 1 << 18
 _NUMBERS = ("offset", "n", "g", "generation", "sequence", "delivered_ms")
 _FLAGS = ("redelivered", "lost", "compacted")
 
@@ -45,9 +45,9 @@ def carried_in(records: Iterable[Record], domain: str, id: str) -> Iterator[Rece
 
 
 def _decode(value: bytes, domain: str, id: str) -> Receipts:  # noqa: A002
-    found = parse_json(value, _MOST_BYTES)
+    found = parse_json(value, _MAX_BYTES)
     rows = found["rows"]
-    if found["v"] != VERSION or not 0 < len(rows) <= MOST:
+    if found["v"] != VERSION or not 0 < len(rows) <= MAX_RECEIPTS:
         raise ValueError("the version or the number of rows is invalid")
     fields = np.array([[number(field) for field in row[4:]] for row in rows], dtype=np.int64).T
     columns = dict(zip((*_NUMBERS, *_FLAGS), fields, strict=True))

@@ -9,14 +9,14 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError, StoreUnavailable
-from totalorder.kafka.librdkafka.transactions import MOST_ATTEMPTS, State, TransactionalWriter, TransactionLost
+from totalorder.kafka.librdkafka.transactions import MAX_ATTEMPTS, State, TransactionalWriter, TransactionLost
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions import store
 from totalorder.subscriber.positions.store import Execute, Holder, PositionRow, PositionStore, Transaction
 
 _FIELDS = {"domain": str, "id": str, "position": str, "generation": int, "nonce": str}
 _LOG = logging.getLogger("totalorder.subscriber")
-_MOST_KEPT_BYTES, _RECORD_BYTES = 64 << 20, 500
+_MAX_KEPT_BYTES, _RECORD_BYTES = 64 << 20, 500
 """A transaction keeps its records up to this size, to repeat them if it expires. Each has this overhead."""
 
 
@@ -62,12 +62,12 @@ class KafkaTransaction:
         self._attempt(write, None)
         self._bytes += _RECORD_BYTES + sum(len(part or b"") for part in (key, value, *(one[1] for one in headers)))
         self._kept.append(write)
-        if self._bytes > _MOST_KEPT_BYTES:
+        if self._bytes > _MAX_KEPT_BYTES:
             self._kept.clear()
 
     def _attempt(self, step: Callable[[], None], row: State | None) -> None:
         """Do a step, which may commit `row`. If the transaction has expired, first repeat it with a new producer."""
-        for attempt in range(MOST_ATTEMPTS):
+        for attempt in range(MAX_ATTEMPTS):
             try:
                 for write in self._kept if attempt else ():
                     write()
@@ -75,7 +75,7 @@ class KafkaTransaction:
             except TransactionLost as lost:
                 if self._positions._reconnect(lost, row):
                     return
-                if self._bytes > _MOST_KEPT_BYTES:
+                if self._bytes > _MAX_KEPT_BYTES:
                     break
             else:
                 return

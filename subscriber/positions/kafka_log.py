@@ -7,7 +7,7 @@ from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved, encode_saved
 
-_MOST_DIGITS = len(str(MAX_COUNT))
+_MAX_DIGITS = len(str(MAX_COUNT))
 """The maximum length of a generation in a key. Another client could write a longer one."""
 
 
@@ -103,4 +103,4 @@ class KafkaPositionLog:
 
 def _generation(number: bytes) -> int:
     """Parse the part of a key after the id. Returns 0 if it is not a generation."""
-    return int(number) if number.isdigit() and len(number) <= _MOST_DIGITS else 0
+    return int(number) if number.isdigit() and len(number) <= _MAX_DIGITS else 0

@@ -18,7 +18,7 @@ T = TypeVar("T")
 Ints = npt.NDArray[np.int64]
 _Item = Deliveries | DeliverCompacted | DeliverLost
 _SEND_AFTER_S = 1.0
-_MOST = 10_000
+_MAX_RECEIPTS = 10_000
 
 
 class _Span(NamedTuple):
@@ -138,11 +138,11 @@ class ReceiptLog:
     @property
     def full(self) -> bool:
         """Whether the buffer is full."""
-        return self._count >= _MOST
+        return self._count >= _MAX_RECEIPTS
 
     def carry(self) -> bool:
         """Add all buffered receipts to `headers`, unless they are too many. Return whether they were added."""
-        if self._count > carried_receipts.MOST:
+        if self._count > carried_receipts.MAX_RECEIPTS:
             return False
         self._close_span()
         for span in self._waiting[self._carried_spans :]:

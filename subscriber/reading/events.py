@@ -51,7 +51,7 @@ class Sources:
 
     # --- stamps -------------------------------------------------------------------------------------------------------
 
-    def owe(self, whole: CompleteBatch) -> Rows:
+    def mark_pending(self, whole: CompleteBatch) -> Rows:
         """Mark a batch's events as pending and read their partitions. Returns its rows with local partition numbers."""
         rows = whole.rows
         if len(rows):
@@ -121,7 +121,7 @@ class Sources:
                 self._effects.append(PauseEvents(source=source))
         return True
 
-    def gone(self, source: Source, offset: int) -> bool:
+    def note_deleted(self, source: Source, offset: int) -> bool:
         """Record that Kafka has deleted a partition's records below `offset`. Returns False if that changes nothing."""
         number = self._numbers.get(source)
         if number is None or offset <= self._states[number].received_to:

@@ -143,9 +143,9 @@ class ReaderMachine:
             self._deliver_what_may_go()
         return self._flush()
 
-    def gone(self, source: Source, offset: int) -> list[Effect]:
+    def note_deleted(self, source: Source, offset: int) -> list[Effect]:
         """Process the deletion of an event partition's records below `offset`, or of its topic if that is `GONE`."""
-        if self._events.gone(source, offset):
+        if self._events.note_deleted(source, offset):
             self._deliver_what_may_go()
         return self._flush()
 
@@ -255,7 +255,7 @@ class ReaderMachine:
         if whole.time_ms >= self._until_ms:
             self._know_all()
             return
-        rows = self._events.owe(whole)
+        rows = self._events.mark_pending(whole)
         beyond = int(np.searchsorted(rows.g, self._through, side="right"))
         if beyond < len(rows):
             rows = rows.part(0, beyond)

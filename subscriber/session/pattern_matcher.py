@@ -14,7 +14,7 @@ from totalorder.subscriber.fetch.stamps_scanner import headers_of
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 _LOG = logging.getLogger("totalorder.subscriber")
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 
 
 class PatternMatcher:
@@ -95,7 +95,7 @@ class PatternMatcher:
         """Warn about events that topics had before they joined the subscription, except the `covered` topics."""
         joined = sorted(set(grant.topics) - set(grant.former)) if grant.former else []
         missed = [name for name in joined if grant.clock[name] and name not in covered]
-        for name in missed[:_MOST_NAMED]:
+        for name in missed[:_MAX_NAMED]:
             _LOG.warning(
                 'topic "%s" matches the pattern and joined at g %d: its %d earlier events are not delivered (use a '
                 "Reader to get them)",
@@ -103,5 +103,5 @@ class PatternMatcher:
                 grant.g,
                 grant.clock[name],
             )
-        if len(missed) > _MOST_NAMED:
-            _LOG.warning("%d more topics joined with earlier events that are not delivered", len(missed) - _MOST_NAMED)
+        if len(missed) > _MAX_NAMED:
+            _LOG.warning("%d more topics joined with earlier events that are not delivered", len(missed) - _MAX_NAMED)

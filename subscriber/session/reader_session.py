@@ -31,8 +31,8 @@ from totalorder.subscriber.start import Start, Until, check_place, ms_of
 _LOG = logging.getLogger("totalorder.subscriber")
 _WAIT_S = 0.2
 _NEVER = 2**63 - 1
-_MOST_NAMED = 10
-_MOST_WAITING = 50_000
+_MAX_NAMED = 10
+_MAX_WAITING = 50_000
 
 
 class ReaderSession(StampedSession[ReaderMachine]):
@@ -90,7 +90,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
             through=until.g if isinstance(until, Position) else _NEVER,
             until_ms=ms_of(until) if isinstance(until, datetime) else _NEVER,
             max_buffered=options.max_buffered,
-            max_waiting=_MOST_WAITING,
+            max_waiting=_MAX_WAITING,
         )
         self._has_machine = True
         self._apply(self._machine.start())
@@ -195,7 +195,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         """Warn about topics without events, because a mistyped name looks like an idle topic."""
         if not self.warns_of_unseen:
             return
-        for name in sorted(self.choice.topics - self.machine.seen)[:_MOST_NAMED]:
+        for name in sorted(self.choice.topics - self.machine.seen)[:_MAX_NAMED]:
             _LOG.warning(
                 'no event of topic "%s" in domain %s between start and now (names match exactly; use pattern= or '
                 "--pattern for a regular expression)",
@@ -231,7 +231,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
 
     def take_deleted(self, source: Source, offset: int, /) -> None:
         """See FetchListener."""
-        self._apply(self.machine.gone(source, offset))
+        self._apply(self.machine.note_deleted(source, offset))
 
     def take_others(self, _: list[Record], /) -> None:
         """Do nothing: a Reader reads no other topics."""

@@ -9,7 +9,7 @@ import math
 
 _RESERVE_S, _LIVE_RESERVE_S = 0.1, 1.0
 """That interval. A live subscriber reserves seconds ahead anyway once it has caught up."""
-_MOST_AHEAD = 1 << 20
+_MAX_AHEAD = 1 << 20
 
 
 class ReservationSizer:
@@ -29,7 +29,7 @@ class ReservationSizer:
         """Size the next reservation, for at least `least` events after delivery number `last_delivered`."""
         took_s, taken = now - self._reserved_at - self._waited_s, last_delivered - self._delivered_before
         if taken:
-            most = min(_MOST_AHEAD, 2 * max(self.ahead, taken))
+            most = min(_MAX_AHEAD, 2 * max(self.ahead, taken))
             self.ahead = math.ceil(min(most, taken * self._interval_s / took_s)) if took_s > 0 else most
         self.ahead = max(least, self.ahead)
 

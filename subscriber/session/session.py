@@ -53,7 +53,7 @@ _REFRESH_S = 60.0
 """
 _FOLLOW_S = 2.0
 """How often the position in Kafka catches up with a position store."""
-_MOST_READY = 4
+_MAX_READY = 4
 """The ready queue holds up to this many times `max_buffered` events."""
 _BACKLOG = 16
 """With this many events ready, an `ack` saves its receipt in the position record, and receipts are sent in batches."""
@@ -377,7 +377,7 @@ class Session(StampedSession[DeliveryMachine]):
     def _gather(self) -> None:
         """Fetch more of a backlog before reserving, because a reservation costs as much as a few hundred events."""
         much = max(1, self._options.max_buffered // 2)
-        for _ in range(2 * _MOST_READY):  # bounded, because the records may belong to unsubscribed topics
+        for _ in range(2 * _MAX_READY):  # bounded, because the records may belong to unsubscribed topics
             if len(self.ready) < much or self._is_full or self.pump(0.0) < much:
                 break
 
@@ -499,7 +499,7 @@ class Session(StampedSession[DeliveryMachine]):
         """See FetchListener."""
         if offset == GONE:
             self.reporter.vanished(source.topic, source.topic_id)
-        self._apply(self._machine.gone(source, offset))
+        self._apply(self._machine.note_deleted(source, offset))
 
     def take_others(self, records: list[Record], /) -> None:
         """Process records of the cuts topic or the positions topic."""
@@ -556,7 +556,7 @@ class Session(StampedSession[DeliveryMachine]):
 
     @property
     def _is_full(self) -> bool:
-        return self.held or len(self.ready) >= _MOST_READY * self._options.max_buffered
+        return self.held or len(self.ready) >= _MAX_READY * self._options.max_buffered
 
     # --- positions ----------------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS, TopicFilter
 from totalorder.subscriber.session.subscription import SubscriptionManager
 
-_MOST_ATTEMPTS = 5
+_MAX_ATTEMPTS = 5
 """The maximum number of attempts. Retention may delete the restart point before reading resumes there."""
 
 
@@ -48,7 +48,7 @@ class StampGapRecovery:
         if changes[-1].lapse:
             raise self.stop("its lease has expired")
         self._attempts, self._too_old = self._attempts + 1, self._subscription.generation
-        if self._attempts > _MOST_ATTEMPTS:
+        if self._attempts > _MAX_ATTEMPTS:
             raise self.stop("retention deleted more stamps during every search for a restart point")
         topics = sorted(set(self._machine.topics).union(*(change.topics.values() for change in changes)))
         partitions = len(self._subscription.stamps_ends())

@@ -31,8 +31,8 @@ from totalorder.subscriber.start import check_place
 from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
-_MOST_NAMED = 10
-_MOST_WAITING = 20_000
+_MAX_NAMED = 10
+_MAX_WAITING = 20_000
 """A stamps partition is paused when this many of its stamps wait for their events."""
 _RECEIPTS_REMEDY = (
     "Check that `totalorder sequence` is running. An older release has no receipts topic: upgrade the job, or set "
@@ -138,7 +138,7 @@ class Takeover:
             position=position,
             delivered_through=reserved_g,
             max_buffered=self._options.max_buffered,
-            max_waiting=_MOST_WAITING,
+            max_waiting=_MAX_WAITING,
             pattern_of=self._subscription.pattern_of,
             skips_unordered=self._options.on_lost == "skip",
         )
@@ -231,7 +231,7 @@ class Takeover:
         try:
             return locator.progress(locator.marks_after(min(batches, default=0)), after, grant)
         except EventsLost as error:
-            names = few([repr(name) for name in topics], _MOST_NAMED)
+            names = few([repr(name) for name in topics], _MAX_NAMED)
             what = f"Subscriber {grant.id!r} cannot find the first events of {names}. {error.what}"
             if self._options.on_lost != "skip":
                 remedy = 'on_lost="skip" (--on-lost skip) continues without their earlier events'

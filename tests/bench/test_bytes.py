@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from totalorder.bench.bytes.command import Plan, encoded, measure
-from totalorder.bench.bytes.cuts_log import LOOK_MS, CutsLog
+from totalorder.bench.bytes.cuts_log import SAMPLE_MS, CutsLog
 from totalorder.bench.bytes.delivery import delivery_cost
 from totalorder.bench.bytes.scalar import without_entries
 from totalorder.bench.bytes.stamps_log import StampsLog
@@ -116,7 +116,7 @@ def test_cuts_match_their_batches_and_can_be_decoded(broker: LocalBroker) -> Non
                 offsets = batch.offset[batch.partition == partition]
                 begin, end = int(cut.begins[1 + partition]), int(cut.ends[1 + partition])
                 assert list(range(begin, end)) == sorted(offsets.tolist())
-            slices = 1 if is_backlog else len(set((batch.timestamp_ms // LOOK_MS).tolist()))
+            slices = 1 if is_backlog else len(set((batch.timestamp_ms // SAMPLE_MS).tolist()))
             assert len(cut.slice_start) - 1 == slices
         log.write(domain.next_batch(100), is_backlog=False)
         assert log.size() > 0

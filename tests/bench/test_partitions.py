@@ -106,7 +106,7 @@ def test_the_tables_and_the_page_say_who_is_behind_and_what_was_not_tried() -> N
     text = page(data)
     assert "| 64 | 3,000 | 100 | behind: 25% |" in text
     assert "- 64 partitions, job: it ended\n" in text
-    assert phase(0.1, came=54, missing=146).told() == "behind, 54 of 200 arrived"
+    assert phase(0.1, came=54, missing=146).describe() == "behind, 54 of 200 arrived"
 
 
 def test_a_layout_of_which_nothing_was_seen_has_a_row_of_dashes() -> None:

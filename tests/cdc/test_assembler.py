@@ -398,7 +398,7 @@ def test_memory_is_bounded_while_transactions_and_events_wait(shop, monkeypatch)
         assert sum(len(each.recent) + len(getattr(each, "events", ())) for each in assembler._backlog.held) < 10
     assembler.feed(events[-1:])
     assert (len(drain(assembler)), assembler._backlog.size) == (121, 0)
-    monkeypatch.setattr(backlog, "_LEAST_HELD", 50)
+    monkeypatch.setattr(backlog, "_MIN_HELD", 50)
     with pytest.raises(to.LimitExceeded, match=r"held back by shop:1: public\.child has 0 of 1"):
         assembled(events[:-1], TABLES, also=["clicks"], max_memory_bytes=5_000)
     assert len(assembled(events, TABLES, also=["clicks"], max_memory_bytes=50_000)) == 121

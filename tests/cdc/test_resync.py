@@ -101,7 +101,7 @@ def test_a_new_id_waits_if_retention_deleted_part_of_the_snapshot(source, delete
 
 
 def test_a_resync_holds_none_of_the_discarded_transactions(source, monkeypatch):
-    monkeypatch.setattr(backlog, "_LEAST_HELD", 10)
+    monkeypatch.setattr(backlog, "_MIN_HELD", 10)
     time, (begin, row, end) = source.now(), source.insert(a=[1])
     records = [begin._replace(value=b"?"), row._replace(value=b"?"), end, *inserts(source, range(2_000))]
     events = events_of(records + source.snapshot(a=[7]) + inserts(source, [8]))

@@ -166,7 +166,7 @@ def test_an_idle_source_gets_its_snapshot_and_the_cursor_passes_other_tables(sou
 
 def test_a_transaction_may_exceed_the_limit_on_unacknowledged_events(source, monkeypatch):
     monkeypatch.setattr(ack_tracker, "MAX_UNACKNOWLEDGED", 1_000)
-    monkeypatch.setattr(transactions, "_MOST_UNSAVED", 100)
+    monkeypatch.setattr(transactions, "_MAX_UNSAVED", 100)
     commit = source.commits[1]
     commit.writes = [model.Write(100 + n, model.CHILD, "insert", {"id": n}, None, {"id": n}) for n in range(1_500)]
     source.send(source.records(1))

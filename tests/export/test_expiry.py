@@ -105,7 +105,7 @@ def test_kafka_positions_repeat_the_transaction_or_ask_for_it(shop, admin, monke
         if len(seen) == 1:
             wait_for_expired_id(admin, name)
         if len(seen) == 3:
-            monkeypatch.setattr("totalorder.subscriber.positions.kafka._MOST_KEPT_BYTES", 0)
+            monkeypatch.setattr("totalorder.subscriber.positions.kafka._MAX_KEPT_BYTES", 0)
         transaction.produce(out, item.value)
         if len(seen) in (2, 3):
             store._writer._flush()

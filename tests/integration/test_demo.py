@@ -13,7 +13,7 @@ from waiting import wait_until
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(900)]
 
 _COMMAND = [sys.executable, "-c", "from totalorder.cli.app import main; main()", "demo", "--quick", "--json"]
-_PATIENCE_S = 600
+_TIMEOUT_S = 600
 _HERE = "here"
 
 
@@ -53,7 +53,7 @@ def _left_behind(temporary: Path) -> list[str]:
 
 def test_quick_run_keeps_every_guarantee_and_plain_consumers_do_not(tmp_path: Path) -> None:
     with _start(tmp_path) as demo:
-        out, log = demo.communicate(timeout=_PATIENCE_S)
+        out, log = demo.communicate(timeout=_TIMEOUT_S)
     assert demo.returncode == 0, log.decode()
     found = json.loads(out)
     assert found["ok"]
@@ -88,9 +88,9 @@ def test_interrupted_run_leaves_no_processes_or_files(tmp_path: Path, number: si
         wait_until(
             lambda: any("pyspark-shell" in command for command in _processes(tmp_path)),
             "Spark to start",
-            bound_s=_PATIENCE_S,
+            bound_s=_TIMEOUT_S,
         )
         demo.send_signal(number)
-        demo.communicate(timeout=_PATIENCE_S)
+        demo.communicate(timeout=_TIMEOUT_S)
     assert demo.returncode == code
-    wait_until(lambda: not _left_behind(tmp_path), f"the end of {_left_behind(tmp_path)}", bound_s=_PATIENCE_S)
+    wait_until(lambda: not _left_behind(tmp_path), f"the end of {_left_behind(tmp_path)}", bound_s=_TIMEOUT_S)

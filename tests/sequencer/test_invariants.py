@@ -11,19 +11,19 @@ from models.reference import Change, Event, Item
 from totalorder.sequencer import groups
 from totalorder.sequencer.invariants import check_step
 from totalorder.sequencer.state import State
-from totalorder.sequencer.wire.invariants import due, looking
+from totalorder.sequencer.wire.invariants import checking, due
 
 ITEMS: list[Item] = [Change("s", frozenset("ab")), Event("a"), Event("a"), Event("b"), Event("a")]
 
 
 def test_invariants_are_checked_every_nth_call_counted_per_run() -> None:
     for _ in range(2):
-        with looking(3):
+        with checking(3):
             assert [due() for _ in range(7)] == [False, False, True, False, False, True, False]
 
 
 def test_invariants_are_not_checked_when_disabled() -> None:
-    with looking(0):
+    with checking(0):
         assert not any(due() for _ in range(100))
 
 
@@ -55,5 +55,5 @@ def test_broken_invariant_is_named(named: str) -> None:
 def test_wrong_group_counts_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(groups, "_lower", lambda *_: [])
     changes = [*ITEMS, Change("s", frozenset("a"))]
-    with looking(1), pytest.raises(AssertionError, match="group counts do not match the subscriptions"):
+    with checking(1), pytest.raises(AssertionError, match="group counts do not match the subscriptions"):
         run([rows_of(changes)], configs(partitions=1))

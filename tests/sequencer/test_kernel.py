@@ -16,7 +16,7 @@ from totalorder.sequencer.kernel import NONE, Groups, Recency, stamp_run
 
 Ints = npt.NDArray[np.int64]
 Plain = tuple[int, int, int, bool, dict[int, int]]
-MOST_TOPICS = 200
+MAX_TOPICS = 200
 
 
 class Run(TypedDict):
@@ -35,7 +35,7 @@ def column(values: object) -> Ints:
 @st.composite
 def runs(draw: st.DrawFn) -> tuple[list[list[int]], int, list[Run]]:
     """Generates sequencing groups over many topics, and runs of events with their required entries."""
-    topics = draw(st.integers(1, MOST_TOPICS))
+    topics = draw(st.integers(1, MAX_TOPICS))
     number = st.integers(0, topics - 1)
     popular = st.integers(0, min(5, topics - 1))
     sizes = st.sampled_from([0, 3, topics])

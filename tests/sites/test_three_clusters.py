@@ -61,7 +61,7 @@ def test_subscribers_agree_and_the_audits_hold():
         phase(3, lambda: deployment.start_job("ap"))
         assert checker.disagreements(orders) == []
         for reader in readers.values():
-            reader.tell(stop=True)
+            reader.send(stop=True)
         deployment.processes.dismiss(readers.values(), timeout_s=TIMEOUT_S)
         for job in deployment.jobs.values():
             deployment.processes.crash(job)

@@ -116,7 +116,7 @@ def test_a_query_that_cannot_be_started_is_explained_before_it_is_stopped(
 def test_workers_that_are_slow_to_be_warmed_are_waited_for(
     begin: Callable[[type[Exception]], None], sequencer: Sequencer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(query_runner, "_REVIVAL_PAUSE_S", 0)
+    monkeypatch.setattr(query_runner, "_RESTART_PAUSE_S", 0)
     for _ in range(5):
         begin(NoWorker)
         assert not sequencer._is_running()
@@ -129,7 +129,7 @@ def test_unsupported_kafka_reader_settings_are_refused_before_startup(tmp_path: 
 
 
 def test_a_refused_login_restarts_the_query_only_after_a_batch(tmp_path, monkeypatch):
-    monkeypatch.setattr(query_runner, "_REVIVAL_PAUSE_S", 0)
+    monkeypatch.setattr(query_runner, "_RESTART_PAUSE_S", 0)
     job = Sequencer(make_settings(topics=("a",), checkpoint_dir=str(tmp_path)))
     text = "org.apache.kafka.common.errors.SaslAuthenticationException: Access denied"
     with pytest.raises(SettingsError, match="Access denied"):

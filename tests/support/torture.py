@@ -47,7 +47,7 @@ from totalorder.sinks.runner import READY as LINEAGE_READY
 
 _QUICK = f"spark.driver.extraJavaOptions={SHORT_RUN}"
 _DISK_MB = 1_024
-Say = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
 @dataclass
@@ -74,7 +74,14 @@ class Storm:
     """The participants of a run. `rage` injects faults and `judge` checks the results."""
 
     def __init__(
-        self, seed: int, say: Say, *, lineage: bool = True, disks: bool = True, nodes: int = 3, secure: bool = False
+        self,
+        seed: int,
+        say: ProgressCallback,
+        *,
+        lineage: bool = True,
+        disks: bool = True,
+        nodes: int = 3,
+        secure: bool = False,
     ) -> None:
         """`lineage` also runs the lineage job. `disks` puts the checkpoint and one broker on small disks if possible.
 
@@ -179,9 +186,9 @@ class Storm:
         try:
             wait_until(met, what, bound_s=HEALED_S)
         except AssertionError as error:
-            raise AssertionError(f"{error}\n{self._last_words()}") from error
+            raise AssertionError(f"{error}\n{self._last_output()}") from error
 
-    def _last_words(self) -> str:
+    def _last_output(self) -> str:
         """Return the last output of the commands and each subscriber's progress."""
         said = ["".join(command.process.lines[-LAST_LINES:]) for command in self.commands]
         return "\n".join([*said, *(one.state() for one in self.subscribers.values())])

@@ -63,7 +63,7 @@ EXCEPTIONS = {
     # For an annotation only.
     "totalorder.errors imports totalorder.sequencer.wire.stamps",
 }
-MOST_MODULES = 16
+MAX_MODULES = 16
 
 
 @cache
@@ -125,4 +125,4 @@ def test_the_kafka_package_does_not_shadow_kafka_python():
 def test_no_directory_has_too_many_modules():
     folders = [path.parent for folder in FOLDERS for path in (ROOT / folder).rglob("__init__.py")]
     sizes = {str(folder.relative_to(ROOT)): len(list(folder.glob("[!_]*.py"))) for folder in folders}
-    assert {folder: size for folder, size in sizes.items() if size > MOST_MODULES} == {}
+    assert {folder: size for folder, size in sizes.items() if size > MAX_MODULES} == {}

@@ -150,7 +150,7 @@ def _measure(
     size = Size.QUICK if quick else Size.SMOKE if smoke else Size.FULL
     module = import_module(f"totalorder.bench.{'job.beside' if beside is not None else f'{name}.command'}")
     with _ended_by_signals():
-        outcome: Outcome = module.run(Request(size=size, say=_say, out=out, beside=beside, flags=flags))
+        outcome: Outcome = module.run(Request(size=size, say=_print_progress, out=out, beside=beside, flags=flags))
     if as_json:
         print(json.dumps(outcome.data), flush=True)
     else:
@@ -160,7 +160,7 @@ def _measure(
         for path in files:
             print(f"Written: {path}")
     if smoke:
-        _say("At the sizes of --smoke these figures mean nothing.")
+        _print_progress("At the sizes of --smoke these figures mean nothing.")
     if outcome.broken:
         raise Error(
             f"bench {name} breaks a claim: {'; '.join(outcome.broken)}",
@@ -208,7 +208,7 @@ def _ended_by_signals() -> Iterator[None]:
         raise
 
 
-def _say(line: str) -> None:
+def _print_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 

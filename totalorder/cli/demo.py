@@ -14,7 +14,7 @@ _MINUTES = 0.5
 _QUICK_EVENTS = 2_000
 _QUICK_MINUTES = 0.1
 _WHOLE_YEAR = 660_000
-_MOST_MINUTES = 24 * 60.0
+_MAX_MINUTES = 24 * 60.0
 
 
 def register(app: typer.Typer) -> None:
@@ -29,7 +29,7 @@ def run(
     ] = None,
     minutes: Annotated[
         float | None,
-        typer.Option(min=0.01, max=_MOST_MINUTES, help=f"How long publishing takes. Default: {_MINUTES:g}."),
+        typer.Option(min=0.01, max=_MAX_MINUTES, help=f"How long publishing takes. Default: {_MINUTES:g}."),
     ] = None,
     quick: Annotated[
         bool, typer.Option("--quick", help=f"Publish only {_QUICK_EVENTS:,} events in {60 * _QUICK_MINUTES:g} seconds.")

@@ -25,7 +25,7 @@ from totalorder.cli.options import (
     kafka_settings,
     notice_if_slow,
 )
-from totalorder.cli.subscribe import Live, event_line, saying
+from totalorder.cli.subscribe import Live, event_line, printing_warnings
 from totalorder.errors import Error, SettingsError
 from totalorder.user_input import split_mark, user_path
 
@@ -131,7 +131,7 @@ def run(
 
     is_endless = until is None and (follow or live)
     end = None if is_endless else place_of("--until", "now" if until is None else until, "now")
-    with saying(as_json=as_json) as log:
+    with printing_warnings(as_json=as_json) as log:
         log.setLevel(logging.INFO)
         first = place_of("--start", start, "earliest", "now")
         common: dict[str, Any] = {"where": where, "start": first, "until": end, "on_lost": on_lost}

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from totalorder.subscriber import Event, Lost, Subscriber
 
 _POLL_S = 0.5
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 _OFFSETS = ("kafka_topic", "topic_id", "partition", "first_offset", "last_offset")
 Live = Annotated[
     bool,
@@ -139,7 +139,7 @@ def run(
     from totalorder.subscriber import Subscriber
 
     control_key = read_keys(control_key_file)[0] if control_key_file else None
-    with saying(as_json=as_json) as log:
+    with printing_warnings(as_json=as_json) as log:
         awaited = "the active process to stop, or for the sequencer" if standby else "the sequencer"
         with notice_if_slow(
             f"waiting for {awaited} of {describe(federation, domain, bootstrap_servers)} … (Ctrl-C to stop)"
@@ -187,7 +187,7 @@ class _StderrHandler(logging.Handler):
 
 
 @contextmanager
-def saying(*, as_json: bool) -> Iterator[logging.Logger]:
+def printing_warnings(*, as_json: bool) -> Iterator[logging.Logger]:
     """Prints the library's warnings during the block, and more if the caller lowers the logger's level.
 
     With `as_json`, an error that ends the block is printed as a JSON line too.
@@ -250,12 +250,12 @@ def _passed_over(lost: "Lost") -> str:
     if lost.passed_over is None:
         return ""
     after_g, topics, offsets = lost.passed_over
-    names = few([printable(topic.encode()) for topic in topics], _MOST_NAMED)
+    names = few([printable(topic.encode()) for topic in topics], _MAX_NAMED)
     places = [
         f"{source.topic}[{source.partition}]@{first} to {'its end' if last is None else last}"
         for source, (first, last) in offsets.items()
     ]
-    within = f"; Kafka may still have them, within {few(places, _MOST_NAMED)}" if places else ""
+    within = f"; Kafka may still have them, within {few(places, _MAX_NAMED)}" if places else ""
     return f"  events of {names} after g {after_g} through g {lost.g} have no order, and are left out{within}"
 
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-_SAY_EVERY_S = 0.25
+_REPORT_EVERY_S = 0.25
 
 
 class Link:
@@ -23,16 +23,16 @@ class Link:
         threading.Thread(target=self._listen, name="orders", daemon=True).start()
         self.spec = self.await_order()
 
-    def say(self, **status: object) -> None:
+    def report(self, **status: object) -> None:
         """Sends a status update."""
         self._out.write(json.dumps(status).encode() + b"\n")
 
-    def say_sometimes(self, status: Callable[[], dict[str, object]]) -> None:
+    def report_throttled(self, status: Callable[[], dict[str, object]]) -> None:
         """Sends a status update, unless this method sent one a moment ago."""
         now = time.monotonic()
-        if now - self._said_at >= _SAY_EVERY_S:
+        if now - self._said_at >= _REPORT_EVERY_S:
             self._said_at = now
-            self.say(**status())
+            self.report(**status())
 
     def order(self) -> dict[str, Any]:
         """Returns the next command, or {} if there is none yet."""

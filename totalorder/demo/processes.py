@@ -43,7 +43,7 @@ class Process:
         """The exit code, or None while the process is running."""
         return self._process.poll()
 
-    def tell(self, **message: object) -> None:
+    def send(self, **message: object) -> None:
         """Sends a command. Does nothing if the process has exited."""
         assert self._process.stdin is not None
         with contextlib.suppress(BrokenPipeError):
@@ -141,7 +141,7 @@ class Processes:
         self._note(f"+{popen.pid}")
         process = Process(name, popen, log, self._heard)
         self.running.append(process)
-        process.tell(**spec)
+        process.send(**spec)
         return process
 
     def until(
@@ -162,7 +162,7 @@ class Processes:
             if time.monotonic() > deadline and not done():
                 raise Error(
                     f"{what} took longer than {timeout_s:g} s",
-                    remedy=f"Last status of each process:\n{self._last_words()}",
+                    remedy=f"Last status of each process:\n{self._last_output()}",
                 )
 
     def check(self) -> None:
@@ -215,7 +215,7 @@ class Processes:
         self._supervisor.stdin.write(line + "\n")
         self._supervisor.stdin.flush()
 
-    def _last_words(self) -> str:
+    def _last_output(self) -> str:
         return "\n".join(
             f"{process.name}: {process.status or process.log_tail() or 'nothing'}" for process in self.running
         )

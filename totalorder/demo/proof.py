@@ -77,11 +77,11 @@ def prove(demo: "Link") -> None:
         demo.await_order()
         with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
             lineage.wait()
-        demo.say(events=lineage.written.events, deliveries=lineage.written.deliveries)
+        demo.report(events=lineage.written.events, deliveries=lineage.written.deliveries)
         with Evidence(settings.root, lambda: spark).open(WHOLE) as auditor:
             asked = [auditor.ask(audit) for audit in choose(())]
             not_judged = auditor.not_judged()
     finally:
         end_session(spark)
-    demo.say(audits=[asdict(audit) for audit in judged(asked, not_judged)])
+    demo.report(audits=[asdict(audit) for audit in judged(asked, not_judged)])
     demo.await_order()

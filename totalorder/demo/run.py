@@ -210,7 +210,7 @@ class _Run:
         """Publishes a few events and waits for their delivery, because Spark's first batch takes seconds."""
         self._screen.phase("first events")
         for producer in self._producers:
-            producer.tell(first=True)
+            producer.send(first=True)
         first = [event for event in self._events if event.time_ms < self._start_ms]
         wanted = {board.id: sum(event.airport in board.airports for event in first) for board in _OURS}
         self._wait_for_counts(wanted)
@@ -221,7 +221,7 @@ class _Run:
         start = time.time() + _HEAD_START_S
         self._warm_ms = round(1000 * (start + _WARM_AT * self._plan.publish_s))
         for producer in self._producers:
-            producer.tell(start=start)
+            producer.send(start=start)
         incidents = [(_CHANGE_AT, self._change, board) for board in BOARDS if board.later is not None]
         incidents += [(_KILL_AT, self._kill, board) for board in BOARDS if board.killed]
 
@@ -248,7 +248,7 @@ class _Run:
 
     def _change(self, board: Board) -> None:
         assert board.later is not None
-        self._ours[board.id].tell(airports=sorted(board.later))
+        self._ours[board.id].send(airports=sorted(board.later))
         self._state[board.id] = "changed"
 
     def drain(self) -> None:
@@ -311,7 +311,7 @@ class _Run:
         self._screen.phase("stopping", f"{_SUBSCRIBERS}, the sequencer")
         self._processes.until(_after(_EXTRA_S), what="Waiting for repeated events", timeout_s=_END_TIMEOUT_S)
         for process in self._everyone():
-            process.tell(stop=True)
+            process.send(stop=True)
         self._processes.dismiss(self._everyone(), timeout_s=_END_TIMEOUT_S)
         self._admin.close()
         self._sequencer.terminate()
@@ -321,7 +321,7 @@ class _Run:
         """Builds and audits the lineage tables, in a process that sees only the Kafka topics."""
         self._screen.phase("lineage", "stamps, grants and receipts into Delta tables")
         auditor = self._auditor
-        auditor.tell(begin=True)
+        auditor.send(begin=True)
         self._processes.until(
             lambda: "events" in auditor.status, what="Writing the lineage", timeout_s=_PROOF_TIMEOUT_S
         )
@@ -329,7 +329,7 @@ class _Run:
         self._screen.note(f"{events:,} events and {deliveries:,} deliveries in Delta tables")
         self._screen.phase("audits", "SQL on the tables alone")
         self._processes.until(lambda: "audits" in auditor.status, what="Running the audits", timeout_s=_PROOF_TIMEOUT_S)
-        auditor.tell(stop=True)
+        auditor.send(stop=True)
         self._processes.dismiss([auditor], timeout_s=_END_TIMEOUT_S)
 
     def compare(self) -> Figures:

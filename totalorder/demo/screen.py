@@ -125,11 +125,11 @@ def _board_table(rows: list[BoardRow]) -> Table:
     for row in rows:
         topics = len(row.board.airports)
         plain = "" if row.plain is None else f"{row.plain:,}"
-        table.add_row(row.board.name, str(topics), row.state, f"{row.ours:,}", plain, said(row.last))
+        table.add_row(row.board.name, str(topics), row.state, f"{row.ours:,}", plain, format_event(row.last))
     return table
 
 
-def said(value: str) -> str:
+def format_event(value: str) -> str:
     """Formats an event's JSON as a short line."""
     if not value:
         return ""

@@ -13,7 +13,7 @@ import signal
 import sys
 import time
 
-_PATIENCE_S = 20.0
+_TIMEOUT_S = 20.0
 
 
 def main() -> None:
@@ -26,7 +26,7 @@ def main() -> None:
     for group in groups:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(group, signal.SIGKILL)
-    deadline = time.monotonic() + _PATIENCE_S
+    deadline = time.monotonic() + _TIMEOUT_S
     # A killed process may be in the middle of a write, so delete the folder only when all of them have exited.
     while any(map(_alive, groups)) and time.monotonic() < deadline:
         time.sleep(0.05)

@@ -52,9 +52,9 @@ class _Delivery:
     def show(self, *, now: bool = False) -> None:
         """Reports progress to the demo."""
         if now:
-            self._demo.say(**self._status())
+            self._demo.report(**self._status())
         else:
-            self._demo.say_sometimes(self._status)
+            self._demo.report_throttled(self._status)
 
     def _status(self) -> dict[str, object]:
         return {"count": len(self._seen), "last": self._last.decode()}
@@ -64,7 +64,7 @@ def produce(demo: Link) -> None:
     """Publishes its carriers' events on schedule. It is an ordinary Kafka producer that knows nothing of totalorder."""
     rows = [json.loads(line) for line in Path(demo.spec["events"]).read_text(encoding="utf-8").splitlines()]
     with _Publisher(demo) as publisher:
-        demo.say(ready=True)
+        demo.report(ready=True)
         demo.await_order()
         while rows and rows[0][0] < 0:
             publisher.send(*rows.pop(0)[1:])
@@ -72,7 +72,7 @@ def produce(demo: Link) -> None:
         for due_s, *event in rows:
             _wait_until(start + due_s)
             publisher.send(*event)
-    demo.say(count=publisher.acknowledged, done=True)
+    demo.report(count=publisher.acknowledged, done=True)
     demo.await_order()
 
 
@@ -109,7 +109,7 @@ class _Publisher:
         self._sent += 1
         future.add_callback(partial(self._acknowledge, airport, time.time_ns() // 1_000_000))
         future.add_errback(self._failed.append)
-        self._demo.say_sometimes(lambda: {"count": self.acknowledged})
+        self._demo.report_throttled(lambda: {"count": self.acknowledged})
 
     def _acknowledge(self, airport: int, sent_ms: int, where: Any) -> None:
         """Called in the client's thread, one at a time."""
@@ -137,11 +137,11 @@ def board(demo: Link, *, live: bool = False) -> None:
         ) as subscriber,
     ):
         delivery = _Delivery(demo, journal)
-        demo.say(ready=True)
+        demo.report(ready=True)
         while not (order := demo.order()).get("stop"):
             if "airports" in order:
                 subscriber.subscribe(order["airports"])
-                demo.say(changed=True)
+                demo.report(changed=True)
             batch = subscriber.poll_batch(_ACK_EVERY, _POLL_S)
             for event in batch:
                 delivery.take(
@@ -174,7 +174,7 @@ def plain(demo: Link) -> None:
     consumer.assign([TopicPartition(*source) for source in partitions() if source[0] in spec["kafka_topics"]])
     with Journal(Path(spec["journal"])) as journal:
         delivery = _Delivery(demo, journal)
-        demo.say(ready=True)
+        demo.report(ready=True)
         while not demo.order().get("stop"):
             for records in consumer.poll(timeout_ms=int(_POLL_S * 1000)).values():
                 for record in records:

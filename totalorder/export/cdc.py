@@ -19,7 +19,7 @@ from totalorder.subscriber.live_position import LiveMismatch, confirmed_of
 
 TRANSACTION = "totalorder.transaction"
 """The header with the id of a row's source transaction."""
-_MOST_BYTES = 16 << 20
+_MAX_BYTES = 16 << 20
 """A large source transaction is written in batches with about this many bytes of values, or fewer."""
 
 
@@ -169,5 +169,5 @@ def _next_batch(events: Iterator[Event]) -> Iterator[Event]:
     size = 0
     for event in islice(events, BATCH_EVENTS):
         yield event
-        if (size := size + len(event.value or b"")) >= _MOST_BYTES:
+        if (size := size + len(event.value or b"")) >= _MAX_BYTES:
             return

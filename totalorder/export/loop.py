@@ -22,7 +22,7 @@ from totalorder.export.feed import SAVED, Feed, Restart
 from totalorder.export.limits import LOG
 from totalorder.export.settings import ExportSettings
 from totalorder.export.topic import OrderedTopic
-from totalorder.kafka.librdkafka.transactions import MOST_ATTEMPTS, TransactionLost
+from totalorder.kafka.librdkafka.transactions import MAX_ATTEMPTS, TransactionLost
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.event_stream import StreamInternals
 from totalorder.subscriber.api.selection import Selection
@@ -151,7 +151,7 @@ class Export:
         committed, count = self._expired
         count = (count if committed == self.topic.committed else 0) + bool(self.topic.uncommitted)
         self._expired = self.topic.committed, count
-        if self.settings.cdc is not None and count >= MOST_ATTEMPTS:
+        if self.settings.cdc is not None and count >= MAX_ATTEMPTS:
             raise LimitExceeded(
                 f"Transaction too slow: Kafka ended it {count} times before it could commit to {self.topic.name}",
                 remedy="Check the target's brokers. If it needs more time, give `--to-kafka transaction.timeout.ms="

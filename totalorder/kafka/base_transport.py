@@ -282,7 +282,7 @@ class KafkaTransport(ABC):
             return found
         # Connections that logged in earlier still work, so a probe does not show that new ones are refused.
         self._logins.raise_if_refused_for(self._outage_timeout_s, self._servers)
-        if self._outage.wants_question or self._outage.left_s <= 0:
+        if self._outage.needs_probe or self._outage.left_s <= 0:
             self._probe()  # The failures so far may all have been writes.
         return found
 
@@ -337,7 +337,7 @@ class KafkaTransport(ABC):
             ids = {name: topic.topic_id for name, topic in self._described(topics).items()}
             others = {name for name, found in ids.items() if reader.ids.setdefault(name, found) != found}
             if others or topics - ids.keys():
-                raise losses.gone(self._named(reader.next), topics - ids.keys(), others)
+                raise losses.topics_deleted(self._named(reader.next), topics - ids.keys(), others)
 
     # --- lost records -------------------------------------------------------------------------------------------------
 

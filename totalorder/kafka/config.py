@@ -84,7 +84,7 @@ JAVA_ONLY = frozenset(
 )
 """Settings that tune the internals of the Java client. The Python clients accept and ignore them."""
 TLS_VERSIONS = ("ssl.protocol", "ssl.enabled.protocols")
-_MOST_BACKOFF_MS = 300_000
+_MAX_BACKOFF_MS = 300_000
 _PROTOCOL_PREFIX = re.compile(r"^(?:SASL_)?(?:PLAINTEXT|SSL)://", re.IGNORECASE)
 _LOGIN = {"sasl_mechanism", "sasl_plain_username", "sasl_plain_password"}
 _BY_PASSWORD = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
@@ -241,9 +241,9 @@ def _arguments(name: str, settings: Mapping[str, str]) -> dict[str, Any]:
     if name in JAVA_ONLY or name in TLS_VERSIONS or name in logins.NAMES or name in stores.NAMES:
         return {}
     if name == BACKOFF:  # kafka-python has no such argument, so its live transport makes the pause.
-        if not re.fullmatch("[0-9]{1,6}", settings[name]) or int(settings[name]) > _MOST_BACKOFF_MS:
+        if not re.fullmatch("[0-9]{1,6}", settings[name]) or int(settings[name]) > _MAX_BACKOFF_MS:
             raise SettingsError(
-                f"kafka.{name}={settings[name]!r} is not a whole number from 0 to {_MOST_BACKOFF_MS}",
+                f"kafka.{name}={settings[name]!r} is not a whole number from 0 to {_MAX_BACKOFF_MS}",
                 remedy="Correct the value.",
             )
         return {}

@@ -99,7 +99,7 @@ class OutageTimer:
         """When a request last succeeded or failed."""
 
     @property
-    def wants_question(self) -> bool:
+    def needs_probe(self) -> bool:
         """Whether it is time to probe the broker."""
         return time.monotonic() - self._last_request_at > self._probe_after_s
 
@@ -136,7 +136,7 @@ class OutageTimer:
 
     def raise_if_over(self) -> None:
         """Raises BrokerUnavailable if the outage timeout has passed and a recent request failed."""
-        if self._since is not None and self.left_s <= 0 and not self.wants_question:
+        if self._since is not None and self.left_s <= 0 and not self.needs_probe:
             reason = f" ({self._reason})" if self._reason is not None else ""
             _, done, check = self._words
             raise BrokerUnavailable(

@@ -40,7 +40,7 @@ def cut_short(positions: Offsets, ends: Offsets) -> EventsLost:
     )
 
 
-def gone(positions: Offsets, deleted: Collection[str], recreated: Collection[str]) -> EventsLost:
+def topics_deleted(positions: Offsets, deleted: Collection[str], recreated: Collection[str]) -> EventsLost:
     """Returns the error for topics that were deleted or recreated."""
     lost = []
     for at, offset in sorted(positions.items()):

@@ -45,7 +45,7 @@ class RetryDeadline:
         """Whether there is a current fault."""
         return self._first_s is not None
 
-    def bears(self, now_s: float) -> bool:
+    def tolerates(self, now_s: float) -> bool:
         """Records a failure. Returns False if the deadline has passed."""
         if self._first_s is None or now_s - self._last_s > self._apart_s:
             self._first_s = now_s
@@ -66,27 +66,27 @@ class BrokerMonitor:
         self._since_s = self._logged_s = 0.0
 
     @property
-    def is_away(self) -> bool:
+    def is_unreachable(self) -> bool:
         """Whether the last request failed."""
         return self._deadline.tried
 
     def answers(self, ask: Callable[[], object]) -> bool:
         """Calls `ask` and returns whether the broker responded. Raises BrokerUnavailable after OUTAGE_S of failures."""
-        if not self.is_away:
+        if not self.is_unreachable:
             self._since_s = time.monotonic()
         try:
             ask()
         except BrokerUnavailable as error:
             self._record_failure(error, time.monotonic())
             return False
-        if self.is_away:
+        if self.is_unreachable:
             self._log.info("the broker answers again", away_s=round(time.monotonic() - self._since_s, 1))
             self._deadline.end()
         return True
 
     def _record_failure(self, error: BrokerUnavailable, now_s: float) -> None:
-        begins = not self.is_away
-        if not self._deadline.bears(now_s):
+        begins = not self.is_unreachable
+        if not self._deadline.tolerates(now_s):
             raise error
         if begins or now_s - self._logged_s > _LOG_INTERVAL_S:
             self._logged_s = now_s

@@ -11,7 +11,7 @@ from totalorder.kafka.transport import Partition
 
 CERTAIN_S = 3.0
 """How long a topic must be missing to count as deleted. One broker may learn of a topic later than another."""
-ASK_AGAIN_S = 0.2
+RECHECK_S = 0.2
 
 
 class NamedPartition(NamedTuple):
@@ -135,7 +135,7 @@ class TopicIdGuard:
                 self._vanished.append(partition)
         # Active topics are checked after each fetch. That must not postpone the check for other, waiting topics.
         if all(at.topic in names for at in self._waiting):
-            self._ask_at = self._clock() + ASK_AGAIN_S
+            self._ask_at = self._clock() + RECHECK_S
 
     def _admit(self, partition: Partition) -> None:
         offset, is_paused = self._waiting[partition], partition in self._paused

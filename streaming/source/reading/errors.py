@@ -13,7 +13,7 @@ from totalorder.streaming.source.reading.records import OnQuiet, removed
 from totalorder.text import few
 
 _END = int(KafkaError._PARTITION_EOF)
-_GONE = {KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE, KafkaError._LOG_TRUNCATION}
+_OUT_OF_RANGE = {KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE, KafkaError._LOG_TRUNCATION}
 _REFUSED = {KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.CLUSTER_AUTHORIZATION_FAILED}
 _DAMAGED = {
     KafkaError._BAD_MSG,
@@ -60,7 +60,7 @@ class RangeErrors(LastError):
 
     def is_final(self, code: int) -> bool:
         """Returns whether librdkafka cannot continue in the partition without leaving a gap."""
-        return code in _GONE or code in _DAMAGED
+        return code in _OUT_OF_RANGE or code in _DAMAGED
 
     def of_partition(self, code: int, text: str, offset: int, wanted: Range, at: int) -> int:
         """Handles a partition error at `offset`, or raises it if it is not transient.
@@ -73,8 +73,8 @@ class RangeErrors(LastError):
         if self.is_final(code):
             if offset >= wanted.end:  # The error only affects records that were prefetched after the range.
                 return offset
-            if code in _GONE:
-                return self._gone(text, offset, wanted, at)
+            if code in _OUT_OF_RANGE:
+                return self._raise_if_deleted(text, offset, wanted, at)
             raise StateError(
                 f"Cannot read a record: {name}, between offsets {wanted.begin} and {wanted.end}: {text}",
                 remedy="Check the broker's log and disk. Another replica may have an intact copy",
@@ -84,7 +84,7 @@ class RangeErrors(LastError):
         self._said = f"{name}: {text}"
         return at
 
-    def _gone(self, text: str, offset: int, wanted: Range, at: int) -> int:
+    def _raise_if_deleted(self, text: str, offset: int, wanted: Range, at: int) -> int:
         """Raises for removed offsets, unless librdkafka is repeating an error from an earlier position."""
         if offset < at:
             return at
@@ -95,7 +95,7 @@ class RangeErrors(LastError):
         named = [f"{part.topic}[{part.partition}] {begin} to {part.end}" for part, begin in sorted(missing, key=_first)]
         return BrokerUnavailable(
             f"Fetch timed out: Kafka at {plan.bootstrap_servers} sent no records for {plan.silence_s:g} s. Still "
-            f"missing: {few(named, _NAMED)}{self.said()}",
+            f"missing: {few(named, _NAMED)}{self.hint()}",
             remedy=self.remedy,
         )
 

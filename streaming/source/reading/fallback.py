@@ -23,7 +23,7 @@ from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 from totalorder.streaming.source.reading.records import NONE, Names, OnQuiet, Place, Records, by_place
 
 _OF: Any = Message
-_MOST = 10_000
+_MAX_RECORDS = 10_000
 _PAUSE_S = 0.005
 """How long librdkafka waits for more messages when fewer than the requested number are available."""
 
@@ -82,7 +82,7 @@ class PythonRangeReader:
     ) -> set[Place]:
         """Waits for messages of the incomplete ranges, and returns the partitions that advanced."""
         silence, came = SilenceTimer(plan, on_quiet), set[Place]()
-        most = min(_MOST, sum(parts[place].wanted.end - parts[place].next_offset for place in missing))
+        most = min(_MAX_RECORDS, sum(parts[place].wanted.end - parts[place].next_offset for place in missing))
         departures = self._departures = self._departures or Departures(plan.bootstrap_servers, plan.kafka)
         while not came:
             departures.watch(silence.since_s)

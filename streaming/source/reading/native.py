@@ -27,7 +27,7 @@ from totalorder.streaming.source.reading.errors import RangeErrors, SilenceTimer
 from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 from totalorder.streaming.source.reading.records import NONE, Names, OnQuiet, Place, Records, by_place
 
-MOST = 20_000
+MAX_RECORDS = 20_000
 """The maximum number of messages in one batch call."""
 BACKLOG = 1_000
 """A partition is prefetched if it has at least this many offsets after the part that was read."""
@@ -108,8 +108,8 @@ class NativeRangeReader:
         self._client = Client(self._settings, self._errors.of_client)
         self._departures: Departures | None = None
         self._held: dict[Place, _Held] = {}
-        self._messages = np.zeros(MOST, dtype=np.uint64)
-        self._columns = ffi_columns.Columns.of_size(MOST)
+        self._messages = np.zeros(MAX_RECORDS, dtype=np.uint64)
+        self._columns = ffi_columns.Columns.of_size(MAX_RECORDS)
         self._room = np.zeros(3, dtype=np.uint64)
         self._spared = 0
         self._tidy_s = 0.0
@@ -336,10 +336,10 @@ class NativeRangeReader:
 
     def _poll(self, plan: ReadPlan, names: Names, missing: Mapping[Place, Range], wait_ms: int) -> list[_Run]:
         """Polls for messages, converts them to runs and frees them."""
-        count = self._client.poll(self._messages, MOST, 0)
+        count = self._client.poll(self._messages, MAX_RECORDS, 0)
         if not count:  # librdkafka waits for the whole timeout if more messages are requested than arrive.
             wanted = sum(part.end - self._held[place].end for place, part in missing.items())
-            count = self._client.poll(self._messages, min(wanted, MOST), wait_ms)
+            count = self._client.poll(self._messages, min(wanted, MAX_RECORDS), wait_ms)
         got = self._messages[:count]
         try:
             return list(self._runs(got, plan, names, missing))

@@ -15,7 +15,7 @@ def present_ids(plan: ReadPlan) -> Mapping[str, str | None]:
     If any leader of a topic's partitions reports an id that differs from the planned one, that id is returned.
     """
     wanted = {part.topic: part.topic_id for part in plan.ranges}
-    reported = _client(plan).told_ids(wanted)
+    reported = _client(plan).reported_ids(wanted)
     return {name: next(iter(reported[name] - {topic_id}), topic_id) for name, topic_id in wanted.items()}
 
 

@@ -90,7 +90,7 @@ class Minute:
         self._looks = self._silent_looks = self._silent_places = 0
         self._began_s: float | None = None
 
-    def add_look(self, began_s: float, ended_s: float, silent: int) -> float:
+    def add_sample(self, began_s: float, ended_s: float, silent: int) -> float:
         """Records a successful sample and returns the seconds since the previous sample started."""
         with self._lock:
             period_s = 0.0 if self._began_s is None else began_s - self._began_s

@@ -34,7 +34,7 @@ from totalorder.streaming.source.sampling.policy import Doubt, Ends, Ints, Mark,
 
 T = TypeVar("T")
 
-LOOK_MS, IDLE_LOOK_MS, LOOK_PATIENCE_MS, LOOK_WARN_MS = 5, 10, 1_000, 500
+SAMPLE_MS, IDLE_LOOK_MS, LOOK_PATIENCE_MS, LOOK_WARN_MS = 5, 10, 1_000, 500
 _CONNECT_S = 5.0
 _ANSWER_S = 10.0
 """The sampler reconnects to a broker that has not responded for this long."""
@@ -126,7 +126,7 @@ class OffsetSampler:
         kafka: Mapping[str, str],
         *,
         on_look: Callable[[OffsetSample], None],
-        look_ms: float = LOOK_MS,
+        look_ms: float = SAMPLE_MS,
         idle_look_ms: float = IDLE_LOOK_MS,
         look_patience_ms: float = LOOK_PATIENCE_MS,
         look_warn_ms: float = LOOK_WARN_MS,
@@ -266,7 +266,7 @@ class OffsetSampler:
     def _deliver(self, look: OffsetSample) -> None:
         was_silent = self._newest is not None and bool(self._newest.silent)
         self._newest, self._marked = look, (look, self._ends.epochs)
-        since_s = self._minute.add_look(look.began_s, look.ended_s, len(look.silent))
+        since_s = self._minute.add_sample(look.began_s, look.ended_s, len(look.silent))
         took_s = max(since_s, look.ended_s - look.began_s)
         if look.silent:
             self._warn("offset samples omit unresponsive partitions", look.ended_s, partitions=len(look.silent))
@@ -293,25 +293,25 @@ class OffsetSampler:
         self._ends.begin(now_s)
         self._throttle_s = 0.0
         self._validating.clear()
-        asked = {wire: route for route in self._routes if (wire := self._ask(route, now_s)) is not None}
+        asked = {wire: route for route in self._routes if (wire := self._send_request(route, now_s)) is not None}
         until_s = max((self._ends.waits_until_s(at.places, wire.took_s) for wire, at in asked.items()), default=0.0)
         for wire, outcome in self._receive(list(asked), until_s).items():
             self._take(wire, asked[wire], outcome)
         return None if self._stopping.is_set() else self._ends.judge(time.monotonic())
 
-    def _ask(self, route: _Route, now_s: float) -> BrokerConnection | None:
+    def _send_request(self, route: _Route, now_s: float) -> BrokerConnection | None:
         """Sends the route's request and returns the connection, or None if it could not be sent."""
         wire = self._wires.get(route.address)
         if wire is None:
             return None
         try:
-            if wire.is_asked and not self._is_late_answer_over(wire, now_s):
+            if wire.is_in_flight and not self._is_late_answer_over(wire, now_s):
                 return None
             if doubts := self._ends.take_doubts(route.places):
                 self._validating[route.address] = doubts
-                wire.ask(epochs_request(self._queries(doubts), self._metadata.client_id))
+                wire.send_request(epochs_request(self._queries(doubts), self._metadata.client_id))
             else:
-                wire.ask(route.question.request)
+                wire.send_request(route.question.request)
         except Error as error:
             self._lose(wire, error)
             return None

@@ -20,11 +20,11 @@ from totalorder.streaming.source.sampling.policy import OffsetSample
 LogRecord = tuple[int, bytes | None]
 NEW_LOG = "Start the job again, and it starts a new slice log after its last batch"
 
-_MOST_WAITING = 2_000
+_MAX_WAITING = 2_000
 """The most samples that wait while Kafka accepts no writes. Older ones are dropped, which merges their slices."""
-_MOST_RECENT = 8_192
+_MAX_RECENT = 8_192
 """How many of the newest records are kept, so that the job need not fetch its own records."""
-_MOST_RECENT_BYTES = 32 << 20
+_MAX_RECENT_BYTES = 32 << 20
 _LAYOUT_EACH_S = 0.05
 """The least time between two attempts to change the layout."""
 _NOTABLE_MS = 1_000
@@ -37,7 +37,7 @@ def clock_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def log_is_gone(topic: str, *, is_there: bool) -> StateError:
+def log_truncated(topic: str, *, is_there: bool) -> StateError:
     """Returns the error for a slice log that no longer has the records that a running process has seen."""
     did = "truncated or recreated" if is_there else "deleted"
     return StateError(f"Slice log was {did} while the job was running: {topic}", remedy=NEW_LOG)
@@ -61,7 +61,7 @@ class SliceWriter:
         self._log = SliceLog()
         self.changed = Condition()
         self._work = Condition()
-        self._waiting: deque[Sample] = deque(maxlen=_MOST_WAITING)
+        self._waiting: deque[Sample] = deque(maxlen=_MAX_WAITING)
         self._newest: Sample | None = None
         self._recent: deque[LogRecord] = deque()
         self._recent_bytes = 0
@@ -168,7 +168,7 @@ class SliceWriter:
         except Stopped:
             pass
         except EventsLost:
-            self._failure = log_is_gone(self._topic, is_there=True)
+            self._failure = log_truncated(self._topic, is_there=True)
         except Error as error:
             self._failure = error
         except Exception as error:
@@ -225,7 +225,7 @@ class SliceWriter:
         self._heard_s = time.monotonic()
         end = self._kafka.append(values)
         if end - len(values) < first:
-            raise log_is_gone(self._topic, is_there=True)
+            raise log_truncated(self._topic, is_there=True)
         if end - len(values) == first:
             self._take(enumerate(values, first))
             self._kafka.rest()
@@ -251,7 +251,7 @@ class SliceWriter:
     def _remember(self, record: LogRecord) -> None:
         self._recent.append(record)
         self._recent_bytes += len(record[1] or b"")
-        while len(self._recent) > _MOST_RECENT or self._recent_bytes > _MOST_RECENT_BYTES:
+        while len(self._recent) > _MAX_RECENT or self._recent_bytes > _MAX_RECENT_BYTES:
             self._recent_bytes -= len(self._recent.popleft()[1] or b"")
 
     def _warn(self, what: str, **more: object) -> None:

@@ -10,8 +10,8 @@ from hypothesis import given, strategies as st
 from totalorder.errors import StateError
 from totalorder.streaming.checkpoint.offset_log import (
     MAX_ADVANCES,
-    MAX_LOOKS,
     MAX_OFFSET,
+    MAX_SAMPLES,
     Advance,
     BatchEnd,
     SampleColumns,
@@ -112,7 +112,7 @@ def test_many_looks_of_few_partitions_keep_their_order() -> None:
 
 
 GOOD = {"version": 1, "cut": 3, "order": -1, "ends": {"0": [5], "4": [9, 2]}, "looks": [[0, 1, 2, 1], [1, 4]]}
-MANY = MAX_LOOKS + 1
+MANY = MAX_SAMPLES + 1
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ MANY = MAX_LOOKS + 1
         ({"looks": [[2, 1, 0, 1]]}, "ascend"),
         ({"looks": [[0, 1, 0, 1]]}, "ascend"),
         ({"looks": [[0, 3], [0, 3]]}, "exceed the end offsets"),
-        ({"looks": [[0, MAX_OFFSET]] * MAX_LOOKS}, "exceed the end offsets"),
+        ({"looks": [[0, MAX_OFFSET]] * MAX_SAMPLES}, "exceed the end offsets"),
         ({"ends": {"0": [MANY]}, "looks": [[0, 1]] * MANY}, "too many"),
         (
             {"ends": {"0": [9] * 50}, "looks": [[p for i in range(50) for p in (i, 1)]] * (MAX_ADVANCES // 50 + 2)},

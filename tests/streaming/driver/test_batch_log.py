@@ -53,7 +53,7 @@ def run(*, verbose: bool, **more: int) -> list[dict[str, Any]]:
         log = BatchLog(structlog.get_logger(), verbose=verbose, now_s=clock)
         for number in range(1, 301):
             log.add(batch(number, **more, trigger_ms=100 + number))
-            log.say_if_due()
+            log.log_if_due()
             clock.at_s += 0.2
         log.say()
         log.say()
@@ -78,7 +78,7 @@ def test_first_batch_after_an_idle_period_is_logged_at_once() -> None:
         log = BatchLog(structlog.get_logger(), verbose=False, now_s=clock)
         for silent_s in (PERIOD_S, 0.1, 0):
             log.add(batch(1))
-            log.say_if_due()
+            log.log_if_due()
             clock.at_s += silent_s
     assert [line["count"] for line in logs] == [1, 1]
 

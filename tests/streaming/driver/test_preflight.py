@@ -138,7 +138,7 @@ def test_compacted_topics_are_admitted_and_stay_admitted(policy: str) -> None:
     preflight.check(given, facts)
     assert [first.name for first in preflight.first_topics(given, facts)] == ["a", "b"]
     preflight.check(given, replace(facts, topics={**own(given), **facts.topics}, checkpoint=begun(given)))
-    assert not list(preflight.vet_new("b", compacted))
+    assert not list(preflight.validate_new("b", compacted))
 
 
 def test_only_a_compacted_topic_with_a_short_lag_is_a_risk() -> None:
@@ -239,12 +239,12 @@ def test_deleted_topic_is_dropped_from_the_active_topics(again: bool) -> None:
     assert problems(given, topics, checkpoint) == ""
     assert checkpoint.record is not None
     present = {name: facts.topic_id for name, facts in topics.items()}
-    (left,) = preflight.gone(checkpoint.record, present)
+    (left,) = preflight.deleted(checkpoint.record, present)
     assert left.topic_id == "id-a"
     record = checkpoint.record.leaving({"id-a"}, "gone")
-    assert preflight.gone(record, present) == ()
+    assert preflight.deleted(record, present) == ()
     facts = Facts(topics=topics, checkpoint=replace(checkpoint, record=record), written=NOTHING, claim=None)
-    assert preflight.fit(given, facts) == (("a",) if again else (), {})
+    assert preflight.validate_selected(given, facts) == (("a",) if again else (), {})
 
 
 def test_stamped_offsets_of_a_deleted_topic_are_not_checked() -> None:
@@ -265,7 +265,7 @@ def test_a_topic_that_was_retired_may_be_there_and_not_be_selected() -> None:
     left = replace(checkpoint, record=checkpoint.record.leaving({"id-b"}, "retired"))
     assert problems(given, topics, left) == ""
     facts = Facts(topics=topics, checkpoint=left, written=NOTHING, claim=None)
-    assert preflight.fit(settings(), facts) == ((), {}), "it is never admitted again"
+    assert preflight.validate_selected(settings(), facts) == ((), {}), "it is never admitted again"
 
 
 def test_retention_passed_the_checkpoint() -> None:
@@ -317,7 +317,7 @@ def test_planned_batch_with_lost_offsets_is_replanned_unless_partly_written(begi
     def anew(written: OutputTail, planned: int = 3) -> bool:
         lost = {SOURCES[0]: (begins, 9)}
         facts = replace(checkpoint, planned=planned)
-        return preflight.must_plan_anew(given, checkpoint.record, lost, facts, written)  # type: ignore[arg-type]
+        return preflight.must_replan(given, checkpoint.record, lost, facts, written)  # type: ignore[arg-type]
 
     takes = begins < 7
     assert anew(wrote(2)) == takes
@@ -363,11 +363,11 @@ def test_a_new_topic_must_be_whole() -> None:
     topics = {**own(given), **events(), "c": topic("id-c", earliest=2, latest=9)}
     facts = Facts(topics=topics, checkpoint=begun(settings()), written=NOTHING, claim=None)
     preflight.check(given, facts)
-    names, unfit = preflight.fit(given, facts)
+    names, unfit = preflight.validate_selected(given, facts)
     assert names == ()
     assert "New topic has already lost records: c[0] starts at offset 2" in unfit["c"][0]
     facts = replace(facts, topics={**topics, "c": topic("id-c", latest=9)})
-    assert preflight.fit(given, facts) == (("c",), {})
+    assert preflight.validate_selected(given, facts) == (("c",), {})
 
 
 @pytest.mark.parametrize("batch", [1, 4])

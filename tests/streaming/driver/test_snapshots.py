@@ -60,8 +60,8 @@ class Driver:
         claims.hold(self.settings, self.record)
         self.made = Snapshots(self.settings, structlog.get_logger(), now_s=lambda: self.now_s)
 
-    def see_to_it(self) -> None:
-        self.made.see_to_it(self.record, self.store, self.topics)
+    def advance(self) -> None:
+        self.made.advance(self.record, self.store, self.topics)
 
     def planned(self, number: int) -> None:
         end = BatchEnd(cut=number + 1, order=0, ends={0: (number,), 1: (10, 20)})
@@ -99,7 +99,7 @@ def test_snapshot_is_requested_after_a_minute_and_then_every_ten_unless_idle(dri
     assert not driver.made.is_due, "there was no batch yet"
     driver.over(0)
     assert driver.made.is_due
-    driver.see_to_it()
+    driver.advance()
     (asked_at,) = driver.asks()
     assert not driver.made.is_due
     driver.planned(1)
@@ -107,12 +107,12 @@ def test_snapshot_is_requested_after_a_minute_and_then_every_ten_unless_idle(dri
     assert not driver.made.is_due, "that was another request"
     driver.over(1, asked_at)
     assert driver.made.is_due
-    driver.see_to_it()
+    driver.advance()
     driver.now_s += EVERY_S
     assert not driver.made.is_due, "there has been no batch since"
     driver.over(2)
     assert driver.made.is_due
-    driver.see_to_it()
+    driver.advance()
     assert len(driver.asks()) == 2
     driver.now_s += EVERY_S
     assert driver.made.is_due, "an unanswered request is repeated"
@@ -122,12 +122,12 @@ def test_mark_records_all_offsets_and_older_snapshots_are_deleted(driver: Driver
     writer.write(driver.settings, driver.names.stamps, b"before")
     for number in (0, 1):
         driver.over(number)
-        driver.see_to_it()
+        driver.advance()
         writer.write(driver.settings, driver.names.stamps, b"the batch")
         driver.part()
         driver.planned(number)
         driver.over(number, driver.asks()[-1])
-        driver.see_to_it()
+        driver.advance()
         part, mark = driver.told()
         assert part is None
         assert mark == SnapshotMark(
@@ -150,11 +150,11 @@ def test_mark_records_all_offsets_and_older_snapshots_are_deleted(driver: Driver
 
 def test_mark_has_no_stamps_ends_if_a_later_batch_is_planned(driver: Driver) -> None:
     driver.over(0)
-    driver.see_to_it()
+    driver.advance()
     driver.planned(0)
     driver.planned(1)
     driver.over(0, driver.asks()[0])
-    driver.see_to_it()
+    driver.advance()
     (mark,) = driver.told()
     assert mark is not None
     assert mark.stamps_ends is None
@@ -163,10 +163,10 @@ def test_mark_has_no_stamps_ends_if_a_later_batch_is_planned(driver: Driver) -> 
 def test_snapshot_is_skipped_if_spark_has_purged_its_offset_log_entry(driver: Driver) -> None:
     driver.part()
     driver.over(0)
-    driver.see_to_it()
+    driver.advance()
     driver.over(0, driver.asks()[0])
     with capture_logs() as logs:
-        driver.see_to_it()
+        driver.advance()
     assert [(line["event"], line["batch"]) for line in logs] == [("snapshot left out", 1)]
     assert driver.told() == [None]
     assert not driver.made.is_due
@@ -178,7 +178,7 @@ def test_failure_to_delete_older_snapshots_is_logged_and_tolerated(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     driver.over(0)
-    driver.see_to_it()
+    driver.advance()
     driver.planned(0)
     driver.over(0, driver.asks()[0])
 
@@ -187,14 +187,14 @@ def test_failure_to_delete_older_snapshots_is_logged_and_tolerated(
 
     monkeypatch.setattr(driver.topics, "trim", refuse)
     with capture_logs() as logs:
-        driver.see_to_it()
+        driver.advance()
     assert [line["event"] for line in logs] == ["older snapshots stay"]
     assert len(driver.told()) == 1
 
 
 def test_snapshot_is_retried_after_a_broker_outage(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     driver.over(0)
-    driver.see_to_it()
+    driver.advance()
     driver.planned(0)
     driver.over(0, driver.asks()[0])
 
@@ -204,11 +204,11 @@ def test_snapshot_is_retried_after_a_broker_outage(driver: Driver, monkeypatch: 
     with monkeypatch.context() as patched:
         patched.setattr(writer, "write", away)
         with pytest.raises(BrokerUnavailable):
-            driver.see_to_it()
+            driver.advance()
     assert not driver.made.is_due
     driver.now_s += 10
     assert driver.made.is_due
-    driver.see_to_it()
+    driver.advance()
     assert len(driver.told()) == 1
 
 
@@ -232,7 +232,7 @@ def test_unwritable_state_topic_is_logged_and_no_snapshot_is_requested(
     driver.over(0)
     with monkeypatch.context() as patched, capture_logs() as logs:
         patched.setattr(writer, "write", refuse)
-        driver.see_to_it()
+        driver.advance()
     assert [(line["event"], line["reason"]) for line in logs] == [("no snapshot", "not allowed")]
     assert driver.asks() == []
     assert not driver.made.is_due
@@ -289,10 +289,10 @@ def snapshot(driver: Driver) -> list[Any]:
     """Takes one snapshot and returns the log."""
     with capture_logs() as logs:
         driver.over(0)
-        driver.see_to_it()
+        driver.advance()
         driver.planned(0)
         driver.over(0, next(iter(driver.asks()), None))
-        driver.see_to_it() if driver.made.is_due else None
+        driver.advance() if driver.made.is_due else None
     return logs
 
 

@@ -112,7 +112,7 @@ def test_topics_and_partitions_join(
     begin = cutter.beginning()
     assert cutter.end_after(begin, 1000, 0.0) is begin
     b = new_topic("b", partitions=2)
-    driver.handover.tell(driver.record.admitting(driver.ids([b])))
+    driver.handover.give_record(driver.record.admitting(driver.ids([b])))
     publish(producer, b, 2, partition=1)
     end = begin
     while end.ends.get(2) != (0, 2):
@@ -170,7 +170,7 @@ def test_a_topic_is_retired_with_the_key_of_the_start(
     kafka_admin.delete_topics([a])
     publish(producer, b, 1)
     end = next_end(cutter, begin)
-    driver.handover.tell(driver.record.leaving({driver.record.topic_ids[a]}, "gone"))
+    driver.handover.give_record(driver.record.leaving({driver.record.topic_ids[a]}, "gone"))
     publish(producer, b, 1)
     next_end(cutter, end)
     (told,) = records(broker.bootstrap_servers, driver.settings.own_topics.control)
@@ -235,7 +235,7 @@ def test_deleted_topic_is_retired_and_its_replacement_is_a_new_topic(
     assert driver.handover.take_topics_changed()
     assert not driver.handover.take_topics_changed(), "it is reported once"
     record = driver.record.leaving({driver.record.topic_ids[a]}, "gone")
-    driver.handover.tell(record.admitting(driver.ids([a])) if again else record)
+    driver.handover.give_record(record.admitting(driver.ids([a])) if again else record)
     publish(producer, b, 1)
     taken: dict[tuple[str, int], int] = {}
     while taken != {(driver.settings.own_topics.control, 0): 1, (b, 0): 1} | ({(a, 0): 9} if again else {}):
@@ -268,7 +268,7 @@ def test_planned_batch_runs_without_a_deleted_topic(
     end = next_end(cutter, begin)
     kafka_admin.delete_topics([a])
     driver.record = driver.record.leaving({driver.record.topic_ids[a]}, "gone")
-    driver.handover.tell(driver.record)
+    driver.handover.give_record(driver.record)
     again = driver.cutter()  # This process finds the batch in Spark's log.
     assert counted(again.shares(begin, end)) == {(b, 0): 2}
     publish(producer, b, 1)
@@ -335,7 +335,7 @@ def lost_world(
     publish(producer, b, 1)
     admin.delete_records({TopicPartition(a, 0): 7})
     source = Source(a, driver.record.topic_ids[a], 0)
-    driver.handover.tell(driver.record.losing({source: (3, 7)}))
+    driver.handover.give_record(driver.record.losing({source: (3, 7)}))
     return end, source
 
 

@@ -67,7 +67,7 @@ def cutter(
     brokers.ids[control], brokers.leaders[control, 0] = CONTROL, 0
     brokers.ids[slices], brokers.leaders[slices, 0] = SLICES, 0
     topics = [EventTopic(name="orders", topic_id=str(NOW))]
-    handover.tell(DomainRecord.begin(settings, topics=topics, own_ids={control: str(CONTROL)}))
+    handover.give_record(DomainRecord.begin(settings, topics=topics, own_ids={control: str(CONTROL)}))
     made = SourceCoordinator(SourceSettings.of(settings, str(handover.folder)))
     yield made
     made.close()

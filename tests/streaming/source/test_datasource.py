@@ -213,7 +213,7 @@ def test_first_batch_after_recovery_carries_only_the_initial_states(
     publish(producer, a, 9)
     begin = BatchEnd(cut=7, order=0, ends={0: (0,), 1: (4,)})
     record = replace(driver.handover.record(), recovered=RecoveryPoint(batch=5, begin=begin, seeds=("x", "y")))
-    driver.handover.tell(record)
+    driver.handover.give_record(record)
     driver.handover.give_seeds([b"first", b"second"])
     first = source(driver)
     start = first.reader.initialOffset()

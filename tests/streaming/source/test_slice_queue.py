@@ -6,7 +6,7 @@ import numpy as np
 from builders.slices import key_value, layout_of, sample_value
 
 from totalorder.sequencer.wire.slices.records import decode_record
-from totalorder.streaming.checkpoint.offset_log import MAX_LOOKS, BatchEnd
+from totalorder.streaming.checkpoint.offset_log import MAX_SAMPLES, BatchEnd
 from totalorder.streaming.source.planner import plan
 from totalorder.streaming.source.slice_queue import SliceQueue
 
@@ -87,4 +87,4 @@ def test_a_full_queue_fits_into_one_batch():
         queue.add(len(queue) + 1, sample_value(LOG, {0: len(queue) + 1}))
     end = plan(BatchEnd(cut=0, ends={}), queue.pending(), limit=10**6, times=None, now_ms=0).end
     assert BatchEnd.decode(end.encode(), "here") == end
-    assert len(end.times) == end.ends[1][0] == MAX_LOOKS
+    assert len(end.times) == end.ends[1][0] == MAX_SAMPLES

@@ -38,7 +38,7 @@ def seen(bound_s: float, sights: list[JobObservation]) -> tuple[list[tuple[str, 
         standstill = StallDetector(structlog.get_logger(), bound_s, clock)
         for second, sight in enumerate(sights):
             clock.now_s = 1000.0 + second
-            if standstill.see(sight) is not None:
+            if standstill.observe(sight) is not None:
                 ends.append(second)
     return [(line["event"], line["stood_s"]) for line in logs], ends
 
@@ -73,14 +73,14 @@ def test_long_gap_between_observations_does_not_count_as_a_stall() -> None:
     with capture_logs():
         standstill = StallDetector(structlog.get_logger(), 20, clock)
         for pause_s in (1, 10_000, 1, 12):
-            assert standstill.see(STANDING) is None
+            assert standstill.observe(STANDING) is None
             clock.now_s += pause_s
-        assert standstill.see(STANDING) is None
+        assert standstill.observe(STANDING) is None
         clock.now_s += 5
-        assert standstill.see(STANDING) is None
+        assert standstill.observe(STANDING) is None
         assert standstill.lasts_s == 17
         clock.now_s += 3
-        assert standstill.see(STANDING) is not None
+        assert standstill.observe(STANDING) is not None
 
 
 def test_stall_with_unobservable_progress_is_logged_but_never_fails() -> None:
@@ -92,11 +92,11 @@ def test_stall_error_has_cause_location_and_remedy() -> None:
     clock = Clock()
     standstill = StallDetector(structlog.get_logger(), 8, clock)
     with capture_logs():
-        standstill.see(STANDING)
+        standstill.observe(STANDING)
         clock.now_s += 4
-        standstill.see(STANDING)
+        standstill.observe(STANDING)
         clock.now_s += 4
-        error = standstill.see(STANDING)
+        error = standstill.observe(STANDING)
     assert isinstance(error, Error)
     assert error.what == "The job stalled for 8 s in a task: Python worker 7 is stopped"
     assert "standstill_timeout_s" in str(error)

@@ -19,11 +19,11 @@ from totalorder.streaming.spark.worker_errors import (
     WorkerFailure,
     error_from,
     explained,
-    is_passing,
+    failure_message,
     is_refused_for_now,
-    say_trace,
+    is_transient_failure,
+    log_trace,
     text_of,
-    words_of,
 )
 
 SPARK = "[STREAM_FAILED] Query [id = x] terminated with exception: Job aborted\nTraceback:\n  File x\n{}\n\tat java\n"
@@ -58,16 +58,16 @@ def test_sparks_own_errors_become_ours(text: str, kind: type[Error]) -> None:
 def test_the_whole_trace_of_what_is_no_error_of_ours_is_logged() -> None:
     ours, others = (SPARK.format(f"x: {what}") for what in (WorkerFailure(BrokerUnavailable("no broker")), "KeyError"))
     with capture_logs() as logs:
-        say_trace(structlog.get_logger(), ours)
-        say_trace(structlog.get_logger(), f"{others}\n=== Streaming Query ===\na plan")
+        log_trace(structlog.get_logger(), ours)
+        log_trace(structlog.get_logger(), f"{others}\n=== Streaming Query ===\na plan")
     assert logs == [{"event": "spark failed", "log_level": "error", "trace": f"{others}\n"}]
 
 
 def test_the_trace_of_a_defect_of_ours_which_is_to_be_reported_is_logged_too() -> None:
     ours = SPARK.format(f"x: {WorkerFailure(Defect('a state is broken'))}")
-    assert not is_passing(ours)
+    assert not is_transient_failure(ours)
     with capture_logs() as logs:
-        say_trace(structlog.get_logger(), ours)
+        log_trace(structlog.get_logger(), ours)
     assert logs == [{"event": "spark failed", "log_level": "error", "trace": ours}]
 
 
@@ -97,7 +97,7 @@ def test_full_disk_is_reported_instead_of_the_errors_that_it_causes(word: str, t
     found = error_from(text, (str(tmp_path), "/no/such"))
     assert type(found) is Error
     assert re.fullmatch(rf"Disk is full: .*; free now: [\d.,]+ MB under {tmp_path}", found.what)
-    assert not is_passing(text)
+    assert not is_transient_failure(text)
 
 
 def test_a_state_that_cannot_be_written_is_not_a_damaged_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,15 +111,15 @@ def test_a_state_that_cannot_be_written_is_not_a_damaged_one(tmp_path: Path, mon
 
 def test_full_disk_is_detected_from_the_stack_trace_alone() -> None:
     failure = OfQuery("org.apache.spark.SparkException: x\nCaused by: java.io.IOException: No space left on device\n")
-    assert error_from(words_of(failure)).what == "Disk is full: No space left on device"
+    assert error_from(failure_message(failure)).what == "Disk is full: No space left on device"
 
 
 @pytest.mark.parametrize("name", ["Timeout", "Disconnect", "NotLeaderOrFollower", "NotEnoughReplicasAfterAppend"])
 def test_broker_outage_or_leader_election_is_transient(name: str) -> None:
     text = SPARK.format(f"org.apache.kafka.common.errors.{name}Exception: words")
-    assert is_passing(text)
-    assert not is_passing(f"{text} KAFKA_DATA_LOSS")
-    assert not is_passing(f"{text} CANNOT_LOAD_STATE_STORE")
+    assert is_transient_failure(text)
+    assert not is_transient_failure(f"{text} KAFKA_DATA_LOSS")
+    assert not is_transient_failure(f"{text} CANNOT_LOAD_STATE_STORE")
 
 
 def test_exception_whose_str_fails_is_described_by_its_type() -> None:
@@ -132,9 +132,9 @@ def test_exception_whose_str_fails_is_described_by_its_type() -> None:
 
 
 def test_only_known_errors_are_transient() -> None:
-    assert is_passing(SPARK.format("org.apache.spark.SparkException: Python worker failed to connect back."))
-    assert not is_passing(SPARK.format("something else"))
-    assert not is_passing(SPARK.format(str(WorkerFailure(Error("Python worker failed to connect back")))))
+    assert is_transient_failure(SPARK.format("org.apache.spark.SparkException: Python worker failed to connect back."))
+    assert not is_transient_failure(SPARK.format("something else"))
+    assert not is_transient_failure(SPARK.format(str(WorkerFailure(Error("Python worker failed to connect back")))))
 
 
 class OfQuery(Exception):
@@ -159,18 +159,20 @@ READ = "\tat java.base/java.io.DataInputStream.readInt(DataInputStream.java:386)
     ],
 )
 def test_killed_source_process_is_a_transient_error(trace: str) -> None:
-    text = words_of(OfQuery(trace))
-    assert is_passing(text)
+    text = failure_message(OfQuery(trace))
+    assert is_transient_failure(text)
     assert error_from(text).what == "The source's Python process exited unexpectedly"
-    assert not is_passing(f"{text} KAFKA_DATA_LOSS")
+    assert not is_transient_failure(f"{text} KAFKA_DATA_LOSS")
 
 
 def test_killed_worker_is_a_transient_error() -> None:
     text = SPARK.format("org.apache.spark.SparkException: Python worker exited unexpectedly (crashed)")
-    assert is_passing(text)
+    assert is_transient_failure(text)
     assert error_from(text).what == "A Spark Python worker exited unexpectedly"
-    assert not is_passing(f"{text} KAFKA_DATA_LOSS")
-    assert not is_passing(SPARK.format(str(WorkerFailure(Error("Python worker exited unexpectedly (crashed)")))))
+    assert not is_transient_failure(f"{text} KAFKA_DATA_LOSS")
+    assert not is_transient_failure(
+        SPARK.format(str(WorkerFailure(Error("Python worker exited unexpectedly (crashed)"))))
+    )
 
 
 @pytest.mark.parametrize(
@@ -183,13 +185,13 @@ def test_killed_worker_is_a_transient_error() -> None:
     ],
 )
 def test_other_source_failures_are_not_transient(trace: str) -> None:
-    text = words_of(OfQuery(trace))
+    text = failure_message(OfQuery(trace))
     assert text == SPARK.format("(no cause message)")
-    assert not is_passing(text)
+    assert not is_transient_failure(text)
 
 
 def test_a_failure_without_a_cause_is_what_it_says() -> None:
-    assert words_of(ValueError("x")) == "x"
+    assert failure_message(ValueError("x")) == "x"
 
 
 def test_a_state_server_that_does_not_respond_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -230,7 +232,7 @@ def test_a_refusal_that_is_not_about_the_credentials_is_transient(reason):
 def test_a_wrong_password_is_transient_only_after_a_batch(cause):
     text = SPARK.format(cause)
     assert not is_refused_for_now(text, has_worked=False)
-    assert not is_passing(text)
+    assert not is_transient_failure(text)
     assert is_refused_for_now(text, has_worked=True)
     assert isinstance(error_from(text), SettingsError)
     assert not is_refused_for_now(SPARK.format("something else"), has_worked=True)

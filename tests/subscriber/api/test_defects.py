@@ -38,7 +38,7 @@ MESSAGE_PARTS = (
 
 @pytest.fixture(autouse=True)
 def only_default_invariants() -> Iterator[None]:
-    with invariants.looking(0):
+    with invariants.checking(0):
         yield
 
 

@@ -217,7 +217,7 @@ def test_columns_cannot_be_written_to(column: str) -> None:
 
 
 def test_acknowledged_events_are_freed_without_a_saved_position(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("totalorder.subscriber.delivery.ack_tracker._MOST_UNSETTLED", 5)
+    monkeypatch.setattr("totalorder.subscriber.delivery.ack_tracker._MAX_UNSETTLED", 5)
     sim = Simulation()
     subscriber = sim.subscriber("a", save_interval_s=3_600)
     for _ in range(30):
@@ -228,7 +228,7 @@ def test_acknowledged_events_are_freed_without_a_saved_position(monkeypatch: pyt
 
 def test_batch_that_is_ordered_in_chunks_is_delivered_completely(monkeypatch: pytest.MonkeyPatch) -> None:
     """The batch is history, where no entries can order the remaining rows."""
-    monkeypatch.setattr("totalorder.subscriber.delivery.order._MOST", 2)
+    monkeypatch.setattr("totalorder.subscriber.delivery.order._MAX_SIZE", 2)
     sim = Simulation(stamps_partitions=4)
     for topic in "ab" * 30:
         sim.publish(topic)

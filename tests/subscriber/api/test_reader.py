@@ -727,7 +727,7 @@ def test_scan_ends_when_a_paused_partition_waits_for_a_finished_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It has one more batch with many stamps, followed by a stale duplicate from a replaced job."""
-    monkeypatch.setattr(stamps_scanner, "_MOST_WAITING", 1)
+    monkeypatch.setattr(stamps_scanner, "_MAX_WAITING", 1)
     sim = backlog(stamps_partitions=2)
     everything = read(sim)
     other = Partition("d.stamps", 0)

@@ -262,7 +262,7 @@ def test_lost_event_is_reported_in_order_with_the_next_available_offset() -> Non
     feed.events(("a", 7), ("b", 0))
     assert [(each.g, getattr(each, "found", None)) for each in feed.all] == [(2, 7), (3, None), (4, 7), (5, None)]
     feed.stamps(("a", 4, 6, 8, {}))
-    feed._keep(feed.machine.gone(src("a"), 12))
+    feed._keep(feed.machine.note_deleted(src("a"), 12))
     feed.stamps(("a", 5, 7, 9, {}))
     assert [(each.g, getattr(each, "found", None)) for each in feed.all[4:]] == [(6, 12), (7, 12)]
 

@@ -60,7 +60,7 @@ def test_deleted_topic_without_pending_events_is_not_a_loss() -> None:
     feed = Feed.granted(AB)
     feed.stamps(("a", 1, 2, 0, {}))
     feed.events(("a", 0))
-    assert feed.machine.gone(OLD, GONE) == []
+    assert feed.machine.note_deleted(OLD, GONE) == []
     feed.stamps(("b", 1, 3, 0, {"a": 1}))
     assert feed.events(("b", 0)) == [("b", 1)]
     assert ReadEvents(source=NEW, offset=0) in new_stamps(feed, (2, 4, 0))
@@ -70,7 +70,7 @@ def test_deleted_topic_without_pending_events_is_not_a_loss() -> None:
 def test_events_fetched_before_topic_deletion_are_delivered_once_stamped() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0), ("a", 1))
-    feed.machine.gone(OLD, GONE)
+    feed.machine.note_deleted(OLD, GONE)
     feed.stamps(("a", 1, 2, 0, {}), ("a", 2, 3, 1, {}))
     assert feed.names == [("a", 1), ("a", 2)]
 
@@ -85,7 +85,7 @@ def test_loss_in_a_deleted_topic_names_the_topic_and_its_id(stamped_first: bool)
     )
     inputs: list[Callable[[], object]] = [
         lambda: feed.stamps(("a", 1, 2, 0, {}), ("a", 2, 3, 1, {})),
-        lambda: feed._keep(feed.machine.gone(OLD, GONE)),
+        lambda: feed._keep(feed.machine.note_deleted(OLD, GONE)),
     ]
     for one in inputs if stamped_first else reversed(inputs):
         one()
@@ -98,7 +98,7 @@ def test_loss_in_a_deleted_topic_names_the_topic_and_its_id(stamped_first: bool)
 def test_losses_of_a_deleted_topic_precede_events_of_its_replacement() -> None:
     feed = Feed.granted(AB)
     feed.events(("a", 0))
-    feed.machine.gone(OLD, GONE)
+    feed.machine.note_deleted(OLD, GONE)
     feed.stamps(("a", 1, 2, 0, {}), ("a", 2, 3, 1, {}), ("b", 1, 4, 0, {"a": 2}))
     feed.events(("b", 0))
     new_stamps(feed, (3, 5, 0))
@@ -121,7 +121,7 @@ def test_loss_in_a_deleted_topic_waits_until_its_first_offset_is_known() -> None
     made = [stamped(rows, partition=at, g=2, partitions=2) for at, rows in enumerate(found)]
     one, other = (replace(batch, sources=(source,), ends=(1,)).sealed() for batch in made)
     assert feed.again(one) == [ReadEvents(source=source, offset=0)]
-    assert feed._keep(feed.machine.gone(source, GONE)) == []
+    assert feed._keep(feed.machine.note_deleted(source, GONE)) == []
     feed.again(other)
     assert [(said(deliver), deliver.topic, deliver.n) for deliver in feed.all] == [("lost", ZERO, 1)]
 
@@ -199,7 +199,7 @@ def test_next_process_resumes_from_a_position_with_a_deleted_topic() -> None:
         feed = Feed(position=position)
         feed.machine._live = True
         feed.answer(retired(OLD, 5))
-        feed.machine.gone(OLD, GONE)
+        feed.machine.note_deleted(OLD, GONE)
         if owed:
             feed.stamps(("a", 2, 4, 1, {}), control_g=1, g=4)
         else:

@@ -27,8 +27,8 @@ def half_way() -> Feed:
 
 def look(machine: DeliveryMachine) -> None:
     """Feed an input that changes nothing."""
-    with invariants.looking(1):
-        machine.gone(src("elsewhere"), 1)
+    with invariants.checking(1):
+        machine.note_deleted(src("elsewhere"), 1)
 
 
 def part(machine: DeliveryMachine) -> Any:
@@ -90,7 +90,7 @@ def test_injected_defect_breaks_an_invariant(
     monkeypatch: pytest.MonkeyPatch, of: type, method: str, named: str
 ) -> None:
     monkeypatch.setattr(of, method, nothing)
-    with invariants.looking(1), pytest.raises(AssertionError, match=named):
+    with invariants.checking(1), pytest.raises(AssertionError, match=named):
         _deliver_all_and_change()
 
 

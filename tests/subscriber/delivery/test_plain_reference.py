@@ -250,7 +250,7 @@ class Simulation:
         whole = self.rng.random() < 0.3
         offset = GONE if whole else log[end].offset if end < len(log) else log[-1].offset + 1
         self.reading[source] = len(log) if whole else end
-        self.both("gone", source, offset)
+        self.both("note_deleted", source, offset)
 
     def live(self, *, trims: bool = False) -> None:
         """Run to the end of all logs, or to the first error."""
@@ -283,12 +283,12 @@ def block_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
         for module, name, value in (
             (order, "_LOOK_AHEAD", 2),
             (order, "_FIRST", 1),
-            (order, "_MOST", 3),
+            (order, "_MAX_SIZE", 3),
             (order, "_SMALL", 2),
-            (ack_tracker, "_MOST_UNSETTLED", 1),
+            (ack_tracker, "_MAX_UNSETTLED", 1),
             (rows, "_FEW", 0),
             (rows, "_CLOSE", 3),
-            (pending, "_LEAST", 1),
+            (pending, "_MIN_SIZE", 1),
         ):
             monkeypatch.setattr(module, name, value)
 

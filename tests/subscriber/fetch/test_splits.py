@@ -108,7 +108,7 @@ def test_partition_at_a_split_does_not_hold_back_one_before_it(
         assert rest(first) == expected
     split(sim, 2)
     sim.tick(2_000)
-    monkeypatch.setattr("totalorder.subscriber.session.startup._MOST_WAITING", 2)
+    monkeypatch.setattr("totalorder.subscriber.session.startup._MAX_WAITING", 2)
     assert rest(sim.subscriber("ab")) == expected
 
 
@@ -126,7 +126,7 @@ def test_any_operations_around_splits_deliver_each_event_once_and_in_order(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Buffers are so small that each partition waits for the others, and leases expire so that frontiers decide."""
-    monkeypatch.setattr("totalorder.subscriber.session.startup._MOST_WAITING", 2)
+    monkeypatch.setattr("totalorder.subscriber.session.startup._MAX_WAITING", 2)
     rng, sim, topics = random.Random(seed), Simulation(stamps_partitions=3 + seed % 3), "abc"
     begin = partial(sim.subscriber, max_buffered=1, lease_s=1_000)
     subscriber, expected, got = begin(topics), list[bytes](), list[Event]()
@@ -338,7 +338,7 @@ def test_stamps_before_a_split_are_not_scanned_if_new_partitions_are_trimmed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The few allowed scans are reserved for stamps that retention deletes during the search."""
-    monkeypatch.setattr("totalorder.subscriber.fetch.seek._MOST_WALKS", 1)
+    monkeypatch.setattr("totalorder.subscriber.fetch.seek._MAX_WALKS", 1)
     sim = Simulation()
     published(sim, "abc")
     split(sim)

@@ -74,7 +74,7 @@ def test_receipts_of_unacknowledged_events_are_sent_within_a_second() -> None:
 
 
 def test_unsent_receipts_are_bounded_while_events_are_ready(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(receipt_log, "_MOST", 5)
+    monkeypatch.setattr(receipt_log, "_MAX_RECEIPTS", 5)
     sim = Simulation()
     transport = sim.transport()
     subscriber = sim.subscriber("a", transport=transport, save_interval_s=1000)
@@ -158,7 +158,7 @@ def test_ack_fails_if_its_receipt_fails_and_close_retries_both() -> None:
 def test_broker_outage_is_raised_before_too_many_receipts_are_pending(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(receipt_log, "_MOST", 10)
+    monkeypatch.setattr(receipt_log, "_MAX_RECEIPTS", 10)
     sim = Simulation()
     transport = sim.transport()
     subscriber = sim.subscriber("a", transport=transport, save_interval_s=1000)

@@ -29,8 +29,8 @@ def half_way() -> ReaderMachine:
 
 def look(machine: ReaderMachine) -> None:
     """Feed an input that changes nothing."""
-    with invariants.looking(1):
-        machine.gone(src("elsewhere"), 1)
+    with invariants.checking(1):
+        machine.note_deleted(src("elsewhere"), 1)
 
 
 def part(machine: Any) -> Any:
@@ -70,7 +70,7 @@ def test_leaked_event_breaks_an_invariant(monkeypatch: pytest.MonkeyPatch) -> No
     machine = half_way()
     machine.events(event_block(src("a"), [2], [], [0], ["not stamped"]))
     second = stamped([("a", 3, 5, 3, {})], partition=0, batch=2, g=5, control_g=0, previous=FIRST.digest)
-    with invariants.looking(1), pytest.raises(AssertionError, match="buffers an event that is not chosen"):
+    with invariants.checking(1), pytest.raises(AssertionError, match="buffers an event that is not chosen"):
         machine.stamped(second)
 
 

@@ -67,7 +67,7 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTop
 from totalorder.subscriber.api.dead_letter import HEADER, KEY_HEADER, DeadLetterHeader, ParkedEvent
 from totalorder.subscriber.fetch.stamps_scanner import probe_of
 
-MOST_S, MOST_BYTES = 1.0, 100_000_000
+MAX_S, MAX_BYTES = 1.0, 100_000_000
 """The most CPU time (on a typical machine) and memory that rejecting an input may take."""
 _USUAL_S = 0.1
 """The time that a typical machine takes for a million additions."""
@@ -95,11 +95,11 @@ def attack(target: Target, data: bytes) -> bool:
         most = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    if taken_s >= MOST_S:  # memory tracing dominates the time, and the machine may have stalled
+    if taken_s >= MAX_S:  # memory tracing dominates the time, and the machine may have stalled
         with _uncollected():
             taken_s = min(_tried(target, data)[1] / _slowness() for _ in range(3))
-    assert taken_s < MOST_S, f"{target.name}: {taken_s:.1f} s"
-    assert most < MOST_BYTES, f"{target.name}: {most:,} bytes"
+    assert taken_s < MAX_S, f"{target.name}: {taken_s:.1f} s"
+    assert most < MAX_BYTES, f"{target.name}: {most:,} bytes"
     return decoded
 
 

@@ -300,7 +300,7 @@ class History:
             return made, StampsLog(config.domain, self.config.stamps_partitions)
         snapshot = self.snapshot(behind)
         (goes_on,) = (offset for source, offset in snapshot.mark.ends.items() if source.topic == "d.control")
-        made = Recovery.behind(snapshot, config, ControlLog(requests[goes_on:], verdicts), keys)
+        made = Recovery.after_snapshot(snapshot, config, ControlLog(requests[goes_on:], verdicts), keys)
         return made, StampsLog(config.domain, self.config.stamps_partitions, behind=snapshot)
 
     def snapshot(self, mark: SnapshotMark) -> Snapshot:

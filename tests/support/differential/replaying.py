@@ -13,7 +13,7 @@ from totalorder.cdc.replica.database import connected
 from totalorder.cdc.replica.writer import CannotApply
 from totalorder.cdc.resync import Resync
 
-_MOST_STOPS = 40
+_MAX_STOPS = 40
 
 
 class Operator:
@@ -39,7 +39,7 @@ class Operator:
                 break
             except CannotApply as error:
                 self.stops.append(str(error))
-                assert len(self.stops) < _MOST_STOPS
+                assert len(self.stops) < _MAX_STOPS
                 if not self._follow(error, run):
                     return False
         self._catch_up()

@@ -75,7 +75,7 @@ class Host:
         )
         seeds = [host.address for host in world.hosts[:2]]  # The first two hosts also contact themselves.
         self.member = Member(world.random.getrandbits(63), settings, self.journal, world.random, seeds)
-        handed = self.journal.take_handed()
+        handed = self.journal.take_last_delivered()
         self.redelivered_up_to = self.member.state.deliveries if handed is None else handed
         self.member.commit()
         self.read, self.ticks, self.gateway, self.busy = 0, 0, Gateway(), False
@@ -89,7 +89,7 @@ class Host:
             self.journal.rollback()
             durable = [number for ticks, number in self.acks if ticks <= self.ticks - _ACK_STEPS]
         else:
-            self.journal.set_handed(max(self.read, self.redelivered_up_to))
+            self.journal.set_last_delivered(max(self.read, self.redelivered_up_to))
             self.member.commit()
             durable = [number for _, number in self.acks]
         self.history.records.append(Restart(crash, max(durable, default=0)))

@@ -81,7 +81,7 @@ def _raw(brokers, kafka, bound_s=BOUND_S):
     def use():
         offset = _added(brokers)
         assert client.ends([SOURCE]).tolist() == [offset + 1]
-        assert client.told_ids([TOPIC]) == {TOPIC: {str(ID)}}
+        assert client.reported_ids([TOPIC]) == {TOPIC: {str(ID)}}
 
     with closing(MetadataClient(brokers.bootstrap_servers, kafka, timeout_s=bound_s)) as client:
         yield use
@@ -103,7 +103,7 @@ def _driver_reads(brokers, kafka, bound_s=BOUND_S):
 @contextmanager
 def _range_reader(kind, brokers, kafka, bound_s=BOUND_S):
     def ids(_plan):
-        return {name: min(found) for name, found in metadata.told_ids([TOPIC]).items()}
+        return {name: min(found) for name, found in metadata.reported_ids([TOPIC]).items()}
 
     def use():
         at = _added(brokers)

@@ -21,7 +21,7 @@ class Driver:
         topics = [EventTopic(name=name, topic_id=ids[name]) for name in settings.topics]
         self.record = DomainRecord.begin(settings, topics=topics, own_ids={own.control: ids[own.control]})
         self.handover = SourceMailbox.make()
-        self.handover.tell(self.record)
+        self.handover.give_record(self.record)
         self.cutters: list[SourceCoordinator] = []
 
     def ids(self, names: list[str]) -> dict[str, str]:

@@ -16,7 +16,7 @@ import pyarrow as pa
 import zstandard
 
 Object = dict[str, Any]
-MOST_UNPACKED = 64_000_000
+MAX_UNPACKED = 64_000_000
 
 
 # --- common to all ----------------------------------------------------------------------------------------------------
@@ -71,7 +71,7 @@ def partition_of(name: str, partitions: int) -> int:
 def unframed(value: bytes) -> bytes:
     """The content of a zstd frame."""
     with zstandard.ZstdDecompressor().stream_reader(value) as stream:
-        return stream.read(MOST_UNPACKED)
+        return stream.read(MAX_UNPACKED)
 
 
 def unpacked(value: bytes) -> tuple[Any, bytes]:

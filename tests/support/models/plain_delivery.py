@@ -215,7 +215,7 @@ class PlainDelivery:
         self._advance()
         return self._flush()
 
-    def gone(self, source: Source, offset: int) -> list[Any]:
+    def note_deleted(self, source: Source, offset: int) -> list[Any]:
         """Note that Kafka has deleted everything below `offset` in an event partition.
 
         The offset events.GONE means that the topic was deleted or recreated.

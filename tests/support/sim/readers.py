@@ -30,7 +30,7 @@ def check_readers(sim: Simulation, truth: Truth) -> int:
     """Check that each Reader returns the total order restricted to its topics. Return the number of events read."""
     rng = random.Random(f"{sim.seed} readers")
     most = rng.choice([1, 5, 50_000])
-    with patch.object(reader_session, "_MOST_WAITING", most), patch.object(stamps_scanner, "_MOST_WAITING", most):
+    with patch.object(reader_session, "_MAX_WAITING", most), patch.object(stamps_scanner, "_MAX_WAITING", most):
         given = sum(_ReaderCheck(sim, truth, rng).check() for _ in range(READERS))
         return given + (_LateCheck(sim, truth, rng).check_late() if sim.domain.min_subscriptions == 1 else 0)
 

@@ -136,7 +136,7 @@ def _behind(lost: SimSequencer, shards: int, mark: SnapshotMark) -> _Past:
         assembler.add(record.value, _headers(record))
     snapshot = assembler.snapshot()
     (goes_on,) = (offset for source, offset in mark.ends.items() if source.topic == lost.names.control)
-    made = Recovery.behind(snapshot, _config(lost, shards), _requests(lost, goes_on), _handed_in(lost))
+    made = Recovery.after_snapshot(snapshot, _config(lost, shards), _requests(lost, goes_on), _handed_in(lost))
     # The real job admits no topic whose first records have expired, but the simulated job does.
     later = {source: begin for source, begin in lost.starts.items() if source not in mark.ends}
     made.starts = {**mark.starts, **later}

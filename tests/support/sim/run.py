@@ -66,7 +66,7 @@ class Outcome:
 def run(case: Case) -> Outcome:
     """Run one simulation and check it."""
     try:
-        walks = invariants.looking(WALKS_EVERY)
+        walks = invariants.checking(WALKS_EVERY)
         with _limited(LIMIT_S), walks, Simulation(case.seed, without=case.without) as sim:
             sim.run(case.steps)
             sim.heal()

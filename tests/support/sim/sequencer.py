@@ -44,7 +44,7 @@ from totalorder.subscriber.fetch.topic_names import topic_of
 LINKS = (Grant, Ended)
 KEY_EVERY = 5
 """The maximum distance between key cuts."""
-MOST_LATE_CUTS = 2
+MAX_LATE_CUTS = 2
 """The limit on stale versions of one cut number. Readers of cuts remember a few more versions than this."""
 Write = tuple[Partition, bytes | None, bytes, tuple[tuple[str, bytes], ...]]
 
@@ -283,7 +283,7 @@ class SimSequencer:
         self.offsets = offsets
         if cut is not None:
             record = self._encoded(cut)
-            if self.late_cuts and len(self._late_cuts) < MOST_LATE_CUTS and self.rng.random() < 0.5:
+            if self.late_cuts and len(self._late_cuts) < MAX_LATE_CUTS and self.rng.random() < 0.5:
                 self._late_cuts.append((cut, record))
             else:
                 self._send_cut(record)

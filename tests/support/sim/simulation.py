@@ -238,8 +238,8 @@ class Simulation:
         if self.has("tiny"):
             for module in (slice_author, slice_log):
                 self._patches.enter_context(patch.object(module, "KEY_EVERY", 4))
-            self._patches.enter_context(patch.object(startup, "_MOST_WAITING", self.rng.choice([1, 2, 5])))
-            self._patches.enter_context(patch.object(receipts, "_MOST", self.rng.choice([2, 10])))
+            self._patches.enter_context(patch.object(startup, "_MAX_WAITING", self.rng.choice([1, 2, 5])))
+            self._patches.enter_context(patch.object(receipts, "_MAX_RECEIPTS", self.rng.choice([2, 10])))
             self._patches.enter_context(patch.object(session, "_BACKLOG", 0))
             self._patches.enter_context(patch.object(working_copy, "RENEWALS_ALWAYS_HOT", 0))
             self._patches.enter_context(patch.object(kernel, "_SPARSEST", self.rng.choice([0, 2])))
@@ -307,7 +307,7 @@ class Simulation:
             ("strays", 0.1, lambda: self.sequencer.stray(rng.choice([2, 6, 30]))),
             ("recovers", 0.02, self._recover),
             ("splits", 0.04, self._split),
-            ("tells", 0.3, self.sequencer.snapshots.see_to_it),
+            ("tells", 0.3, self.sequencer.snapshots.advance),
             ("late", 0.1, self.sequencer.write_late),
             ("junk", 0.05, self.producers.write_junk),
             ("open", 0.1, self.producers.begin_or_end_transaction),

@@ -47,7 +47,7 @@ class Snapshots:
         if self._asked is not None and asked_at is not None and asked_at >= self._asked.at:
             self._told = _Told(cut, batch)
 
-    def see_to_it(self) -> None:
+    def advance(self) -> None:
         """Request a snapshot, or write the mark for the one that was written."""
         names, kafka = self._job.names, self._job.kafka
         if self._told is not None and self._asked is not None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 TENANTS = ("s", "s00", "s0.", "s1:", "S0", "sequencer", "job", "renew", "reject")
 """Ids that resemble those of honest subscribers and the job, and the prefixes of keys on the grants topic."""
-_MOST_CLIMBED = 4
+_MAX_CLIMBED = 4
 """The most generations that a tenant steps through at once to reach another subscriber's generation."""
 
 
@@ -54,7 +54,7 @@ class Tenants:
     def _climbing(self, id_: str, copied: dict[str, Any]) -> list[Request]:
         """Return requests that reach the other subscriber's current or next generation."""
         first = self._held(id_)[0] + 1
-        last = min(max(first, copied["generation"] + self._rng.randint(0, 1)), first + _MOST_CLIMBED)
+        last = min(max(first, copied["generation"] + self._rng.randint(0, 1)), first + _MAX_CLIMBED)
         return [self._subscribe(id_, generation, copied["nonce"]) for generation in range(first, last + 1)]
 
     def _any(self, id_: str, copied: dict[str, Any]) -> list[Request]:

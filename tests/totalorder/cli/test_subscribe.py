@@ -7,7 +7,7 @@ import pytest
 import typer
 
 from totalorder.cli.options import place_of
-from totalorder.cli.subscribe import event_line, saying
+from totalorder.cli.subscribe import event_line, printing_warnings
 from totalorder.errors import Error, SettingsError
 from totalorder.subscriber import Event, Lost
 
@@ -19,7 +19,7 @@ def test_waits_are_said_on_stderr_while_events_are_printed_and_what_ends_it_is_n
     as_json: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     level = LOG.level
-    with saying(as_json=as_json) as log:
+    with printing_warnings(as_json=as_json) as log:
         LOG.info("granted, which the command prints itself")
         LOG.warning("before %d", 1)
         log.setLevel(logging.INFO)
@@ -38,13 +38,13 @@ def test_what_ends_it_is_json_too_for_a_program(
     kind: type[Error], code: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     error = kind("it went wrong", remedy="Fix it")
-    with pytest.raises(typer.Exit) as ended, saying(as_json=True):
+    with pytest.raises(typer.Exit) as ended, printing_warnings(as_json=True):
         raise error
     assert (ended.value.exit_code, json.loads(capsys.readouterr().err)) == (
         code,
         {"level": "error", "said": str(error)},
     )
-    with pytest.raises(kind), saying(as_json=False):
+    with pytest.raises(kind), printing_warnings(as_json=False):
         raise error
 
 

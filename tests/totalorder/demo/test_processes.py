@@ -12,7 +12,7 @@ from waiting import is_alive, wait_until
 from totalorder.demo.processes import Processes
 from totalorder.errors import Error
 
-_PATIENCE_S = 30
+_TIMEOUT_S = 30
 # A stand-in for the demo. It starts a worker that waits for commands, and then waits too.
 _DEMO = """
 import threading
@@ -35,7 +35,7 @@ def test_nothing_outlives_the_demo(number: signal.Signals) -> None:
     wait_until(
         lambda: not is_alive(int(pid)) and not Path(folder.strip()).exists(),
         "the worker and the folder are removed",
-        bound_s=_PATIENCE_S,
+        bound_s=_TIMEOUT_S,
     )
 
 
@@ -43,7 +43,7 @@ def test_a_process_that_dies_is_an_error_with_the_end_of_its_log() -> None:
     with Processes() as processes:
         process = processes.start("broken", "no-such-role")
         with pytest.raises(Error, match=r"'broken' ended with code 1[\s\S]*KeyError"):
-            processes.until(lambda: False, what="Nothing", timeout_s=_PATIENCE_S)
+            processes.until(lambda: False, what="Nothing", timeout_s=_TIMEOUT_S)
         folder = processes.folder
     assert process.code == 1
     assert not folder.exists()

@@ -13,7 +13,7 @@ from totalorder.demo.audit import Stamps
 from totalorder.demo.journal import ROW
 from totalorder.demo.proof import Audited, Proof
 from totalorder.demo.report import Figures, expected_events, figures, timed
-from totalorder.demo.screen import figures_table, said
+from totalorder.demo.screen import figures_table, format_event
 
 _AIRPORTS = ["EWR", "JFK", "LGA"]
 _COUNT = 30
@@ -159,5 +159,5 @@ def test_expected_events_follow_the_grants(grants: list[tuple[int, set[str]]], g
 
 def test_an_event_is_formatted_as_a_short_line() -> None:
     event = {"flight": "UA1545", "event": "departed", "airport": "EWR", "to": "IAH", "at": "2013-01-01T10:17Z"}
-    assert said(json.dumps(event)) == "01-01 10:17 UA1545 EWR → IAH"
-    assert said("") == ""
+    assert format_event(json.dumps(event)) == "01-01 10:17 UA1545 EWR → IAH"
+    assert format_event("") == ""

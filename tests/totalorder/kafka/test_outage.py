@@ -65,7 +65,7 @@ def test_outage_timeout_raises_only_after_a_recent_request(clock: Clock) -> None
     clock.now += 9  # No request was sent in the meantime, so the broker may be back.
     assert outage.left_s == -1
     outage.raise_if_over()
-    assert outage.wants_question
+    assert outage.needs_probe
     with pytest.raises(BrokerUnavailable, match="for 61 s"):
         outage.missed(clock.now, None)
 
@@ -112,8 +112,8 @@ def test_outage_error_names_the_failed_operation(clock: Clock, caplog: pytest.Lo
 def test_broker_is_probed_after_a_period_without_responses(clock: Clock, bearable_s: float, after_s: float) -> None:
     outage = OutageTimer("b:1", bearable_s)
     clock.now += after_s
-    assert not outage.wants_question
+    assert not outage.needs_probe
     clock.now += 0.1
-    assert outage.wants_question
+    assert outage.needs_probe
     outage.heard()
-    assert not outage.wants_question
+    assert not outage.needs_probe

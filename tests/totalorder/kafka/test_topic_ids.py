@@ -3,7 +3,7 @@
 import pytest
 
 from totalorder.kafka.fetching.buffers import Buffers
-from totalorder.kafka.topic_ids import ASK_AGAIN_S, CERTAIN_S, NamedPartition, TopicIdGuard
+from totalorder.kafka.topic_ids import CERTAIN_S, RECHECK_S, NamedPartition, TopicIdGuard
 from totalorder.kafka.transport import Partition
 
 OLD, NEW, OTHER = Partition("a", 0, "1"), Partition("a", 0, "2"), Partition("b", 0, "1")
@@ -42,11 +42,11 @@ def test_nothing_is_read_before_its_id_is_known() -> None:
     assert asked.reader.next == {}
     asked.told()
     assert asked.by_id.due == set()
-    asked.now += ASK_AGAIN_S
+    asked.now += RECHECK_S
     assert asked.by_id.due == {"a"}
     asked.told(a="1")
     assert (asked.reader.next, asked.by_id.id_of("a")) == ({PLACE: 5}, "1")
-    asked.now += ASK_AGAIN_S
+    asked.now += RECHECK_S
     assert asked.by_id.due == set()
 
 
@@ -61,7 +61,7 @@ def test_pending_topic_id_check_is_not_starved_by_other_topics(asked: Asked) -> 
         assert asked.told(a="1") == []
         assert asked.by_id.due == set(), "the next check comes after a pause"
         for _ in range(3):
-            asked.now += ASK_AGAIN_S / 2
+            asked.now += RECHECK_S / 2
             asked.by_id.compare({"a"}, {"a": "1"})
     assert asked.by_id.due == {"b"}
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _ENTRIES_SHOWN = 12
-_MOST = 20
+_MAX_SHOWN = 20
 
 
 def register(app: typer.Typer) -> None:
@@ -109,7 +109,7 @@ def run(
 
 def _some(all_: Iterator[T], most: int | None, last: int | None) -> Iterable[T]:
     """Returns the first `most` or the last `last` items, without holding more in memory."""
-    return islice(all_, most or _MOST) if last is None else deque(all_, maxlen=last)
+    return islice(all_, most or _MAX_SHOWN) if last is None else deque(all_, maxlen=last)
 
 
 def _partitions(transport: "Transport", topic: str, chosen: int | None) -> list["Partition"]:

@@ -63,7 +63,7 @@ def run(
     transport = KafkaPythonTransport(bootstrap_servers, settings)
     try:
         with notice_if_slow(f"Waiting for the sequencer of domain {domain} …"):
-            answer = _asked(transport, names, topic, topic_id, wait_s, signer)
+            answer = _request_retirement(transport, names, topic, topic_id, wait_s, signer)
     finally:
         transport.close()
     _show(answer, as_json=as_json)
@@ -83,7 +83,7 @@ def _id_of(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> str:
     return str(found["topic_id"])
 
 
-def _asked(
+def _request_retirement(
     transport: "Transport", names: "DomainTopics", topic: str, topic_id: str, wait_s: float, signer: "Signer | None"
 ) -> "Retired | Rejection":
     from totalorder.kafka.transport import Partition

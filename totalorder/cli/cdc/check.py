@@ -24,7 +24,7 @@ HELP = """Check a source's tables, a connector's settings and topics, and a repl
 
 It changes nothing. The exit code is 1 if there is a problem. Warnings do not change it.
 """
-_MOST_BYTES = 1 << 20
+_MAX_BYTES = 1 << 20
 
 
 def run(
@@ -127,9 +127,9 @@ def run(
 def _read(name: str) -> str:
     try:
         with sys.stdin.buffer if name == "-" else Path(name).open("rb") as file:
-            data = file.read(_MOST_BYTES + 1)
+            data = file.read(_MAX_BYTES + 1)
     except OSError as error:
         raise SettingsError(f"Cannot read {name}: {error.strerror}", remedy="Check --connector") from None
-    if len(data) > _MOST_BYTES:
-        raise SettingsError(f"Too large: {name} has more than {_MOST_BYTES:,} bytes", remedy="Check --connector")
+    if len(data) > _MAX_BYTES:
+        raise SettingsError(f"Too large: {name} has more than {_MAX_BYTES:,} bytes", remedy="Check --connector")
     return data.decode("utf-8-sig", "replace")

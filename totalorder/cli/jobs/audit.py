@@ -33,7 +33,7 @@ _SHOWN = {
     "information": "[dim]information[/]",
 }
 _GAP = 2
-_MOST_NAMES = 20
+_MAX_NAMES = 20
 _AGE = re.compile(r"(\d{1,9})([smhd])")
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 _POSITION = re.compile(r"[0-9]{1,18}")
@@ -165,7 +165,7 @@ def _audit_window(
         screen = _Lines() if as_json else _Board([audit.titled(values) for audit in asked])
         results = []
         for audit in asked:
-            with screen.asking(audit.titled(values)):
+            with screen.running(audit.titled(values)):
                 results.append(auditor.ask(audit, values, most_rows=most_rows))
             screen.show(results[-1])
         if at_floor:
@@ -186,7 +186,7 @@ def _audit_new(evidence: "Evidence", most_rows: int, *, acknowledge: bool, as_js
     screen = _Lines() if as_json else _Board([audit.title for audit in judging()])
 
     def ask(auditor: "Auditor", audit: "Audit", counted: int) -> "Result":
-        with screen.asking(audit.title):
+        with screen.running(audit.title):
             result = auditor.ask(audit, most_rows=max(counted, most_rows))
         screen.show(replace(result, rows=result.rows[:most_rows], more=result.more or len(result.rows) > most_rows))
         return result
@@ -239,7 +239,7 @@ def _audit_sites(path: str, spark: Mapping[str, str], most_rows: int, *, as_json
         auditor = audit.FederationAuditor(session, federation.ranks, tables, absences)
         screen, results = _Lines() if as_json else _Board([one.title for one in audit.AUDITS]), []
         for one in audit.AUDITS:
-            with screen.asking(one.title):
+            with screen.running(one.title):
                 results.append(auditor.ask(one, most_rows=most_rows))
             screen.show(results[-1])
         if isinstance(screen, _Board):
@@ -267,7 +267,7 @@ def parameters(given: list[str] | None) -> dict[str, str]:
 class _Lines:
     """Prints results as JSON, one per line."""
 
-    def asking(self, _title: str) -> AbstractContextManager[object]:
+    def running(self, _title: str) -> AbstractContextManager[object]:
         """Shows no progress."""
         return nullcontext()
 
@@ -306,7 +306,7 @@ class _Board:
         self._widths = (min(max(map(len, titles)), max(room, 20)), verdict, rows, seconds)
         self._line(*(f"[bold]{head}[/]" for head in heads))
 
-    def asking(self, title: str) -> AbstractContextManager[object]:
+    def running(self, title: str) -> AbstractContextManager[object]:
         """Shows the running audit's title on a terminal during the block."""
         from rich.markup import escape
 
@@ -325,9 +325,9 @@ class _Board:
         from rich.markup import escape
 
         if not_judged:
-            self._console.print(f"\nnot checked (no receipts): {escape(_text(few(not_judged, _MOST_NAMES)))}")
+            self._console.print(f"\nnot checked (no receipts): {escape(_text(few(not_judged, _MAX_NAMES)))}")
         if not_compared:
-            what = escape(_text(few(not_compared, _MOST_NAMES)))
+            what = escape(_text(few(not_compared, _MAX_NAMES)))
             self._console.print(f"\nnot checked (earlier rows are deleted): {what}")
         self.show_violations()
         through_g, newest_g = known

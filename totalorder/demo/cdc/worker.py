@@ -52,7 +52,7 @@ def plain(demo: Link) -> None:
                     violations += 1
                 rows += 1
             if batch:
-                demo.say(rows=rows, violations=violations)
+                demo.report(rows=rows, violations=violations)
 
 
 ROLES: dict[str, Callable[[Link], None]] = {"program": program, "plain": plain}

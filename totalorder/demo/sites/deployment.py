@@ -112,7 +112,7 @@ class Deployment:
             self.wait([reader], lambda status, name=name: status["count"] >= counts[name], "Delivery")  # type: ignore[misc]
         for name, reader in readers.items():
             reader.status.pop("received", None)
-            reader.tell(report=True)
+            reader.send(report=True)
             self.wait([reader], lambda status: "received" in status, "Reporting")
             found[name] = [(number, latency_ms) for number, latency_ms in reader.status["received"]]
         return found

@@ -34,7 +34,7 @@ def publish(demo: Link) -> None:
             producers[site].send(topic_of(site), key=f"{number} {time.time_ns()}".encode(), value=value.encode())
         for producer in producers.values():
             producer.flush(TIMEOUT_S)
-    demo.say(done=True)
+    demo.report(done=True)
     demo.await_order()
 
 
@@ -47,10 +47,10 @@ def read(demo: Link) -> None:
         now_ns = time.time_ns()
         received += [(int(number), (now_ns - int(sent_ns)) / 1e6) for number, sent_ns in map(bytes.split, keys)]
         total += len(keys)
-        demo.say_sometimes(lambda total=total: {"count": total})  # type: ignore[misc]
+        demo.report_throttled(lambda total=total: {"count": total})  # type: ignore[misc]
         order = demo.order()
         if order.get("report"):
-            demo.say(received=received)
+            demo.report(received=received)
             received = []
         if order.get("stop"):
             return

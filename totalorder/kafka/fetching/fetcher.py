@@ -27,7 +27,7 @@ from totalorder.kafka.raw.connection import Connector
 from totalorder.kafka.raw.protocol import Address, EpochQuery, read_epochs
 from totalorder.kafka.topic_ids import NamedPartition
 
-_LEAST_SHARE_BYTES = 20 << 10
+_MIN_SHARE_BYTES = 20 << 10
 """A little more than the default batch size of Java's producer."""
 _SESSION_CODES = (70, 71, 106)
 """The broker has evicted the session, or disagrees about its epoch or topic ids."""
@@ -80,14 +80,14 @@ class Fetcher:
                 continue
             if now > link.expected_at + SILENT_S:  # If it is frozen, the cluster will name other leaders.
                 self._leaders.refresh_soon()
-            if link.is_asked or link.answer is not None:
+            if link.is_in_flight or link.answer is not None:
                 continue
             try:
                 if (later := link.prepare(now)) is not None:
                     due_at = min(due_at, later)
                     continue
                 hold = self.limits.hold(len(link.session.wanted), is_idle=is_idle, unchanged_s=now - self._joined_at)
-                link.ask(now, *hold, max(1, self._budget // len(self.links)))
+                link.send_request(now, *hold, max(1, self._budget // len(self.links)))
             except BrokerUnavailable as error:
                 self._lose(link, now, error.what)
                 due_at = now
@@ -106,7 +106,7 @@ class Fetcher:
             self._follow_metadata(now)
         if not buffers.changed:
             return
-        share = max(_LEAST_SHARE_BYTES, self._budget // max(1, len(self._behind)))
+        share = max(_MIN_SHARE_BYTES, self._budget // max(1, len(self._behind)))
         for at in buffers.changed:
             if (route := self._routes.get(at)) is None:
                 continue
@@ -192,7 +192,7 @@ class Fetcher:
     def receive(self, ready: Collection[int], now: float) -> None:
         """Reads from the connections that `wait` has returned."""
         for link in self.connections:
-            if link.wire is not None and link.wire.is_asked:
+            if link.wire is not None and link.wire.is_in_flight:
                 try:
                     (link.receive if link.wire.fileno() in ready else link.check_timeout)(now)
                 except BrokerUnavailable as error:
@@ -361,7 +361,7 @@ class Fetcher:
 def wait(fetchers: Iterable[Fetcher], timeout_s: float) -> Collection[int]:
     """Waits until a broker sends something, and returns the file descriptors that are ready. It changes nothing."""
     poll = select.poll()
-    wires = [link.wire for fetcher in fetchers for link in fetcher.connections if link.wire and link.wire.is_asked]
+    wires = [link.wire for fetcher in fetchers for link in fetcher.connections if link.wire and link.wire.is_in_flight]
     for wire in wires:
         poll.register(wire.fileno(), wire.awaits)
     if wires:

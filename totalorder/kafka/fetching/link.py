@@ -44,9 +44,9 @@ class Link:
         self._is_closed = False
 
     @property
-    def is_asked(self) -> bool:
+    def is_in_flight(self) -> bool:
         """Whether a request is in flight."""
-        return self.wire is not None and self.wire.is_asked
+        return self.wire is not None and self.wire.is_in_flight
 
     def prepare(self, now: float) -> float | None:
         """Connects if necessary. Returns None if a request can be sent, and otherwise when to call again."""
@@ -86,30 +86,32 @@ class Link:
         wire.max_answer_bytes = max(self._limits.receive_message_max_bytes, 2 * self._limits.fetch_max_bytes)
         return wire
 
-    def ask(self, now: float, wait_ms: int, min_bytes: int, max_bytes: int) -> None:
+    def send_request(self, now: float, wait_ms: int, min_bytes: int, max_bytes: int) -> None:
         """Sends the epoch checks if there are any, and otherwise a fetch."""
         assert self.wire is not None
         self.queries, self.asked_at, self.expected_at = list(self.unchecked.values()), now, now + wait_ms / 1000
         if self.queries:
-            self.wire.ask(epochs_request(self.queries, self._limits.client_id))
+            self.wire.send_request(epochs_request(self.queries, self._limits.client_id))
         else:
-            self.wire.ask(self.session.request(wait_ms, min_bytes, max_bytes), has_tags=self.session.version == BY_ID)
+            self.wire.send_request(
+                self.session.request(wait_ms, min_bytes, max_bytes), has_tags=self.session.version == BY_ID
+            )
 
     def repeat(self, now: float) -> float:
         """Repeats the fetch in flight on the second connection, if that is due. Returns when to call again."""
-        if not self.is_asked or self.queries or self.session.version != BY_ID:
+        if not self.is_in_flight or self.queries or self.session.version != BY_ID:
             return math.inf
         if now < (due_at := self.asked_at + self.stagger.delay_s):
             return due_at
         second = self.second = self.second or Link(self.address, self._connector, self._limits)
-        if second.is_asked or second.answer is not None or second.asked_at > self.asked_at:
+        if second.is_in_flight or second.answer is not None or second.asked_at > self.asked_at:
             return math.inf
         try:
             if (later := second.prepare(now)) is not None:
                 return later
             for at in [*second.session.wanted, *self.session.wanted]:
                 second.session.want(at, self.session.wanted.get(at))
-            second.ask(now, round(1000 * self.stagger.delay_s), 1, 2 * SMALL_BYTES)
+            second.send_request(now, round(1000 * self.stagger.delay_s), 1, 2 * SMALL_BYTES)
         except BrokerUnavailable as error:
             second.fail(now, error.what)
         return math.inf

@@ -40,7 +40,7 @@ from totalorder.kafka.fetching.limits import FetchLimits
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.connections import failure_of
 from totalorder.kafka.raw.connection import Connector
-from totalorder.kafka.topic_ids import ASK_AGAIN_S, CERTAIN_S
+from totalorder.kafka.topic_ids import CERTAIN_S, RECHECK_S
 from totalorder.kafka.transport import Partition, Record
 
 _BLOCKS_BYTES, _RECORDS_BYTES = 8 << 20, 4 << 20
@@ -187,7 +187,7 @@ class KafkaPythonTransport(KafkaTransport):
         self._is_interrupted = True
         now = time.monotonic()
         active = [fetcher for fetcher in self._fetchers if fetcher.buffers.flows or fetcher.buffers.changed]
-        due_at = min(self._step(active, now), self._leaders.step(now), now + min(timeout_s, ASK_AGAIN_S))
+        due_at = min(self._step(active, now), self._leaders.step(now), now + min(timeout_s, RECHECK_S))
         if self._first.ready or self._others.ready or self._first.failed() or self._others.failed():
             due_at = now
         self._is_interrupted = False
@@ -215,7 +215,7 @@ class KafkaPythonTransport(KafkaTransport):
         self._identify(self._by_id.due)
         if (now := time.monotonic()) < self._check_at:
             return
-        self._check_at = now + ASK_AGAIN_S
+        self._check_at = now + RECHECK_S
         for fetcher in self._fetchers:
             if fetcher.missing and (names := fetcher.missing.keys() & {at.topic for at in fetcher.buffers.next}):
                 by_id = names & self._by_id.names

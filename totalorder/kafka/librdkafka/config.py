@@ -28,7 +28,7 @@ Pairs = dict[str, str]
 
 PROTOCOLS = ("plaintext", "ssl", "sasl_plaintext", "sasl_ssl")
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "GSSAPI", logins.OAUTHBEARER, logins.MSK_IAM)
-_MOST_TIMEOUT_MS = 300_000
+_MAX_TIMEOUT_MS = 300_000
 """librdkafka refuses a longer socket.timeout.ms."""
 
 SAME = frozenset(
@@ -202,7 +202,7 @@ def _timeout(settings: Mapping[str, str]) -> Pairs:
     value = settings["request.timeout.ms"]
     if not value.isdecimal():
         raise SettingsError(f"kafka.request.timeout.ms={value!r} is not a whole number", remedy="Correct the value.")
-    return {"socket.timeout.ms": str(min(int(value), _MOST_TIMEOUT_MS))}
+    return {"socket.timeout.ms": str(min(int(value), _MAX_TIMEOUT_MS))}
 
 
 def _buffer(direction: str) -> Callable[[Mapping[str, str]], Pairs]:

@@ -27,7 +27,7 @@ KEPT_RECORDS, KEPT_BYTES = 30_000, 6 << 20
 """The buffer limit across all partitions. A fetch returns up to 1 MB per partition, so with a smaller buffer even a
 few partitions would have part of every fetch discarded and fetched again.
 """
-_LEAST_KEPT = 200
+_MIN_KEPT = 200
 _TIMES = 3
 _ALL = 1 << 62
 _LEADERS_S = 0.2
@@ -75,7 +75,7 @@ class _Flow:
 
     def is_kept_beyond(self, share: int) -> bool:
         """Returns whether the buffer exceeds its limit when `share` partitions share the total."""
-        return len(self.kept) > max(_LEAST_KEPT, KEPT_RECORDS // share) or self.kept_bytes > KEPT_BYTES // share
+        return len(self.kept) > max(_MIN_KEPT, KEPT_RECORDS // share) or self.kept_bytes > KEPT_BYTES // share
 
     def keep(self, records: list[Record], size: int, leader_epoch: int | None) -> None:
         """Buffers the next records. `size` is their bytes, and `leader_epoch` is that of the last one."""

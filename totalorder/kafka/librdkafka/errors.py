@@ -20,7 +20,7 @@ from totalorder.kafka.auth.history import LoginHistory
 from totalorder.kafka.librdkafka.last_error import is_refusal
 
 END_OF_PARTITION, OFFSET_MISSING = int(ConfluentError._PARTITION_EOF), int(ConfluentError._AUTO_OFFSET_RESET)
-_LEAST_OF_BROKERS = -1
+_MIN_OF_BROKERS = -1
 """The lowest broker error code. Lower codes are librdkafka's own."""
 _OWN: dict[int, type[KafkaError]] = {
     ConfluentError._ALL_BROKERS_DOWN: KafkaConnectionError,
@@ -53,7 +53,7 @@ def translated(error: Any) -> KafkaError:
     code, text = error.code(), str(error.str())
     if code == ConfluentError._AUTHENTICATION and not is_refusal(code, text):
         return KafkaConnectionError(text)
-    if code >= _LEAST_OF_BROKERS:
+    if code >= _MIN_OF_BROKERS:
         found: KafkaError = for_code(code)(text)
         return found
     return _OWN.get(code, KafkaError)(text)

@@ -21,7 +21,7 @@ import numpy.typing as npt
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
 
 Addresses = npt.NDArray[np.uint64]
-LEAST_VERSION, ABOVE_VERSION = 0x02000000, 0x03000000
+MIN_VERSION, ABOVE_VERSION = 0x02000000, 0x03000000
 """The header stays compatible within a major version."""
 _NO_OFFSET = -1001
 _CONSUMER = 1
@@ -152,7 +152,7 @@ def library() -> Library:
         found = Library(str(paths[0]))
     except (OSError, AttributeError) as error:
         raise EnvironmentProblem(f"librdkafka cannot be used: {error}") from error
-    if not LEAST_VERSION <= found.version() < ABOVE_VERSION or found.version() != confluent_kafka.libversion()[1]:
+    if not MIN_VERSION <= found.version() < ABOVE_VERSION or found.version() != confluent_kafka.libversion()[1]:
         raise EnvironmentProblem(f"Unsupported librdkafka version: {found.version():#x}")
     return found
 

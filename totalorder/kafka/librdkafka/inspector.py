@@ -22,7 +22,7 @@ _RETRY_S = 0.5
 _OPEN_S = 90.0
 """Longer than Kafka takes to abort a transaction with the default timeout."""
 _FIRST_WINDOW, _BACKWARDS_WINDOW = 64, 10_000
-_MOST_BUFFERED = 500
+_MAX_BUFFERED = 500
 """A partition is paused while this many of its records wait for the caller."""
 
 
@@ -46,7 +46,7 @@ class TopicInspector:
             made.callback(self._transport.close)
             self.close = made.pop_all().close
 
-    def _ask(self, request: Callable[[], T]) -> T:
+    def _request(self, request: Callable[[], T]) -> T:
         deadline = time.monotonic() + OUTAGE_S
         while True:
             try:
@@ -59,15 +59,15 @@ class TopicInspector:
 
     def cluster_id(self) -> str:
         """Returns the id of the cluster."""
-        return str(self._ask(self._admin.describe_cluster)["cluster_id"])
+        return str(self._request(self._admin.describe_cluster)["cluster_id"])
 
     def brokers(self) -> int:
         """Returns the number of running brokers."""
-        return len(self._ask(self._admin.describe_cluster)["brokers"])
+        return len(self._request(self._admin.describe_cluster)["brokers"])
 
     def topics(self) -> list[str]:
         """Returns the names of all topics that this user may describe."""
-        return sorted(self._ask(self._admin.list_topics))
+        return sorted(self._request(self._admin.list_topics))
 
     def topic_id(self, topic: str) -> str:
         """Returns Kafka's id of a topic, or "" if it does not exist."""
@@ -79,13 +79,13 @@ class TopicInspector:
 
     def replicas(self, topic: str) -> int:
         """Returns the lowest number of replicas among a topic's partitions."""
-        (found,) = self._ask(lambda: self._admin.describe_topics([topic]))
+        (found,) = self._request(lambda: self._admin.describe_topics([topic]))
         return min((len(partition["replica_nodes"]) for partition in found["partitions"]), default=0)
 
     def alter(self, topic: str, name: str, value: str) -> str | None:
         """Sets one config, and waits a moment for it to take effect. Returns the broker's reason if it refuses."""
         resources = [ConfigResource(ConfigResourceType.TOPIC, topic, {name: value})]
-        result = self._ask(lambda: self._admin.alter_configs(resources, raise_on_unknown=False))["topic"][topic]
+        result = self._request(lambda: self._admin.alter_configs(resources, raise_on_unknown=False))["topic"][topic]
         if result != "OK":
             return str(result)
         deadline = time.monotonic() + _REQUEST_MS / 1000
@@ -100,7 +100,7 @@ class TopicInspector:
             return None
         resources = [ConfigResource(ConfigResourceType.TOPIC, topic)]
         for _ in range(10):  # A broker that has not learned of a new topic returns no configs either.
-            found = self._ask(lambda: self._admin.describe_configs(resources, config_filter="all"))["topic"][topic]
+            found = self._request(lambda: self._admin.describe_configs(resources, config_filter="all"))["topic"][topic]
             if found:
                 own = frozenset(name for name in found if found[name]["config_source"] == "DYNAMIC_TOPIC_CONFIG")
                 return TopicInfo(topic_id, partitions, {name: entry["value"] for name, entry in found.items()}, own)
@@ -114,7 +114,7 @@ class TopicInspector:
 
     def create(self, topic: topic_creation.NewTopic) -> TopicInfo:
         """Creates the topic unless it exists, and describes it."""
-        self._ask(lambda: topic_creation.create(self._admin, [topic]))
+        self._request(lambda: topic_creation.create(self._admin, [topic]))
         deadline = time.monotonic() + OUTAGE_S
         while (info := self.describe(topic.name)) is None:
             if time.monotonic() >= deadline:
@@ -131,7 +131,7 @@ class TopicInspector:
     def settled_ranges(self, topic: str, partitions: int) -> list[range]:
         """Like `ranges`, but first waits until the transactions that are open now have ended."""
         wanted = {TopicPartition(topic, number): OffsetSpec.LATEST for number in range(partitions)}
-        ends, deadline = self._ask(lambda: self._admin.list_partition_offsets(wanted)), time.monotonic() + _OPEN_S
+        ends, deadline = self._request(lambda: self._admin.list_partition_offsets(wanted)), time.monotonic() + _OPEN_S
         while True:
             ranges = self.ranges(topic, partitions)
             if all(ranges[at.partition].stop >= end.offset for at, end in ends.items()):
@@ -173,7 +173,7 @@ class TopicInspector:
             for record in transport.poll(_POLL_S):
                 if (buffer := buffers.get(record.partition)) is not None:
                     buffer.append(record)
-                    if len(buffer) == _MOST_BUFFERED:
+                    if len(buffer) == _MAX_BUFFERED:
                         transport.pause(record.at)
 
         def records(number: int) -> Iterator[Record]:

@@ -55,6 +55,6 @@ class LastError:
         """The remedy for a timeout."""
         return REFUSED_REMEDY if self._said == self._refused else "Check that the brokers run and can be reached"
 
-    def said(self) -> str:
+    def hint(self) -> str:
         """Returns the client's last error as a suffix for a timeout message, or "" if there was none."""
         return (f"; last client error: {self._said}" if self._said else "") + THROTTLING.suffix()

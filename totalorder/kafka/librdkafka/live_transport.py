@@ -10,7 +10,7 @@ from totalorder.kafka.librdkafka.transport import LibrdkafkaTransport, _IdReques
 from totalorder.kafka.live import AT_ONCE, BACKOFF, PAUSE_MS, TRUST_S, IdChecks, Pacer
 from totalorder.kafka.transport import Record
 
-_FAR_S, _MOST_ROUND_TRIP_S = 0.02, 0.5
+_FAR_S, _MAX_ROUND_TRIP_S = 0.02, 0.5
 """The round trip from which a link counts as far, and the most that is credited to it."""
 _QUIET_PER_ACTIVE = 3
 """A check covers all topics unless there are more quiet ones than this for each active one."""
@@ -44,7 +44,7 @@ class LibrdkafkaLiveTransport(LibrdkafkaTransport):
         to learn the id of a recreated topic and to fetch from it. Every check then covers all topics, so that the next
         record of a quiet one does not wait for a round trip.
         """
-        round_trip_s = min(self._topics.round_trip_s, _MOST_ROUND_TRIP_S)
+        round_trip_s = min(self._topics.round_trip_s, _MAX_ROUND_TRIP_S)
         now, doubts = time.monotonic(), self._others.doubts()
         ages = [(self._checks.age_s(doubt[0].topic, now), doubt) for doubt in doubts]
         for at, *_ in doubts:

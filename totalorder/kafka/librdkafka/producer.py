@@ -124,7 +124,7 @@ class Publisher:
         """Returns the error for a record that was not acknowledged in time."""
         return BrokerUnavailable(
             f"Kafka at {self._servers} did not acknowledge a record of {self._topic} within {timeout_s:g} s"
-            f"{self._last_error.said()}",
+            f"{self._last_error.hint()}",
             remedy=self._last_error.remedy,
         )
 

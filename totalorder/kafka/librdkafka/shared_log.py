@@ -25,7 +25,7 @@ _DEFAULTS = {
 }
 _WAIT_S = 0.1
 """The longest single wait, so that a caller's request to stop is noticed."""
-_GONE = {KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE, KafkaError._UNKNOWN_PARTITION}
+_OUT_OF_RANGE = {KafkaError._AUTO_OFFSET_RESET, KafkaError.OFFSET_OUT_OF_RANGE, KafkaError._UNKNOWN_PARTITION}
 
 
 class Stopped(Exception):
@@ -86,7 +86,7 @@ class SharedLog:
             if self._is_over(deadline):
                 raise BrokerUnavailable(
                     f"Kafka at {self._servers} did not return a record of {self._topic} within {self._timeout_s:g} s"
-                    f"{self._last_error.said()}",
+                    f"{self._last_error.hint()}",
                     remedy=self._last_error.remedy,
                 )
 
@@ -112,7 +112,7 @@ class SharedLog:
     def _take_error(self, error: Any, at: int, wanted: int) -> None:
         if error.code() == KafkaError._PARTITION_EOF:
             self._position = max(wanted, at)  # The log may end with offsets that hold no record.
-        elif error.code() in _GONE:
+        elif error.code() in _OUT_OF_RANGE:
             self.rest()
             raise EventsLost(
                 f"Kafka no longer has offset {wanted} of {self._topic}: it was trimmed, truncated or deleted",

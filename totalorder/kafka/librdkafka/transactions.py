@@ -26,7 +26,7 @@ from totalorder.sequencer.wire.safe_json import parse_json
 VERSION = 1
 KEY = b"position"
 MAX_STATE_BYTES = 500_000
-MOST_ATTEMPTS = 3
+MAX_ATTEMPTS = 3
 """How often a transaction may expire before its writer gives up."""
 State = dict[str, Any]
 T = TypeVar("T")
@@ -314,7 +314,7 @@ class TransactionalWriter:
     def _timed_out(self, doing: str) -> Error:
         self._drop_producer()
         self._failure = BrokerUnavailable(
-            f"Cannot {doing}: Kafka at {self._servers} did not respond within {OUTAGE_S:g} s{self._last_error.said()}",
+            f"Cannot {doing}: Kafka at {self._servers} did not respond within {OUTAGE_S:g} s{self._last_error.hint()}",
             remedy=f"{self._last_error.remedy}. Transactions also need the replicas that the brokers' settings "
             "transaction.state.log.replication.factor and transaction.state.log.min.isr ask for",
         )

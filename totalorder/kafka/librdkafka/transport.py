@@ -68,7 +68,7 @@ _PRODUCER = {
     "message.timeout.ms": "0",  # Retry forever: the caller decides how long to wait.
     "message.max.bytes": str(MAX_REQUEST_BYTES),
 }
-_MOST = 100_000
+_MAX_RECORDS = 100_000
 """The most records to take from librdkafka's queue at a time."""
 _AHEAD = 2
 """librdkafka reads ahead this many polls' worth of records, however small they are."""
@@ -141,7 +141,7 @@ class LibrdkafkaTransport(KafkaTransport):
         """Creates the librdkafka clients."""
         self._client_errors, self._most = (
             ClientErrors(history_of(bootstrap_servers, kafka or {})),
-            min(max_poll_records, _MOST),
+            min(max_poll_records, _MAX_RECORDS),
         )
         given = consumer_settings(bootstrap_servers, kafka or {})
         connection = _DEFAULTS | given | _DECIDED

@@ -4,8 +4,8 @@ import confluent_kafka
 
 from totalorder.errors import EnvironmentProblem
 
-LEAST = "2.13.2"
-_LEAST_NUMBER = 0x020D0200
+MIN_VERSION = "2.13.2"
+_MIN_NUMBER = 0x020D0200
 """librdkafka's version number has one byte each for major, minor, revision and pre-release."""
 
 
@@ -15,9 +15,10 @@ def require_supported() -> None:
     Their batch API counts the end of a partition as a record, so the position passes the next record that is written.
     """
     name, number = confluent_kafka.libversion()
-    if int(number) < _LEAST_NUMBER:
+    if int(number) < _MIN_NUMBER:
         raise EnvironmentProblem(
             f"confluent-kafka is too old: it uses librdkafka {name}, which can skip a record at the end of a "
-            f"partition, and totalorder needs {LEAST} or newer",
-            remedy=f"Run pip install 'confluent-kafka>={LEAST}', on every machine that runs this program or its tasks",
+            f"partition, and totalorder needs {MIN_VERSION} or newer",
+            remedy=f"Run pip install 'confluent-kafka>={MIN_VERSION}', on every machine that runs "
+            "this program or its tasks",
         )

@@ -88,7 +88,7 @@ class Brokers:
             check(*cluster.errors.values())
             self._topic_ids |= {name: topic.topic_id for name, topic in cluster.topics.items()}
             missing = {name: self._topic_ids[name] for name in names & self._topic_ids.keys() - cluster.topics.keys()}
-            if gone := self._metadata.gone(missing):
+            if gone := self._metadata.deleted(missing):
                 raise Refused(UnknownTopicOrPartitionError.errno, f"{min(gone)} was deleted")
         found: dict[Address, list[NamedPartition]] = {}
         for at in places:
@@ -101,7 +101,7 @@ class Brokers:
     def _members(self) -> list[Address]:
         return sorted(self._metadata.describe((), from_next=True).brokers.values())
 
-    def ask_coordinator(self, request: Any, response: Any) -> Any:
+    def request_coordinator(self, request: Any, response: Any) -> Any:
         """Returns the coordinator's response, which has the class `response`."""
         if self._coordinator is None:
             members, self._turn = self._members(), self._turn + 1
@@ -121,7 +121,7 @@ class Brokers:
             self._wires[address] = self._connector.open(address, _CONNECT_S)
         request.with_header(client_id=self._metadata.client_id)
         encoded = request.encode(header=True, framed=True)
-        self._wires[address].ask(encoded, has_tags=False, ends_with_throttle=is_produce)
+        self._wires[address].send_request(encoded, has_tags=False, ends_with_throttle=is_produce)
         return self._wires[address]
 
     def receive(self, wire: BrokerConnection, response: Any) -> Any:

@@ -113,7 +113,7 @@ class BatchProducer:
 
     def _coordinate(self, request: Any, response: Any, timeout_s: float) -> Any:
         def attempt() -> Any:
-            found = self._brokers.ask_coordinator(request, response)
+            found = self._brokers.request_coordinator(request, response)
             check(found.error_code)
             return found
 
@@ -131,7 +131,9 @@ class BatchProducer:
         leaders = self._brokers.leaders(waiting)
         if new := waiting - self._added:
             request = AddPartitionsToTxnRequest[1](self._name, *self._author, _by_topic(new, attrgetter("partition")))
-            topics = self._brokers.ask_coordinator(request, AddPartitionsToTxnResponse[1]).results_by_topic_v3_and_below
+            topics = self._brokers.request_coordinator(
+                request, AddPartitionsToTxnResponse[1]
+            ).results_by_topic_v3_and_below
             check(*(each.partition_error_code for topic in topics for each in topic.results_by_partition))
             self._added |= new
         for address, places in leaders.items():

@@ -38,7 +38,7 @@ Asked = Sequence[tuple[str, int]]
 """Distinct (topic, partition) pairs."""
 
 _PAUSE_S, _RETRY_S = 0.05, 0.1
-_GONE_S = 1.0
+_CONFIRM_DELETED_S = 1.0
 """How long a broker may take to learn of a new topic."""
 _SHARES = 3
 _CHECK_TIMEOUT_S = 3.0
@@ -85,7 +85,7 @@ class MetadataClient:
         """Returns the ids and leaders of the topics that exist. Raises Error if a broker refuses the request."""
         wanted = frozenset(names)
         with self._lock:
-            return self._again(lambda left_s: self._ask_topics(wanted, left_s))
+            return self._again(lambda left_s: self._request_topics(wanted, left_s))
 
     def cluster(self, names: Iterable[str]) -> Cluster:
         """Returns one broker's metadata: the topics, the brokers' addresses and any transient errors.
@@ -95,7 +95,7 @@ class MetadataClient:
         wanted = frozenset(names)
         with self._lock:
             self._turn += 1
-            return self._again(lambda left_s: self._ask_cluster(wanted, left_s))
+            return self._again(lambda left_s: self._request_cluster(wanted, left_s))
 
     def describe(self, names: Iterable[str], *, from_next: bool = False) -> Cluster:
         """Returns the metadata of the first broker that responds, with its error codes. Tries each broker only once.
@@ -107,7 +107,7 @@ class MetadataClient:
             self._turn += from_next
             try:
                 request = self._metadata_request(frozenset(names))
-                return self._listing_brokers(self._ask_anyone(request, self._timeout_s, is_brief=True)[1])
+                return self._listing_brokers(self._request_any(request, self._timeout_s, is_brief=True)[1])
             except (_TransientError, ResponseError) as error:
                 raise self._timeout_error(_TransientError(error)) from error
 
@@ -116,14 +116,14 @@ class MetadataClient:
         wanted = frozenset(names)
 
         def ask(left_s: float) -> None:
-            for name, ids in self._ask_ids(wanted, _brokers, left_s).items():
+            for name, ids in self._request_ids(wanted, _brokers, left_s).items():
                 if None in ids:
                     raise _TransientError(f"a broker does not know topic {name}")
 
         with self._lock:
             self._again(ask)
 
-    def told_ids(self, names: Iterable[str], *, by_all: bool = False) -> dict[str, set[str | None]]:
+    def reported_ids(self, names: Iterable[str], *, by_all: bool = False) -> dict[str, set[str | None]]:
         """Returns, for each topic, the set of ids that brokers report. None means that a broker does not know it.
 
         Queries the leaders of the topics' partitions, or all brokers with `by_all`. A leader knows a new topic before
@@ -131,16 +131,16 @@ class MetadataClient:
         """
         wanted = frozenset(names)
         with self._lock:
-            return self._again(lambda left_s: self._ask_ids(wanted, _brokers if by_all else _leaders, left_s))
+            return self._again(lambda left_s: self._request_ids(wanted, _brokers if by_all else _leaders, left_s))
 
-    def gone(self, topic_ids: Mapping[str, str]) -> set[str]:
+    def deleted(self, topic_ids: Mapping[str, str]) -> set[str]:
         """Returns the names of the topics that were deleted or recreated: no broker reports their given id.
 
         Retries for a second, because a broker may not yet know a topic that was just created.
         """
-        left, until_s = dict(topic_ids), time.monotonic() + _GONE_S
+        left, until_s = dict(topic_ids), time.monotonic() + _CONFIRM_DELETED_S
         while left:
-            told = self.told_ids(left, by_all=True)
+            told = self.reported_ids(left, by_all=True)
             left = {name: topic_id for name, topic_id in left.items() if topic_id not in told[name]}
             if time.monotonic() > until_s:
                 break
@@ -163,7 +163,7 @@ class MetadataClient:
         """
         begun_s = time.monotonic()
         with self._lock:
-            return self._again(lambda left_s: self._ask_offsets(asked, time_ms, begun_s, left_s))
+            return self._again(lambda left_s: self._request_offsets(asked, time_ms, begun_s, left_s))
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -191,16 +191,16 @@ class MetadataClient:
             )
         return error
 
-    def _ask_topics(self, names: frozenset[str], left_s: float) -> dict[str, TopicMetadata]:
-        return _whole(self._ask_cluster(names, left_s)).topics
+    def _request_topics(self, names: frozenset[str], left_s: float) -> dict[str, TopicMetadata]:
+        return _whole(self._request_cluster(names, left_s)).topics
 
-    def _ask_ids(
+    def _request_ids(
         self, names: frozenset[str], whom: Callable[[Cluster], set[Address]], left_s: float
     ) -> dict[str, set[str | None]]:
-        first, answer = self._ask_anyone(self._metadata_request(names), left_s)
+        first, answer = self._request_any(self._metadata_request(names), left_s)
         told = {first: _whole(self._checked(answer))}
         while new := {address for cluster in told.values() for address in whom(cluster)} - told.keys():
-            answers = self._ask(dict.fromkeys(new, self._metadata_request(names)), left_s)
+            answers = self._request_all(dict.fromkeys(new, self._metadata_request(names)), left_s)
             told |= {address: _whole(self._checked(answer)) for address, answer in answers.items()}
         return {
             name: {
@@ -209,8 +209,8 @@ class MetadataClient:
             for name in names
         }
 
-    def _ask_cluster(self, names: frozenset[str], left_s: float) -> Cluster:
-        return self._checked(self._ask_anyone(self._metadata_request(names), left_s)[1])
+    def _request_cluster(self, names: frozenset[str], left_s: float) -> Cluster:
+        return self._checked(self._request_any(self._metadata_request(names), left_s)[1])
 
     def _metadata_request(self, names: frozenset[str]) -> bytes:
         if self._request[0] != names:
@@ -237,7 +237,7 @@ class MetadataClient:
             self._answer = (answer, read_metadata(answer))
         return self._answer[1]
 
-    def _ask_anyone(self, request: bytes, left_s: float, *, is_brief: bool = False) -> tuple[Address, bytes]:
+    def _request_any(self, request: bytes, left_s: float, *, is_brief: bool = False) -> tuple[Address, bytes]:
         """Returns the address and response of the first broker that responds. Each gets one share of the time.
 
         If the time `is_brief`, a broker may use all of it, and no other broker is asked whether it is still listed.
@@ -249,12 +249,12 @@ class MetadataClient:
         each_s, until_s = left_s / (1 if is_brief else min(_SHARES, len(candidates))), time.monotonic() + left_s
         for address in candidates[:-1]:
             try:
-                return address, self._ask({address: request}, each_s, is_brief=is_brief)[address]
+                return address, self._request_all({address: request}, each_s, is_brief=is_brief)[address]
             except (_TransientError, BrokerUnavailable, ResponseError):
                 self._turn += 1  # The next request starts with the next broker too.
                 if time.monotonic() >= until_s:
                     raise
-        return candidates[-1], self._ask({candidates[-1]: request}, each_s, is_brief=is_brief)[candidates[-1]]
+        return candidates[-1], self._request_all({candidates[-1]: request}, each_s, is_brief=is_brief)[candidates[-1]]
 
     def _as_transient(self, error: SettingsError) -> Error:
         """Treats a refused login as transient once a broker has responded: a starting broker refuses valid logins."""
@@ -262,7 +262,7 @@ class MetadataClient:
             raise error
         return BrokerUnavailable(error.what, remedy=error.remedy)
 
-    def _ask(
+    def _request_all(
         self, requests: Mapping[Address, bytes], timeout_s: float, *, is_brief: bool = False
     ) -> dict[Address, bytes]:
         """Sends the requests concurrently. Raises the first Error, and closes connections that have become unusable."""
@@ -272,7 +272,7 @@ class MetadataClient:
         outcomes: dict[BrokerConnection, bytes | Error] = {}
         try:
             for address, wire in wires.items():
-                wire.ask(requests[address])
+                wire.send_request(requests[address])
             while awaited := [wire for wire in wires.values() if wire not in outcomes]:
                 check(wire.address for wire in awaited)
                 outcomes |= receive_all(awaited, min(until_s, time.monotonic() + WAIT_S))
@@ -311,14 +311,14 @@ class MetadataClient:
 
     # --- offsets ------------------------------------------------------------------------------------------------------
 
-    def _ask_offsets(self, asked: Asked, time_ms: int, begun_s: float, left_s: float) -> Ints:
+    def _request_offsets(self, asked: Asked, time_ms: int, begun_s: float, left_s: float) -> Ints:
         cluster = self._known_leaders(frozenset(topic for topic, _ in asked), left_s)
         led, questions = self._led(asked, cluster, begun_s), {}
         for address, places in led.items():
             own = [asked[place] for place in places]
             epochs = [cluster.topics[name].epoch(partition) for name, partition in own]
             questions[address] = OffsetsRequest(own, time_ms, epochs=epochs, client_id=self.client_id)
-        answers = self._ask({address: question.request for address, question in questions.items()}, left_s)
+        answers = self._request_all({address: question.request for address, question in questions.items()}, left_s)
         found = np.full(len(asked), -1, np.int64)
         for address, question in questions.items():
             offsets = question.read(answers[address])
@@ -331,7 +331,7 @@ class MetadataClient:
         """Returns the cached leaders. They are refreshed after a failure, and periodically from the next broker."""
         if self._leaders is None or self._leaders[0] != names or time.monotonic() >= self._refresh_at_s:
             self._turn += self._refresh_at_s > 0  # A failure has advanced the turn already.
-            cluster = merged(self._leaders and self._leaders[1], self._ask_cluster(names, left_s))
+            cluster = merged(self._leaders and self._leaders[1], self._request_cluster(names, left_s))
             self._leaders, self._refresh_at_s = (names, cluster), time.monotonic() + refresh_interval_s(cluster)
         return self._leaders[1]
 
@@ -342,7 +342,7 @@ class MetadataClient:
             if name in cluster.errors:
                 raise _TransientError(f"topic {name}: {for_code(cluster.errors[name]).__name__}")
             if topic is None or partition >= len(topic.leaders):
-                if time.monotonic() - begun_s > min(_GONE_S, self._timeout_s / 2):
+                if time.monotonic() - begun_s > min(_CONFIRM_DELETED_S, self._timeout_s / 2):
                     raise TopicGone(
                         f"Kafka has no partition {partition} of topic {name}",
                         remedy="Check whether the topic was deleted or recreated.",

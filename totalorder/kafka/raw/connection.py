@@ -44,7 +44,7 @@ class BrokerConnection:
         """
         self.address = address
         self.expires_s = time.monotonic() + holds_s
-        self.is_asked = self._is_broken = False
+        self.is_in_flight = self._is_broken = False
         self.asked_s = 0.0
         self.took_s = math.inf
         self._sock = sock
@@ -63,13 +63,13 @@ class BrokerConnection:
     @property
     def is_usable(self) -> bool:
         """Whether a request can be sent: the connection has not failed and has no request in flight."""
-        return not self.is_asked and not self._is_broken
+        return not self.is_in_flight and not self._is_broken
 
     def is_over(self) -> bool:
         """Returns whether the login is about to expire, or the broker has disconnected since the last response."""
         if self._is_broken or time.monotonic() >= self.expires_s:
             return True
-        if self.is_asked:
+        if self.is_in_flight:
             return False
         try:
             self._sock.recv(1)  # No data is expected, so any result makes the connection unusable.
@@ -88,12 +88,12 @@ class BrokerConnection:
         """The event mask for poll()."""
         return select.POLLIN | select.POLLOUT if self._unsent else select.POLLIN
 
-    def ask(self, request: bytes, *, has_tags: bool = True, ends_with_throttle: bool = False) -> None:
+    def send_request(self, request: bytes, *, has_tags: bool = True, ends_with_throttle: bool = False) -> None:
         """Starts sending a request. The previous response must have arrived. Raises BrokerUnavailable."""
-        assert not self.is_asked, "only one request may be in flight"
+        assert not self.is_in_flight, "only one request may be in flight"
         # Most responses begin with the throttle time, after the correlation id and perhaps an empty list of tags.
         self._throttle_at = slice(-4, None) if ends_with_throttle else slice(4 + has_tags, 8 + has_tags)
-        self.is_asked, self.asked_s, self._unsent = True, time.monotonic(), memoryview(request)
+        self.is_in_flight, self.asked_s, self._unsent = True, time.monotonic(), memoryview(request)
         self._send()
 
     def receive(self) -> bytes | None:
@@ -103,7 +103,7 @@ class BrokerConnection:
         if not self._has_come():
             return None
         answer = bytes(self._buffer[4 : self._have])
-        self._have, self.is_asked, self.took_s = 0, False, time.monotonic() - self.asked_s
+        self._have, self.is_in_flight, self.took_s = 0, False, time.monotonic() - self.asked_s
         THROTTLING.note(int.from_bytes(answer[self._throttle_at], signed=True) / 1000)
         return answer
 

@@ -9,7 +9,7 @@ def said(*errors: tuple[int, str]) -> str:
     trouble = RangeErrors()
     for code, text in errors:
         trouble.note(KafkaError(code, text))
-    return trouble.said()
+    return trouble.hint()
 
 
 def test_message_is_empty_without_client_errors() -> None:

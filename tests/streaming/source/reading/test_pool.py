@@ -59,7 +59,7 @@ def test_a_librdkafka_that_can_skip_a_record_is_refused(monkeypatch: pytest.Monk
 
 def test_a_library_of_other_versions_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     present = ffi.library().version()
-    for name, value in (("LEAST_VERSION", present + 1), ("ABOVE_VERSION", present)):
+    for name, value in (("MIN_VERSION", present + 1), ("ABOVE_VERSION", present)):
         ffi.library.cache_clear()
         with monkeypatch.context() as patched:
             patched.setattr(ffi, name, value)

@@ -291,7 +291,7 @@ def test_prefetch_buffer_is_bounded(
     for begin in range(0, 60_000, 6_000):
         plan = plan_of(world.servers, [whole(topic, 0, begin, begin + 6_000), whole(topic, 1, 0, 1)])
         assert rows_of(chunks(plan, reader)) == world.expected(plan)
-        assert reader._kept() <= 3_000 + native.MOST
+        assert reader._kept() <= 3_000 + native.MAX_RECORDS
     reader.close()
 
 

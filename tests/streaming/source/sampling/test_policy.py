@@ -374,8 +374,8 @@ def test_interval_follows_the_sample_duration_and_ignores_slow_outliers() -> Non
 def test_figures_are_of_the_last_minute() -> None:
     minute = Minute()
     assert minute.figures(0.0).looks == 0
-    minute.add_look(100.0, 100.2, 0)
-    assert minute.add_look(103.0, 103.1, 2) == 3.0
+    minute.add_sample(100.0, 100.2, 0)
+    assert minute.add_sample(103.0, 103.1, 2) == 3.0
     minute.add_cost(103.1, 0.5)
     figures = minute.figures(104.0)
     assert (figures.looks, figures.silent_looks, figures.silent_places) == (2, 1, 2)
@@ -384,7 +384,7 @@ def test_figures_are_of_the_last_minute() -> None:
     assert figures.processor_share == pytest.approx(0.5 / 4)
     assert minute.figures(110.0).longest_period_ms == pytest.approx(7000)  # There has been no sample since.
     for second in range(104, 200):
-        minute.add_look(float(second), second + 0.01, 0)
+        minute.add_sample(float(second), second + 0.01, 0)
     figures = minute.figures(199.5)
     assert figures.longest_period_ms == pytest.approx(1000)
     assert figures.longest_ms == pytest.approx(10)

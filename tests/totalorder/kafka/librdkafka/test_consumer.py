@@ -130,7 +130,7 @@ END: list[Any] = [
 def test_returned_records_match_a_reference_list(steps: list[Any]) -> None:
     """The model of each partition is its log from the start offset, and whether its records may be returned now."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(librdkafka_reader, "_LEAST_KEPT", 8)
+        patch.setattr(librdkafka_reader, "_MIN_KEPT", 8)
         patch.setattr(librdkafka_reader, "KEPT_RECORDS", 20)
         consumer = Consumer()
         reader = reader_of(consumer)
@@ -250,7 +250,7 @@ def test_briefly_paused_partition_is_not_fetched_twice() -> None:
 
 
 def test_long_paused_partition_stops_fetching_and_resumes_at_its_offset(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(librdkafka_reader, "_LEAST_KEPT", 20)
+    monkeypatch.setattr(librdkafka_reader, "_MIN_KEPT", 20)
     monkeypatch.setattr(librdkafka_reader, "KEPT_RECORDS", 20)
     consumer = Consumer()
     reader = reader_of(consumer)

@@ -19,7 +19,7 @@ def test_an_interrupted_login_is_not_a_refusal(text):
     last = LastError()
     last.of_client(KafkaError._AUTHENTICATION, text)
     last.raise_refusal("b:1", LoginHistory())
-    assert text in last.said()
+    assert text in last.hint()
     last.of_client(KafkaError._AUTHENTICATION, "SASL authentication error: Authentication failed: Invalid username")
     with pytest.raises(SettingsError, match="refused the login"):
         last.raise_refusal("b:1", LoginHistory())

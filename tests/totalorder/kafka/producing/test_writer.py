@@ -102,13 +102,18 @@ def test_a_refused_batch_ends_the_transaction(start, topic, new_topic):
 
 
 def test_large_records_for_many_partitions_take_several_requests(start, new_topic, monkeypatch):
-    writer, topic, ask, sizes = start({"compression.type": "none"}), new_topic(partitions=8), BrokerConnection.ask, []
+    writer, topic, ask, sizes = (
+        start({"compression.type": "none"}),
+        new_topic(partitions=8),
+        BrokerConnection.send_request,
+        [],
+    )
 
     def measured(wire, request, **options):
         sizes.append(len(request))
         ask(wire, request, **options)
 
-    monkeypatch.setattr(BrokerConnection, "ask", measured)
+    monkeypatch.setattr(BrokerConnection, "send_request", measured)
     bodies = bodies_of(Spans.of([None] * 8), Spans.of([bytes(900_000)] * 8), b"\0")
     writer.append(topic, np.arange(8), bodies, np.zeros(8, np.int64))
     writer.commit({})
