@@ -35,12 +35,12 @@ classes: setup
 	@$(VENV)/python scripts/class_archives.py
 
 # The set-up, and Chromium, Node.js, nginx and SSE libraries for the tests of relays with browsers and proxies,
-# and PostgreSQL and Debezium for those of change data capture.
+# and PostgreSQL and Debezium for those of change data capture. Also helm and promtool.
 browser: classes
 	@$(PYTHON) scripts/setup.py --browser --cdc
 
 demo:
-	@$(PYTHON) scripts/setup.py $(filter --cdc,$(ARGS))
+	@$(PYTHON) scripts/setup.py --demo $(filter --cdc,$(ARGS))
 	@$(VENV)/totalorder demo $(ARGS)
 
 # Three workers, because broker tests wait so much that two would leave a third of two cores idle. Each starts its own

@@ -41,6 +41,7 @@ SECTIONS = {
         *("cdc.Transactions", "cdc.Transaction", "cdc.Change", "cdc.Cursor"),
         *("cdc.IncompleteTransaction", "cdc.UnsupportedRecord"),
     ),
+    "DataFrames": ("spark.register",),
     "Relay clients": ("RelayReader", "AsyncRelayReader"),
     "Edge groups": ("EdgeGroup", "EdgeEvent", "Missed", "Place", "Uplink"),
     "A domain or broker for tests": ("LocalDomain", "LocalBroker", "LocalCluster"),
@@ -94,8 +95,9 @@ def page() -> str:
 
 
 def named(name: str) -> Any:
-    if name.startswith("cdc."):
-        return getattr(totalorder.cdc, name.removeprefix("cdc."))
+    package, _, member = name.partition(".")
+    if package in ("cdc", "spark"):
+        return getattr(getattr(totalorder, package), member)
     return getattr(totalorder if name in dir(totalorder) else totalorder.subscriber, name)
 
 

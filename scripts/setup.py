@@ -22,6 +22,8 @@ INPUTS = (ROOT / "pyproject.toml", CONSTRAINTS)
 OLDEST_PYTHON = (3, 11)
 NEWER_NAMES = ("python3.13", "python3.12", "python3.11")
 JAVA_PACKAGES = ("openjdk-17-jre-headless", "openjdk-21-jre-headless")
+PROGRAMS = ROOT / ".cache" / "programs"
+CHECKERS = ("kubernetes-helm=4.2.0", "prometheus=2.34.0")
 NPM_PACKAGES = ROOT / "scripts" / "npm-packages.txt"
 NPM_ARCHIVES = ROOT / ".cache" / "npm"
 
@@ -29,7 +31,7 @@ NPM_ARCHIVES = ROOT / ".cache" / "npm"
 def main() -> None:
     use_a_python_that_fits()
     sys.path.insert(0, str(ROOT))  # Makes totalorder/ importable before it is installed.
-    install_packages()
+    install_packages(only_demo="--demo" in sys.argv)
     if "--no-java" in sys.argv:
         return
     ensure_java()
@@ -37,6 +39,7 @@ def main() -> None:
     if "--browser" in sys.argv:
         ensure_relay_test_programs()
         fetch_npm_packages()
+        ensure_deployment_checkers()
         if shutil.which("kcat") is None and not apt_install(("kcat",)):
             fail("the tests of ordered topics need kcat on PATH; install the package kcat")
     if "--cdc" in sys.argv:
@@ -69,10 +72,11 @@ def use_a_python_that_fits() -> None:
     )
 
 
-def install_packages() -> None:
+def install_packages(*, only_demo: bool = False) -> None:
     """Updates .venv to match pyproject.toml and constraints.txt."""
-    wanted = fingerprint()
-    if VENV_PYTHON.exists() and STAMP.exists() and STAMP.read_text() == wanted:
+    complete = fingerprint()
+    wanted = f"{complete} demo" if only_demo else complete
+    if VENV_PYTHON.exists() and STAMP.exists() and STAMP.read_text() in (wanted, complete):
         return
     if not runs(VENV_PYTHON):
         make_venv()
@@ -80,9 +84,12 @@ def install_packages() -> None:
     say("installing Python packages (about 500 MB the first time)")
     # Install the build tools first and disable build isolation, which would use their latest, unpinned versions.
     pip("setuptools")
-    # Skip dependency resolution: all packages are pinned. pip would compile bytecode on one core.
-    pip("--no-build-isolation", "--no-deps", "--no-compile", "-r", str(CONSTRAINTS))
-    pip("--no-build-isolation", "--no-deps", "-e", str(ROOT))
+    # pip would compile bytecode on one core.
+    if only_demo:
+        pip("--no-build-isolation", "--no-compile", "-e", f"{ROOT}[demo]")
+    else:  # Skip dependency resolution: all packages are pinned.
+        pip("--no-build-isolation", "--no-deps", "--no-compile", "-r", str(CONSTRAINTS))
+        pip("--no-build-isolation", "--no-deps", "-e", str(ROOT))
     compile_code()
     STAMP.write_text(wanted)
 
@@ -161,6 +168,19 @@ def ensure_relay_test_programs() -> None:
     for program, package in (("chromium", "chromium"), ("node", "nodejs"), ("npm", "npm"), ("nginx", "nginx")):
         if shutil.which(program, path=path) is None and not apt_install((package,)):
             fail(f"the browser tests need {program} on PATH; install the package {package}")
+
+
+def ensure_deployment_checkers() -> None:
+    """Installs helm and promtool, which check the chart and the alert rules. Debian has no helm."""
+    path = os.environ.get("PATH", "") + os.pathsep + str(PROGRAMS / "bin")
+    if all(shutil.which(program, path=path) for program in ("helm", "promtool")):
+        return
+    if shutil.which("micromamba") is None:
+        fail("the deployment tests need helm and promtool on PATH, or micromamba to install them")
+    say("installing helm and promtool from conda-forge")
+    command = ["micromamba", "create", "-q", "-y", "-p", str(PROGRAMS), "--override-channels", "-c", "conda-forge"]
+    if subprocess.run([*command, *CHECKERS], stdout=sys.stderr, check=False).returncode != 0:
+        fail("micromamba failed (see above). The first run needs network access.")
 
 
 def ensure_postgresql() -> None:

@@ -28,7 +28,14 @@ import typer
 RECORD = Path(__file__).resolve().parents[1] / "tests" / "surface.json"
 Facts = Iterator[tuple[str, str]]
 
-PACKAGES = ("totalorder", "totalorder.subscriber", "totalorder.relay", "totalorder.edge", "totalorder.cdc")
+PACKAGES = (
+    "totalorder",
+    "totalorder.subscriber",
+    "totalorder.relay",
+    "totalorder.edge",
+    "totalorder.cdc",
+    "totalorder.spark",
+)
 """Everything that these export is public."""
 MODULES = ("totalorder.errors", "totalorder.config", "totalorder.broker", "totalorder.subscriber.payloads")
 """Every class and function that these define is public."""

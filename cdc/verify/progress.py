@@ -23,7 +23,7 @@ FROM pg_logical_slot_peek_binary_changes(%s, NULL, %s, 'proto_version', '1', 'pu
     (SELECT string_agg(quote_ident(pubname), ',') FROM pg_publication))
 """
 _AT_REST = "If the source is idle and the replica has caught up, give --caught-up"
-_LAGS = "The replica lags, or the rows change too often. Check that `cdc apply` runs, and raise --wait"
+_LAGS = "The replica lags, or the rows change too often. Check that `cdc apply` runs, and raise --timeout"
 
 
 class Progress:

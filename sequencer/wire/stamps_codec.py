@@ -289,8 +289,9 @@ class StampsAssembler:
     different batches, can therefore interleave. The assembler finds any attempt that wrote all its parts.
     """
 
-    def __init__(self, *, domain: str, partition: int) -> None:
-        self._domain = domain
+    def __init__(self, *, domain: str, partition: int, from_batch: int = 0) -> None:
+        """Batches before `from_batch` are skipped without being decoded."""
+        self._domain, self._from_batch = domain, from_batch
         self._partition = partition
         self._attempts: list[_Attempt] = []
         self.began_at = 0
@@ -319,6 +320,8 @@ class StampsAssembler:
         digest.
         """
         batch, incarnation, part, parts = self._place(headers)
+        if 0 <= batch < self._from_batch:
+            return None
         key = (incarnation, batch, parts)
         if part == 0:
             self._attempts = [*self._attempts, _Attempt(key, offset)][-_MOST_ATTEMPTS:]
@@ -459,6 +462,13 @@ def decode_part(value: bytes | None) -> StampedBatch:
         return _decode_rows(planes, directory)
 
 
+def decode_heading(value: bytes | None) -> StampedBatch:
+    """Like `decode_part`, but without the sources, names and rows, whose columns it neither decompresses nor checks."""
+    with _as_hostile(value) as packed, _opened(packed) as (directory, _):
+        _bytes_of_columns(directory)
+        return StampedBatch(**_scalars(directory), sources=(), ends=(), names={}, rows=StampRows.empty())
+
+
 def _memory_of_part(value: bytes | None) -> int:
     with _as_hostile(value) as packed, _opened(packed) as (directory, _):
         return _memory_of(directory)
@@ -502,14 +512,8 @@ def _decode_rows(planes: memoryview, directory: Mapping[str, Any]) -> StampedBat
     columns = _columns(planes, directory)
     rows = _from_columns(columns, directory["first"], used, base)
     sources = _sources(columns, directory["kafka_topics"])
-    scalars = {name: read(directory[name]) for name, read in _SCALARS.items()}
+    scalars = _scalars(directory)
     _check_rows(rows, len(sources), scalars["g"])
-    if not 0 <= scalars["partition"] < scalars["partitions"] <= MAX_STAMPS_PARTITIONS:
-        raise ValueError("partition numbers are out of range")
-    if max(scalars["g"], scalars["control_g"]) > MAX_COUNT or scalars["time_ms"] > MAX_TIME_MS:
-        raise ValueError("g, control_g or time_ms is out of range")
-    if len(scalars["digest"]) != 2 * DIGEST_BYTES:
-        raise ValueError("the digest has the wrong length")
     names = [text(name) for name in directory["names"]]
     if max(map(len, names), default=0) > MAX_TOPIC_CHARS:
         raise ValueError(f"the name of a topic has more than {MAX_TOPIC_CHARS} characters")
@@ -520,6 +524,17 @@ def _decode_rows(planes: memoryview, directory: Mapping[str, Any]) -> StampedBat
         names=dict(zip(used.tolist(), names, strict=True)),
         rows=rows,
     )
+
+
+def _scalars(directory: Mapping[str, Any]) -> dict[str, Any]:
+    scalars = {name: read(directory[name]) for name, read in _SCALARS.items()}
+    if not 0 <= scalars["partition"] < scalars["partitions"] <= MAX_STAMPS_PARTITIONS:
+        raise ValueError("partition numbers are out of range")
+    if max(scalars["g"], scalars["control_g"]) > MAX_COUNT or scalars["time_ms"] > MAX_TIME_MS:
+        raise ValueError("g, control_g or time_ms is out of range")
+    if len(scalars["digest"]) != 2 * DIGEST_BYTES:
+        raise ValueError("the digest has the wrong length")
+    return scalars
 
 
 def _check_rows(rows: StampRows, sources: int, g: int) -> None:

@@ -43,6 +43,13 @@ def apply(spark: SparkSession, conf: Mapping[str, str]) -> None:
         spark.conf.set(key, value)
 
 
+def isolated(spark: SparkSession) -> SparkSession:
+    """Returns a session with the same settings, whose views and further settings do not affect the user's."""
+    own = spark.newSession()
+    apply(own, dict(spark.conf.getAll.items() - own.conf.getAll.items()))
+    return own
+
+
 def give_back(spark: SparkSession) -> bool:
     """Returns whether the session was borrowed. The last job to give it back restores its settings."""
     if spark not in _BORROWED:

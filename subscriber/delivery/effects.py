@@ -1,7 +1,7 @@
 """The effects that the delivery machine returns. The session carries them out in order."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from totalorder.kafka.block import RecordBlock
@@ -160,10 +160,11 @@ class ResumeEvents:
 
 @dataclass(frozen=True, kw_only=True)
 class ReadStamps:
-    """Read this stamps partition from `offset`, with a new assembler."""
+    """Read this stamps partition from `offset`, with a new assembler. No batch before `from_batch` is needed."""
 
     partition: int
     offset: int
+    from_batch: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -234,7 +234,10 @@ class Fetcher:
         partition = Partition(self._names.stamps, effect.partition)
         if isinstance(effect, ReadStamps | RereadStamps):
             offset = effect.offset if isinstance(effect, ReadStamps) else first_offset(self._transport, partition)
-            self._assemblers[effect.partition] = StampsAssembler(domain=self._domain, partition=effect.partition)
+            from_batch = effect.from_batch if isinstance(effect, ReadStamps) else 0
+            self._assemblers[effect.partition] = StampsAssembler(
+                domain=self._domain, partition=effect.partition, from_batch=from_batch
+            )
             self._transport.read(partition, offset)
             self._moved.add(partition)
         elif isinstance(effect, StopStamps):

@@ -9,7 +9,7 @@ from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.limits import MAX_PARTS
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import StampsMark
-from totalorder.sequencer.wire.stamps_codec import StampsAssembler, decode_part
+from totalorder.sequencer.wire.stamps_codec import StampsAssembler, decode_heading
 from totalorder.subscriber.delivery.effects import (
     Effect,
     PauseStamps,
@@ -48,7 +48,7 @@ def first_offset(transport: Transport, partition: Partition) -> int:
 
 def probe_of(record: Record, domain: str) -> StampsProbe:
     """Decode a stamps record. Raises WireError if it is malformed or belongs to another domain or partition."""
-    batch, where = decode_part(record.value), f"{record.topic}[{record.partition}]@{record.offset}"
+    batch, where = decode_heading(record.value), f"{record.topic}[{record.partition}]@{record.offset}"
     if (batch.domain, batch.partition) != (domain, record.partition):
         raise WireError(f"Invalid stamps record: {where} belongs to another domain or partition")
     part = headers_of(record).get("part", b"")

@@ -109,7 +109,7 @@ def test_compose_is_valid():
     subprocess.run([program("docker-compose"), "-f", COMPOSE, "config", "--quiet"], check=True)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_chart_is_valid(tmp_path):
     assert helm(tmp_path, VALUES, "lint", "--strict").returncode == 0
     assert "Set sequencer.settings.topics" in helm(tmp_path, {}, "template").stderr
@@ -129,7 +129,7 @@ def test_the_chart_is_valid(tmp_path):
     assert load_settings(tmp_path / "settings.toml").max_events_per_batch == 2_000_000
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_chart_passes_an_account_and_variables_and_delays_the_stop_of_relays(tmp_path):
     region, own, secret = {"name": "AWS_REGION", "value": "eu-west-1"}, {"name": "A", "value": "b"}, {"secretRef": {}}
     account = {"create": True, "annotations": {"eks.amazonaws.com/role-arn": "role"}}
@@ -147,7 +147,7 @@ def test_the_chart_passes_an_account_and_variables_and_delays_the_stop_of_relays
         assert (container.get("lifecycle"), pod["terminationGracePeriodSeconds"]) == expected
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_chart_runs_each_export_with_standbys(tmp_path):
     billing = {"to": "billing.events", "topics": ["orders", "payments"], "toKafkaSecret": "far", "keysSecret": "key"}
     values = VALUES | {"exports": {"billing": billing, "all": {"to": "all", "pattern": "shop-.*", "replicas": 1}}}

@@ -53,7 +53,7 @@ def test_a_killed_sequencer_lineage_the_audits_and_the_source(version, domain, t
     with Reader(domain.topics, start="earliest", until="now", **where) as reader:
         order = [event.g for event in reader]
     assert len(order) == domain.sent + 1
-    expected = {"version": version, "changed": {}, "batch": order}
+    expected = {"version": version, "changed": {}, "own_view": ["id"], "batch": order}
     assert json.loads(said.splitlines()[-1]) == expected | ({"audited": True} if sparks.has_delta(version) else {})
     for table in ("ordered", "tables/events", "tables/deliveries"):
         assert sorted(DeltaTable(table).to_pyarrow_table(columns=["g"])["g"].to_pylist()) == order

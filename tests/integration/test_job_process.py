@@ -45,7 +45,7 @@ def assert_chained(log: DomainLog) -> None:
             assert one.previous_digest == batches[number - 1][partition].digest
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_job_killed_between_sink_and_commit_replays_the_batch_and_stops_gracefully(
     broker: LocalBroker, new_topic: NewTopic, unique_name: Callable[[str], str], tmp_path: Path
 ) -> None:

@@ -72,7 +72,7 @@ def test_every_alert_has_a_case():
     assert [f"Totalorder{name}" for name in CASES] == [rule["alert"] for rule in GROUP["rules"]]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_each_alert_fires_for_its_cause_alone(tmp_path):
     firing = 'count by (alertname) (ALERTS{alertstate="firing"})'
     tests = [
@@ -99,7 +99,7 @@ def test_each_alert_fires_for_its_cause_alone(tmp_path):
     promtool("test", "rules", tmp_path / "tests.yml")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_dashboards_queries_are_valid(tmp_path):
     panels = json.loads((CONF / "grafana-dashboard.json").read_text())["panels"]
     queries = [re.sub(r"\$__rate_interval", "1m", target["expr"]) for panel in panels for target in panel["targets"]]

@@ -9,6 +9,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 FORMER_FLAGS = {
+    "--wait": "--timeout",
     "--wait-s": "--timeout",
     "--topic-pattern": "--pattern",
     "--look-ms": "--sample-interval-ms",

@@ -127,7 +127,7 @@ def test_a_slow_replica_is_equal_with_a_longer_wait(both, monkeypatch):
     lsn, rounds = both.source(change := "UPDATE t SET n = 1"), count()
     before_each_round(monkeypatch, catch_up)
     assert both.verify("--wait", "0") == 2
-    assert "raise --wait" in both.text
+    assert "raise --timeout" in both.text
     rounds = count()
     assert both.verify("--wait", "60") == 0
 

@@ -570,3 +570,10 @@ def test_a_name_that_no_topic_can_have_is_refused_with_its_part() -> None:
     directory, columns = raw_of(record)
     with pytest.raises(WireError, match="Cannot read a stamps record"):
         decode_part(value_of(json.dumps(directory | {"names": ["x" * 256]}), columns))
+
+
+def test_batches_before_the_first_wanted_one_are_skipped():
+    batch, records = many_parts()
+    for from_batch, count in ((batch.batch, 1), (batch.batch + 1, 0)):
+        assembler = StampsAssembler(domain=batch.domain, partition=batch.partition, from_batch=from_batch)
+        assert len(feed(assembler, records)) == count

@@ -155,6 +155,20 @@ def test_another_pyspark_on_the_path_is_named_before_anything_is_made(
 
 
 @pytest.mark.parametrize("name", ["sequence", "lineage"])
+def test_spark_connect_is_refused_before_any_file_is_created(name, tmp_path):
+    client = tmp_path / "pyspark"
+    client.mkdir()
+    (client / "__init__.py").touch()
+    (client / "version.py").write_text('__version__ = "4.1.1"')
+    for found in (
+        command(name, tmp_path / "new", "--spark", "spark.api.mode=connect"),
+        command(name, tmp_path / "new", PYTHONPATH=str(tmp_path)),
+    ):
+        assert (found.returncode, "Spark Connect is not supported" in found.stderr) == (1, True)
+    assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.parametrize("name", ["sequence", "lineage"])
 def test_invalid_variable_is_reported_before_any_file_is_created(name: str, tmp_path: Path) -> None:
     master = ("--master", "spark://127.0.0.1:1")
     found = command(name, tmp_path / "new", *master, SPARK_HOME="/nonexistent")

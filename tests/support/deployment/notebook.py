@@ -25,7 +25,12 @@ servers, domain, topics, folder = sys.argv[1:]
 platform = {"spark.driver.extraClassPath": os.pathsep.join(map(str, jar_paths("spark"))), "spark.ui.enabled": "false"}
 spark = SparkSession.builder.master("local[2]").config(map=QUICK | delta_conf() | platform).getOrCreate()
 os.environ["TOTALORDER_CACHE"] = f"{folder}/downloads"
-before = spark.conf.getAll
+spark.range(3).createTempView("events")
+
+
+def settings():
+    """Return the session's settings, except those that Delta itself sets."""
+    return {item for item in spark.conf.getAll.items() if "fieldId" not in item[0] and "lastCommit" not in item[0]}
 
 
 def command(*words):
@@ -41,6 +46,7 @@ def append():
     start(spark, servers, domain, topics, f"{folder}/ordered").awaitTermination()
 
 
+before = settings()
 append()
 where = {"domain": domain, "bootstrap_servers": servers}
 with (
@@ -56,7 +62,8 @@ command("audit", "--engine", "spark")
 options = {"kafka.bootstrap.servers": servers, "domain": domain, "subscribe": topics, "minPartitions": 2}
 found = {
     "version": spark.version,
-    "changed": dict(spark.conf.getAll.items() ^ before.items()),
+    "changed": dict(settings() ^ before),
+    "own_view": spark.table("events").columns,
     "batch": [row.g for row in spark.read.load(format="totalorder", **options).collect()],
 }
 if find_spec("delta"):

@@ -2,12 +2,14 @@
 
 import fcntl
 import os
+import runpy
 import subprocess
 import sys
 from pathlib import Path
 
 from totalorder.jars import cache_dir
 
+_BYTECODE = Path(__file__).parents[3] / "scripts/bytecode.py"
 DELTA = ("delta-spark==4.4.0", "importlib_metadata==8.7.1", "zipp==3.23.0")
 
 
@@ -26,6 +28,9 @@ def installed(version: str) -> Path:
             pip = [sys.executable, "-m", "pip", "install", "-q", "--upgrade", "--no-deps", "--no-build-isolation"]
             packages = (f"pyspark=={version}", *(DELTA if has_delta(version) else ()))
             subprocess.run([*pip, "--target", folder, *packages], check=True)
+            add_bytecode = runpy.run_path(str(_BYTECODE))["add_bytecode"]
+            for archive in folder.glob("pyspark/python/lib/*.zip"):
+                add_bytecode(archive)
             (folder / "complete").touch()
     jars = [sys.executable, "-m", "totalorder.jars", "spark"]
     subprocess.run(jars, env=os.environ | {"PYTHONPATH": str(folder)}, check=True)

@@ -13,6 +13,7 @@ RENAMED = [
     *((name, "--look-ms", "--sample-interval-ms") for name in ("sequence", "sample")),
     *((name, "--idle-look-ms", "--idle-sample-interval-ms") for name in ("sequence", "sample")),
     *((name, "--standstill-timeout-s", "--stall-timeout-s") for name in ("sequence", "lineage")),
+    ("cdc verify", "--wait", "--timeout"),
     ("sequence", "--look-warn-ms", "--sample-warn-ms"),
     ("sequence", "--look-patience-ms", "--sample-timeout-ms"),
 ]

@@ -33,7 +33,13 @@ def run(
     excluded_columns: ExcludedColumns = None,
     wait_s: Annotated[
         int,
-        typer.Option("--wait", min=0, metavar="SECONDS", help="After the scan, wait this long for rows that may lag."),
+        typer.Option(
+            "--timeout",
+            "--wait",
+            min=0,
+            metavar="SECONDS",
+            help="After the scan, wait this long for rows that may lag.",
+        ),
     ] = 60,
     caught_up: Annotated[
         bool,
