@@ -177,7 +177,7 @@ def ensure_deployment_checkers() -> None:
         return
     if shutil.which("micromamba") is None:
         fail("the deployment tests need helm and promtool on PATH, or micromamba to install them")
-    say("installing helm and promtool from conda-forge")
+    report("installing helm and promtool from conda-forge")
     command = ["micromamba", "create", "-q", "-y", "-p", str(PROGRAMS), "--override-channels", "-c", "conda-forge"]
     if subprocess.run([*command, *CHECKERS], stdout=sys.stderr, check=False).returncode != 0:
         fail("micromamba failed (see above). The first run needs network access.")

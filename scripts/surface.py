@@ -86,7 +86,9 @@ JSON_SOURCES = {
     "upgrade": ["upgrade.procedure:Report"],
 }
 """The code that builds each command's `--json` output. A benchmark's is its module `command`."""
-NEVER_PRINTED = {"json: topics num_partitions", "json: bench latency num_partitions"}
+NEVER_PRINTED = {"json: topics num_partitions", "json: bench latency num_partitions"} | {
+    f"json: bench lineage {name}" for name in ("id", "client", "small", "large")
+}
 """Keys in the records of earlier releases that were arguments of a Kafka request, and never part of any output."""
 FORMER_SOURCES = {
     "cli.jobs.audit:_Lines": "cli.audit:_Lines",

@@ -4,7 +4,7 @@ One domain with one subscriber gets three backlogs: a small one, a large one and
 delivered, recorded and audited incrementally. Every command has its default settings, and its time includes its start.
 """
 
-import subprocess
+import json
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -17,7 +17,15 @@ from totalorder import Subscriber
 from totalorder.bench.outcome import Outcome, Request, Table
 from totalorder.bench.rates.deployment import DOMAIN, Deployment, deployed
 from totalorder.errors import Error
+from totalorder.bench.lineage.usage import CommandUsage
+from totalorder.config import make_settings
+from contextlib import closing
+from totalorder.sinks.runner import SPARK
+from totalorder.sinks.session import end_session, start_delta_session
+from totalorder.streaming.driver.topic_admin import TopicAdmin
+from totalorder.streaming.spark.process_io import configure_logging
 
+CORES = 100
 _PARTITIONS, _RATE = 8, 200_000
 _SUBSCRIBER = "audited"
 _TIMEOUT_S = 600.0
@@ -26,17 +34,20 @@ _BATCH_EVENTS = 10_000
 
 @dataclass(frozen=True, kw_only=True)
 class Backlog:
-    """The seconds that one backlog took.
+    """The measurements of one backlog.
 
     Attributes:
         order_s: From the start of `totalorder sequence` until the subscriber has acknowledged every event.
-        lineage_s: `totalorder lineage --until-caught-up`.
+        lineage_s: `totalorder lineage --until-caught-up`. The next three fields are its `CommandUsage`.
         incremental_s: `totalorder audit --incremental`.
     """
 
     events: int
     order_s: float
     lineage_s: float
+    driver_cpu_s: float
+    executors_cpu_s: float
+    driver_mb: float
     incremental_s: float
 
 
@@ -50,10 +61,13 @@ def run(request: Request) -> Outcome:
         deployment.stop(job)
         for events in (large // 10, large, large // 10):
             request.say(f"Ordering, recording and auditing a backlog of {events:,} events")
+            begins = _ends(deployment)
             backlogs.append(_backlog(deployment, events))
             request.say(", ".join(f"{name} {value:,.1f}" for name, value in asdict(backlogs[-1]).items()))
-            _check_rows(deployment, sum(one.events for one in backlogs))
-        data = summary(backlogs, audit_s=_timed(deployment, "audit"))
+            if events == large:
+                copy_s = _copy(deployment, begins)
+        _check_rows(deployment, sum(one.events for one in backlogs))
+        data = summary(backlogs, copy_s=copy_s, audit_s=_timed(deployment, "audit").seconds)
     return Outcome(data=data, tables=tables(data))
 
 
@@ -65,11 +79,12 @@ def _backlog(deployment: Deployment, events: int) -> Backlog:
     order_s = time.monotonic() - began
     deployment.stop(job)
     flags = ("--domain", DOMAIN, "--bootstrap-servers", deployment.servers, "--until-caught-up")
+    lineage = _timed(deployment, "lineage", *flags)
     return Backlog(
         events=events,
         order_s=order_s,
-        lineage_s=_timed(deployment, "lineage", *flags),
-        incremental_s=_timed(deployment, "audit", "--incremental"),
+        lineage_s=lineage.seconds, driver_cpu_s=lineage.driver_cpu_s, executors_cpu_s=lineage.executors_cpu_s, driver_mb=lineage.driver_mb,
+        incremental_s=_timed(deployment, "audit", "--incremental").seconds,
     )
 
 
@@ -83,12 +98,30 @@ def _receive(deployment: Deployment, left: int) -> None:
             subscriber.ack(batch)
 
 
-def _timed(deployment: Deployment, *words: str) -> float:
-    command = [sys.executable, "-m", "totalorder.cli", *words, "--tables", str(deployment.processes.folder / "tables")]
+def _timed(deployment: Deployment, *words: str) -> CommandUsage:
+    return CommandUsage(*words, "--tables", str(deployment.processes.folder / "tables"))
+
+
+def _ends(deployment: Deployment) -> dict[str, Mapping[int, int]]:
+    """Returns the end offsets of the topics that the lineage job reads."""
+    settings = make_settings(domain=DOMAIN, bootstrap_servers=deployment.servers, topics=deployment.topics, checkpoint_dir="none")
+    own = settings.own_topics
+    with closing(TopicAdmin(settings)) as admin:
+        facts = admin.facts((*deployment.topics, own.cuts, own.stamps, own.grants, own.receipts))
+    return {topic: dict(found.latest) for topic, found in facts.items()}
+
+
+def _copy(deployment: Deployment, begins: Mapping[str, Mapping[int, int]]) -> float:
+    """Returns the time to start Spark and copy these topics from these offsets into one Delta table."""
+    options = {"kafka.bootstrap.servers": deployment.servers, "subscribe": ",".join(begins), "startingOffsets": json.dumps(begins)}
+    configure_logging("console")
     began = time.monotonic()
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise Error(f"`totalorder {words[0]}` failed: {done.stderr.strip() or done.stdout}")
+    spark = start_delta_session("copy", SPARK)
+    try:
+        records = spark.read.format("kafka").options(**options).load()
+        records.write.format("delta").save(str(deployment.processes.folder / "copy"))
+    finally:
+        end_session(spark)
     return time.monotonic() - began
 
 
@@ -99,12 +132,17 @@ def _check_rows(deployment: Deployment, events: int) -> None:
             raise Error(f"The table {name} has {rows:,} rows for {events:,} events")
 
 
-def summary(backlogs: Sequence[Backlog], *, audit_s: float) -> dict[str, Any]:
-    """Returns the measurements and their ratios."""
+def summary(backlogs: Sequence[Backlog], *, copy_s: float, audit_s: float) -> dict[str, Any]:
+    """Returns the measurements and their ratios. The model assumes that only the executors' time divides by cores."""
     early, large, late = backlogs
     return {
         "backlogs": [asdict(one) for one in backlogs],
+        "copy_s": copy_s,
         "audit_s": audit_s,
+        "throughput_to_copy": copy_s / large.lineage_s,
+        "driver_share": large.driver_cpu_s / (large.driver_cpu_s + large.executors_cpu_s),
+        "memory_large_to_small": large.driver_mb / early.driver_mb,
+        "model_events_per_s": large.events / (large.driver_cpu_s + large.executors_cpu_s / CORES),
         "lineage_to_order": large.lineage_s / large.order_s,
         "incremental_late_to_early": late.incremental_s / early.incremental_s,
         "audit_to_order": audit_s / sum(one.order_s for one in backlogs),
@@ -114,12 +152,14 @@ def summary(backlogs: Sequence[Backlog], *, audit_s: float) -> dict[str, Any]:
 def tables(data: Mapping[str, Any]) -> list[Table]:
     """Formats the summary."""
     rows = [[f"{one['events']:,}", *(f"{value:,.1f}" for value in list(one.values())[1:])] for one in data["backlogs"]]
+    columns = ("events", "order s", "lineage s", "driver CPU s", "executors CPU s", "driver MB", "incremental audit s")
     ratios = [
+        ("Copying the same topics into Delta : lineage", f"{data['throughput_to_copy']:.2f}"),
         ("Lineage : ordering and delivering, for the large backlog", f"{data['lineage_to_order']:.2f}"),
         ("Incremental audit after the large backlog : before it", f"{data['incremental_late_to_early']:.2f}"),
         ("A full audit : ordering and delivering all backlogs", f"{data['audit_to_order']:.2f}"),
     ]
     return [
-        Table(title="Backlogs, in order", columns=("events", "order s", "lineage s", "incremental audit s"), rows=rows),
+        Table(title="Backlogs, in order", columns=columns, rows=rows),
         Table(title="Ratios of times", columns=("figure", "value"), rows=ratios),
     ]

@@ -87,7 +87,7 @@ class CutReader(_SimpleStreamReaderWrapper):
             self._initial = self._initial or self._coordinator().beginning().encode()
             return self._initial
 
-    def latestOffset(self, *_: object) -> dict[str, Any]:  # type: ignore[override]  # noqa: N802
+    def latestOffset(self, *_: object) -> dict[str, Any]:  # noqa: N802
         """Plans the next batch. Only Spark 4.2 and later pass its start, so the reader remembers the last end."""
         start = self._end or SourceMailbox(self._settings.folder).logged_end() or self.initialOffset()
         self._start, self._end = start, self._end_after(start)
