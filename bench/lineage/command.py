@@ -5,21 +5,20 @@ delivered, recorded and audited incrementally. Every command has its default set
 """
 
 import json
-import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from deltalake import DeltaTable
 
 from totalorder import Subscriber
+from totalorder.bench.lineage.usage import CommandUsage
 from totalorder.bench.outcome import Outcome, Request, Table
 from totalorder.bench.rates.deployment import DOMAIN, Deployment, deployed
-from totalorder.errors import Error
-from totalorder.bench.lineage.usage import CommandUsage
 from totalorder.config import make_settings
-from contextlib import closing
+from totalorder.errors import Error
 from totalorder.sinks.runner import SPARK
 from totalorder.sinks.session import end_session, start_delta_session
 from totalorder.streaming.driver.topic_admin import TopicAdmin
@@ -83,7 +82,10 @@ def _backlog(deployment: Deployment, events: int) -> Backlog:
     return Backlog(
         events=events,
         order_s=order_s,
-        lineage_s=lineage.seconds, driver_cpu_s=lineage.driver_cpu_s, executors_cpu_s=lineage.executors_cpu_s, driver_mb=lineage.driver_mb,
+        lineage_s=lineage.seconds,
+        driver_cpu_s=lineage.driver_cpu_s,
+        executors_cpu_s=lineage.executors_cpu_s,
+        driver_mb=lineage.driver_mb,
         incremental_s=_timed(deployment, "audit", "--incremental").seconds,
     )
 
@@ -104,7 +106,9 @@ def _timed(deployment: Deployment, *words: str) -> CommandUsage:
 
 def _ends(deployment: Deployment) -> dict[str, Mapping[int, int]]:
     """Returns the end offsets of the topics that the lineage job reads."""
-    settings = make_settings(domain=DOMAIN, bootstrap_servers=deployment.servers, topics=deployment.topics, checkpoint_dir="none")
+    settings = make_settings(
+        domain=DOMAIN, bootstrap_servers=deployment.servers, topics=deployment.topics, checkpoint_dir="none"
+    )
     own = settings.own_topics
     with closing(TopicAdmin(settings)) as admin:
         facts = admin.facts((*deployment.topics, own.cuts, own.stamps, own.grants, own.receipts))
@@ -113,7 +117,11 @@ def _ends(deployment: Deployment) -> dict[str, Mapping[int, int]]:
 
 def _copy(deployment: Deployment, begins: Mapping[str, Mapping[int, int]]) -> float:
     """Returns the time to start Spark and copy these topics from these offsets into one Delta table."""
-    options = {"kafka.bootstrap.servers": deployment.servers, "subscribe": ",".join(begins), "startingOffsets": json.dumps(begins)}
+    options = {
+        "kafka.bootstrap.servers": deployment.servers,
+        "subscribe": ",".join(begins),
+        "startingOffsets": json.dumps(begins),
+    }
     configure_logging("console")
     began = time.monotonic()
     spark = start_delta_session("copy", SPARK)

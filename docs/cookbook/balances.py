@@ -52,5 +52,7 @@ if __name__ == "__main__":
         parser.add_argument(name)
     given = parser.parse_args()
     session = SparkSession.builder.config("spark.sql.shuffle.partitions", 4).getOrCreate()
+    if session.version.startswith(("4.0.", "4.1.")):  # Their operator fails on larger batches with a recent pyarrow.
+        session.conf.set("spark.sql.execution.arrow.maxRecordsPerBatch", 1)
     writer = balances(session, given.source, given.servers).writeStream
     writer.format("console").option("checkpointLocation", given.checkpoint).start().awaitTermination()

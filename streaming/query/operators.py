@@ -37,6 +37,15 @@ def choose_operator(used: Operator | None) -> Operator:
     return "applyInPandasWithState"
 
 
+def operator_conf(operator: Operator) -> dict[str, str]:
+    """Returns the Spark settings that an operator needs.
+
+    applyInPandasWithState pads a group's state with a null for each further row in an Arrow batch. pyarrow 26 then
+    turns its integers into floats, on which pyspark 4.0 and 4.1 fail. So each of the few rows gets its own Arrow batch.
+    """
+    return {"spark.sql.execution.arrow.maxRecordsPerBatch": "1"} if operator == "applyInPandasWithState" else {}
+
+
 def with_state(shards: GroupedData, plan: ShardPlan, operator: Operator) -> DataFrame:
     """Runs the step for each shard and micro-batch."""
     if operator == "transformWithState":

@@ -17,7 +17,7 @@ from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.replay import EarlierOutput
-from totalorder.streaming.query.operators import with_state
+from totalorder.streaming.query.operators import operator_conf, with_state
 from totalorder.streaming.query.processor import FIGURES, ShardPlan
 from totalorder.streaming.query.progress import OBSERVED
 from totalorder.streaming.query.shard_keys import shard_keys
@@ -43,7 +43,7 @@ def start_query(
     is_link_slow: bool = False,
 ) -> StreamingQuery:
     """Starts the query on the control topic and the record's event topics. Later topics arrive through the mailbox."""
-    session.apply(spark, session.query_conf(settings))
+    session.apply(spark, session.query_conf(settings) | operator_conf(record.operator))
     warm(spark)
     source = SourceSettings.of(settings, str(handover.folder))
     rows = datasource.read(spark, source)
