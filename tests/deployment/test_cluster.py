@@ -138,6 +138,9 @@ def test_the_audits_hold_after_an_executor_is_killed_during_a_backlog(
 def test_the_ordered_delta_table_equals_a_reader_after_an_executor_and_the_driver_are_killed(domain, tmp_path):
     table, jars = tmp_path / "ordered", ",".join(map(str, jar_paths("spark")))
 
+    def reading():
+        return [pid for pid in cluster.executors() if procfs.started_by(pid, "pyspark.daemon")]
+
     def has_more_files():
         before = set(table.glob("*.parquet"))
         return lambda: set(table.glob("*.parquet")) - before
@@ -159,12 +162,12 @@ def test_the_ordered_delta_table_equals_a_reader_after_an_executor_and_the_drive
                 events += [{"g": event.g, "topic": event.topic, "value": event.value} for event in batch]
             with Program(*spark, *program) as job:
                 job.until("a task writes", has_more_files())
+                job.until("the task reads", reading)
                 if victim == "executor":
-                    # Only the executor with the task has started Python.
-                    (busy,) = (pid for pid in cluster.executors() if procfs.started_by(pid, "pyspark.daemon"))
-                    os.kill(busy, signal.SIGKILL)
+                    os.kill(reading()[0], signal.SIGKILL)
                     job.until("the query ends", lambda: not job.running)
                     assert job.wait() == 0
+                    assert any("Lost task" in line for line in job.lines)
         assert not (table / "_checkpoint/commits/1").exists()
         output_of(*spark, *program)
     assert DeltaTable(table).to_pyarrow_table(columns=list(events[0])).sort_by("g").to_pylist() == events
