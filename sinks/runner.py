@@ -60,8 +60,12 @@ _FORMER_DRIVER_S = 60.0
 _ADAPTIVE = "spark.sql.adaptive.enabled"
 SPARK = {
     "spark.driver.memory": "2g",
-    # Full JIT compilation pays off for batches this large (ADR 9).
-    "spark.driver.extraJavaOptions": "-XX:+UseParallelGC",
+    # Full JIT compilation pays off for the code that runs for each row. The high thresholds keep it away from the query
+    # planner, where it would take a fifth of the CPU time of a backlog.
+    "spark.driver.extraJavaOptions": (
+        "-XX:+UseParallelGC -XX:Tier4InvocationThreshold=100000 -XX:Tier4MinInvocationThreshold=12000 "
+        "-XX:Tier4CompileThreshold=300000 -XX:Tier4BackEdgeThreshold=400000"
+    ),
     "spark.sql.shuffle.partitions": "2",
     # Each commit queries the Delta log, and adaptive execution would split that small query into three jobs.
     _ADAPTIVE: "false",
