@@ -11,6 +11,7 @@ from pyspark import daemon
 from totalorder.sequencer import kernel
 from totalorder.streaming.query import operators  # noqa: F401 (with pandas, so that gc.freeze covers them)
 from totalorder.streaming.source.reading import pool
+from totalorder.streaming.spark.host import forget_zip_importers
 from totalorder.streaming.spark.log_forwarding import log_through_java
 
 _worker = daemon.worker
@@ -22,6 +23,7 @@ def worker(sock: socket.socket, authenticated: bool) -> int:
     A worker that the JVM disconnects exits without a traceback. Over TCP its final write is silently dropped, but on a
     Unix domain socket that write raises BrokenPipeError.
     """
+    forget_zip_importers()
     try:
         return int(_worker(sock, authenticated))
     except BrokenPipeError:

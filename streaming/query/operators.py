@@ -15,6 +15,7 @@ from totalorder.jars import pyspark_version
 from totalorder.spark_versions import spark_version
 from totalorder.streaming.checkpoint.domain_record import Operator
 from totalorder.streaming.query.processor import OUTPUT, ShardPlan, ShardStep
+from totalorder.streaming.spark.host import forget_zip_importers
 from totalorder.streaming.spark.worker_errors import limit_state_calls
 
 _LEAK_FIXED = (4, 2, 1)
@@ -54,6 +55,7 @@ def with_state(shards: GroupedData, plan: ShardPlan, operator: Operator) -> Data
 
     def run(key: Any, rows: Iterable[pd.DataFrame], state: GroupState) -> Iterator[pd.DataFrame]:
         yield step.run(int(key[0]), rows, GroupParts(state))
+        forget_zip_importers()  # A supplied session does not have the job's daemon, which does the same.
 
     return shards.applyInPandasWithState(run, OUTPUT, "hot binary, cold binary", "update", "NoTimeout")
 

@@ -4,8 +4,10 @@ import contextlib
 import os
 import pwd
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
+from zipimport import zipimporter
 
 from totalorder.errors import EnvironmentProblem, SettingsError
 from totalorder.jars import is_writable, private_cache, temporary_dir
@@ -76,6 +78,17 @@ def keep_kernels() -> None:
     if not is_writable(Path(__file__).parent) and not (usual.is_absolute() and is_writable(usual)):
         with contextlib.suppress(EnvironmentProblem, OSError):  # The kernels also work without a cache.
             os.environ.setdefault("NUMBA_CACHE_DIR", str(private_cache() / "numba"))
+
+
+def forget_zip_importers() -> None:
+    """Removes a worker's cached importers of zip files. Python recreates one cheaply if it needs it.
+
+    Before 4.2, pyspark invalidates the import caches for each task. Each subpackage of pyspark.zip has an importer, and
+    each of them would read the archive's whole directory again, which together takes up to a second.
+    """
+    for path, importer in list(sys.path_importer_cache.items()):
+        if isinstance(importer, zipimporter):
+            del sys.path_importer_cache[path]
 
 
 @contextlib.contextmanager

@@ -4,6 +4,8 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from importlib.util import find_spec
+from zipfile import ZipFile
 
 import pytest
 
@@ -33,6 +35,17 @@ def test_what_else_a_worker_does_passes_through(monkeypatch: pytest.MonkeyPatch,
     monkeypatch.setattr(daemon, "_worker", failing)
     with pytest.raises(RuntimeError, match="lost"):
         daemon.worker(sock, True)
+
+
+def test_a_task_starts_without_zip_importers_and_can_still_import(monkeypatch, sock, tmp_path):
+    with ZipFile(path := str(tmp_path / "modules.zip"), "w") as archive:
+        archive.writestr("zipped.py", "")
+    monkeypatch.syspath_prepend(path)
+    monkeypatch.setattr(daemon, "_worker", lambda *_: path in sys.path_importer_cache)
+    for _ in range(2):
+        assert find_spec("zipped") is not None
+        assert path in sys.path_importer_cache
+        assert daemon.worker(sock, True) == 0
 
 
 def test_pandas_is_imported_before_the_collector_is_frozen():
