@@ -13,10 +13,10 @@ def test_wrong_number_of_arguments_prints_the_usage(
     script: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.syspath_prepend(COOKBOOK)
-    monkeypatch.setattr("sys.argv", [script, "one"])
+    monkeypatch.setattr("sys.argv", [script])
     with pytest.raises(SystemExit) as done:
         runpy.run_path(str(COOKBOOK / script), run_name="__main__")
     assert done.value.code == 2
     usage, error = capsys.readouterr().err.splitlines()
     assert usage.startswith(f"usage: {script} [-h] ")
-    assert error.endswith("servers")
+    assert error.endswith("tables" if script == "audit_tables.py" else "servers")

@@ -67,7 +67,8 @@ def test_long_commands_group_their_flags_with_the_common_ones_first(helps):
 @pytest.mark.parametrize(("words", "former", "current"), RENAMED)
 def test_a_former_flag_works_and_is_hidden(contexts, helps, words, former, current):
     def parsed(*flags):
-        return contexts[words].command.make_context(words, [*flags, *(["name"] if " " in words else [])]).params
+        required = ["--source=a", "--to=b"] if words == "cdc verify" else ["name"] if " " in words else []
+        return contexts[words].command.make_context(words, [*flags, *required]).params
 
     assert parsed(former, "7") == parsed(current, "7") != parsed()
     assert current in helps[words]
