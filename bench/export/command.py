@@ -17,9 +17,10 @@ from kafka.admin import OffsetSpec
 
 from totalorder.bench.export import copiers
 from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import READY_TIMEOUT_S, Receiver, Worker, fill, publish_paced
+from totalorder.bench.live.load import READY_TIMEOUT_S, Receiver, fill, publish_paced
 from totalorder.bench.outcome import Outcome, Request, Size, Table
 from totalorder.bench.usage import cpu_seconds
+from totalorder.bench.worker import Worker
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python import clients
 from totalorder.subscriber import Reader
@@ -58,7 +59,7 @@ def run(request: Request) -> Outcome:
         fill(cluster.servers, TOPICS, keys * (plan.events // _KEYS))
         with cluster.sequencing(cluster.settings(_DOMAIN, starting_offsets="earliest")):
             with Worker(_read_backlog, cluster.servers, plan.events) as reader:
-                reader.hear("read the backlog", _TIMEOUT_S)
+                reader.receive("read the backlog", _TIMEOUT_S)
             data["backlog"] = _backlogs(cluster, plan.events, request)
             request.say(f"Measuring latency at {RATE} events/s, and a takeover")
             data |= _latencies(cluster, plan.seconds)

@@ -11,10 +11,11 @@ import numpy.typing as npt
 
 from totalorder.bench.figures.load import Arrival, publish_keys, receive_stamps
 from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import Receiver, Worker
+from totalorder.bench.live.load import Receiver
 from totalorder.bench.live.progress import BatchTimes
 from totalorder.bench.outcome import ProgressCallback
 from totalorder.bench.shards.command import topic_name
+from totalorder.bench.worker import Worker
 from totalorder.bench.workload import Workload
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python import clients as kafka_clients
@@ -155,7 +156,7 @@ class _Domain:
                 self._times.poll()
                 if time.monotonic() > deadline:
                     raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
-            offsets = self._published.add(topics, publisher.hear("publish", _CHECK_S))
+            offsets = self._published.add(topics, publisher.receive("publish", _CHECK_S))
         self._until_read(count)
         events, stamps = (after - was for after, was in zip(self._log_bytes(), before, strict=True))
         self._phases.append(_Phase(offsets, events, stamps))
@@ -163,7 +164,7 @@ class _Domain:
     def seen(self) -> list[Seen]:
         """Returns the results of each phase after the warm-up."""
         self._receiver.pipe.send("enough")
-        stamps = stamp_times(self._receiver.hear("receive stamps", _TIMEOUT_S), self._settings.domain)
+        stamps = stamp_times(self._receiver.receive("receive stamps", _TIMEOUT_S), self._settings.domain)
         return [
             summary(
                 self._published.times_of(phase.offsets),

@@ -22,9 +22,10 @@ from statistics import median
 from typing import Any
 
 from totalorder.bench.job.command import TOPICS, delays_between, percentiles_ms
-from totalorder.bench.live.load import READY_TIMEOUT_S, Floats, Worker, fill, publish_paced
+from totalorder.bench.live.load import READY_TIMEOUT_S, Floats, fill, publish_paced
 from totalorder.bench.live.progress import WHOLE, BatchTime, events_per_s, whole_batches
 from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
+from totalorder.bench.worker import Worker
 from totalorder.broker import LocalBroker
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.kafka_python import clients as kafka_clients

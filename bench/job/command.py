@@ -15,15 +15,7 @@ import numpy as np
 from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.bench.live.cluster import Cluster, copy_of
-from totalorder.bench.live.load import (
-    Floats,
-    Receiver,
-    Worker,
-    fill,
-    publish_paced,
-    receive_ordered,
-    receive_plain,
-)
+from totalorder.bench.live.load import Floats, Receiver, fill, publish_paced, receive_ordered, receive_plain
 from totalorder.bench.live.progress import (
     PARTS,
     WHOLE,
@@ -36,6 +28,7 @@ from totalorder.bench.live.progress import (
     whole_batches,
 )
 from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
+from totalorder.bench.worker import Worker
 from totalorder.config import Settings
 from totalorder.errors import Error
 

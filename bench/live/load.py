@@ -2,20 +2,18 @@
 
 import contextlib
 import gc
-import multiprocessing
 import random
-import signal
 import struct
 import time
 from array import array
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
-from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
+from totalorder.bench.worker import Worker
 from totalorder.errors import EnvironmentProblem, Error
 from totalorder.kafka.factory import Client
 from totalorder.subscriber import Subscriber
@@ -32,53 +30,6 @@ _AT_ONCE = 1_000
 """The maximum number of events per poll."""
 _END_S = 30.0
 _BACKLOG_S = 300.0
-_PROCESSES = multiprocessing.get_context("spawn")
-
-
-class Worker:
-    """Runs one function in a child process, which is killed at the end of the `with` block."""
-
-    def __init__(self, work: Callable[..., None], *arguments: object) -> None:
-        self.pipe, theirs = _PROCESSES.Pipe()
-        self._process = _PROCESSES.Process(target=_work, args=(theirs, work, arguments), daemon=True)
-        self._process.start()
-        theirs.close()
-        self.pid = self._process.pid
-
-    def hear(self, what: str, timeout_s: float) -> Any:
-        """Returns the worker's next message. Raises Error, naming the task `what`, if the worker exits or times out."""
-        try:
-            if self.pipe.poll(timeout_s):
-                return self.pipe.recv()
-        except (EOFError, ConnectionError):
-            raise Error(f"Worker process has exited (task: {what})", remedy="See its output above") from None
-        raise Error(f"Worker process did not respond within {timeout_s:g} s (task: {what})")
-
-    def ended(self, within_s: float) -> bool:
-        """Returns whether the process exits within `within_s` seconds. Raises Error if it failed."""
-        self._process.join(within_s)
-        if self._process.exitcode:
-            raise Error(f"Publisher process failed: exit code {self._process.exitcode}", remedy="See its output above")
-        return self._process.exitcode is not None
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.kill()
-        self.pipe.close()
-
-    def kill(self) -> None:
-        """Sends SIGKILL and waits for the process to exit."""
-        self._process.kill()
-        self._process.join()
-
-
-def _work(pipe: Connection, work: Callable[..., None], arguments: Sequence[object]) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and then kills this process.
-    work(pipe, *arguments)
 
 
 # --- publishing -------------------------------------------------------------------------------------------------------
@@ -160,7 +111,7 @@ class Receiver(Worker):
     def __init__(self, work: Callable[..., None], *arguments: object) -> None:
         super().__init__(work, *arguments)
         try:
-            self.hear("receive", READY_TIMEOUT_S)
+            self.receive("receive", READY_TIMEOUT_S)
         except BaseException:
             self.__exit__(None, None, None)
             raise
@@ -170,9 +121,9 @@ class Receiver(Worker):
 
         The worker keeps receiving, so this can be called again.
         """
-        with contextlib.suppress(ConnectionError):  # If the worker has exited, `hear` reports it.
+        with contextlib.suppress(ConnectionError):  # If the worker has exited, `receive` reports it.
             self.pipe.send((expected, timeout_s))
-        rows: Floats = self.hear("receive", timeout_s + _END_S)
+        rows: Floats = self.receive("receive", timeout_s + _END_S)
         return rows
 
 

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import product
 
 from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import Worker, fill
+from totalorder.bench.live.load import fill
 from totalorder.bench.live.progress import BatchTimes
 from totalorder.bench.live.stamps import Stamps, read_stamps
 from totalorder.bench.order.load import (
@@ -25,6 +25,7 @@ from totalorder.bench.order.load import (
 )
 from totalorder.bench.order.page import Judged, Variant, page, summary, tables
 from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, write_page
+from totalorder.bench.worker import Worker
 from totalorder.config import Settings
 from totalorder.errors import Error
 
@@ -149,7 +150,7 @@ class _Run:
                 times.poll()
                 if time.monotonic() > deadline:
                     raise Error("Publisher cannot keep up with the rate", remedy="Try again on an idle machine")
-            pairs: list[Pair] = publisher.hear("publish pairs", _CHECK_S)
+            pairs: list[Pair] = publisher.receive("publish pairs", _CHECK_S)
         return pairs
 
     def _stamps(self, times: BatchTimes, count: int) -> Stamps:

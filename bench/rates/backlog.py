@@ -9,13 +9,13 @@ import psutil
 from kafka import TopicPartition
 from kafka.admin import OffsetSpec
 
-from totalorder.bench.live.load import Worker
 from totalorder.bench.outcome import ProgressCallback
 from totalorder.bench.rates.deployment import Deployment
 from totalorder.bench.rates.plan import SPARSE_PARTITIONS, Plan
 from totalorder.bench.rates.producer import JavaProducer
 from totalorder.bench.rates.readers import SUBSCRIBING, Cost, Reading, read_backlog
 from totalorder.bench.usage import cpu_seconds, peak_mb
+from totalorder.bench.worker import Worker
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python.clients import admin
 
@@ -58,7 +58,7 @@ def _read(deployment: Deployment, reading: Reading) -> Cost:
         heard: int | Cost = 0
         while not isinstance(heard, Cost):
             try:
-                heard = worker.hear(f"{reading.id} has read {heard:,} of {reading.backlog:,} events", _STALL_S)
+                heard = worker.receive(f"{reading.id} has read {heard:,} of {reading.backlog:,} events", _STALL_S)
             finally:
                 deployment.processes.check()
     if not heard.is_complete:

@@ -9,10 +9,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import uvloop
 
+from totalorder.bench.worker import Worker
 from totalorder.errors import EnvironmentProblem, Error
 
 TIMEOUT_S = 120.0
@@ -20,39 +21,24 @@ TIMEOUT_S = 120.0
 
 Report = Callable[[Any], None]
 
-# Fifty relays start in a second or two if they are forked from a process that has imported everything.
-_CONTEXT = multiprocessing.get_context("forkserver")
 _OPEN_FILES = 4_096
 
 
-class Child:
-    """Runs `main(report, *arguments)` in another process, from entry to exit of the context."""
+class Child(Worker):
+    """A worker that runs the coroutine `main(report, *arguments)`."""
+
+    # Fifty relays start in a second or two if they are forked from a process that has imported everything.
+    context = multiprocessing.get_context("forkserver")
 
     def __init__(self, main: Callable[..., Awaitable[None]], *arguments: object) -> None:
-        _CONTEXT.set_forkserver_preload(["totalorder.bench.relay.servers"])
+        self.context.set_forkserver_preload(["totalorder.bench.relay.servers"])
         self._name = main.__name__
-        self._pipe, self._other_end = _CONTEXT.Pipe()
-        self._process = _CONTEXT.Process(target=_run, args=(self._other_end, main, arguments), daemon=True)
-
-    def __enter__(self) -> Self:
-        self._process.start()
-        self._other_end.close()
-        assert self._process.pid is not None
-        self.pid = self._process.pid
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._process.kill()
-        self._process.join()
-        self._pipe.close()
+        super().__init__(_run, main, arguments)
 
     async def result(self) -> Any:
         """Return the next value that the child reports."""
-        await until(self._pipe.poll, f"the process {self._name}")
-        try:
-            return self._pipe.recv()
-        except EOFError:
-            raise Error(f"A benchmark process failed: {self._name}", remedy="See its error above") from None
+        await until(self.pipe.poll, f"the process {self._name}")
+        return self.receive(self._name, 0)
 
 
 def _run(pipe: Connection, main: Callable[..., Awaitable[None]], arguments: tuple[object, ...]) -> None:

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import socket
 import time
 import urllib.request
 from collections import Counter
@@ -13,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from totalorder.bench.soak.usage import live_heap_mb, size_of, usage_of
-from totalorder.broker import HOST, LocalBroker
+from totalorder.broker import HOST, LocalBroker, free_port
 from totalorder.demo.processes import Process, Processes
 from totalorder.kafka.kafka_python import clients
 from totalorder.sequencer.wire.names import DomainTopics
@@ -44,11 +43,6 @@ class Load:
     def sample_s(self) -> float:
         """The interval between samples."""
         return min(30.0, max(2.0, self.minutes / 2))
-
-
-def _free_port() -> int:
-    with socket.create_server((HOST, 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 class Soak:
@@ -93,7 +87,7 @@ class Soak:
         )
         self._await_ready()
         self._say("Starting the lineage job, a relay and the subscribers …")
-        relay = f"{HOST}:{_free_port()}"
+        relay = f"{HOST}:{free_port()}"
         self._command("lineage", "lineage", f"--tables={folder}/tables", f"--interval-s={load.lineage_interval_s}")
         self._command(
             "relay", "relay", f"--listen={relay}", "--history-mb=1", "--client=confluent", f"--kafka={_WAIT}={_WAIT_MS}"
@@ -112,7 +106,7 @@ class Soak:
         self._processes.start("standby", "subscriber", arguments=billing, reopen_s=0, window_s=load.sample_s)
 
     def _command(self, name: str, *arguments: str) -> None:
-        self._ports[name] = _free_port()
+        self._ports[name] = free_port()
         common = ["-d", DOMAIN, "-b", self._broker.bootstrap_servers, f"--metrics-port={self._ports[name]}"]
         self._processes.start(name, "command", arguments=[*arguments, *common])
 

@@ -14,8 +14,9 @@ from typing import Any
 import numpy as np
 
 from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import Floats, Receiver, Worker, publish_paced, receive_ordered, receive_plain
+from totalorder.bench.live.load import Floats, Receiver, publish_paced, receive_ordered, receive_plain
 from totalorder.bench.outcome import Outcome, Request, Size, Table
+from totalorder.bench.worker import Worker
 from totalorder.errors import Error
 
 TOPICS = ("a", "b", "c", "d")

@@ -10,7 +10,7 @@ from statistics import median
 from typing import Any
 
 from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import READY_TIMEOUT_S, Worker, fill
+from totalorder.bench.live.load import READY_TIMEOUT_S, fill
 from totalorder.bench.live.progress import BatchTimes
 from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
 from totalorder.bench.subscriber.readers import (
@@ -23,6 +23,7 @@ from totalorder.bench.subscriber.readers import (
     read,
     subscribe,
 )
+from totalorder.bench.worker import Worker
 from totalorder.errors import Error
 
 LAYOUTS = {"even": ("a", "b", "c", "d"), "skewed": ("e", "f", "g", "h"), "faces": ("i", "j", "k", "l")}
@@ -94,7 +95,7 @@ def _measured(cluster: Cluster, plan: Plan, say: ProgressCallback) -> Found:
             ordered = [reader for reader in plan.readers_of(layout) if reader.is_ordered]
             ids = [_id(layout, reader, turn) for reader in ordered for turn in range(plan.rounds)]
             with Worker(subscribe, cluster.servers, topics, _DOMAIN, ids) as subscriber:
-                subscriber.hear("subscribe", READY_TIMEOUT_S)
+                subscriber.receive("subscribe", READY_TIMEOUT_S)
             say(f"Publishing {plan.events_of(layout):,} events, {layout}")
             fill(cluster.servers, _skewed(topics) if layout == "skewed" else topics, [None] * plan.events_of(layout))
         BatchTimes(query).until_read(sum(map(plan.events_of, plan.layouts)), _STAMPS_TIMEOUT_S)
@@ -109,7 +110,7 @@ def _by_turns(cluster: Cluster, layout: str, plan: Plan, say: ProgressCallback) 
             id_ = _id(layout, reader, turn)
             arguments = (reader, cluster.servers, LAYOUTS[layout], _DOMAIN, id_, (expected, plan.idle_s))
             with Worker(read, *arguments) as worker:
-                events, reading = worker.hear("read", _READ_TIMEOUT_S)
+                events, reading = worker.receive("read", _READ_TIMEOUT_S)
             if events != expected:
                 raise Error(f"Wrong event count: {reader.label} received {events} of {expected} ({layout})")
             say(f"{layout}, {reader.label}: {_rate(reading):,.0f} events per CPU second")

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 from kafka import TopicPartition
 
-from totalorder.bench.live.load import Worker
 from totalorder.bench.live.stamps import Stamps
 from totalorder.bench.order.command import GAPS_MS, TOPIC_ORDER, Plan, cases_of, drawn
 from totalorder.bench.order.load import CLOCKS_MS, COPIED, Case, Pair, Place, are_children_first, publish_pairs
 from totalorder.bench.order.page import Judged, Variant, page, summary, tables
 from totalorder.bench.outcome import Size
+from totalorder.bench.worker import Worker
 from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import Error
@@ -81,7 +81,7 @@ def test_pairs_are_published_as_their_cases_say(broker: LocalBroker, new_topic: 
         for first in (True, False)
     ]
     with Worker(publish_pairs, broker.bootstrap_servers, topics, 2, cases, 200) as publisher:
-        pairs: list[Pair] = publisher.hear("publish pairs", _BOUND_S)
+        pairs: list[Pair] = publisher.receive("publish pairs", _BOUND_S)
     records = _records(broker, topics)
     assert [pair.case for pair in pairs] == cases
     assert len(records) == 2 * len(pairs)

@@ -11,13 +11,14 @@ import numpy as np
 import pytest
 from kafka.record import MemoryRecords
 
-from totalorder.bench.live.load import Receiver, Worker
+from totalorder.bench.live.load import Receiver
 from totalorder.bench.outcome import Size
 from totalorder.bench.rates import backlog, ramp
 from totalorder.bench.rates.command import tables
 from totalorder.bench.rates.plan import WAYS, Plan
 from totalorder.bench.rates.producer import JavaProducer, Published
 from totalorder.bench.rates.readers import Cost, Reading, Tally, read_backlog, receive
+from totalorder.bench.worker import Worker
 from totalorder.errors import Error, SettingsError
 
 WRONG = [[0, 1, 2], [0, 1, 2, 2], [0, 0, 3, 3], [0, 1, 2, 3, 0], [0, 1, 2, 9]]
@@ -99,7 +100,7 @@ def test_the_producer_writes_the_described_load(broker, new_topic, compression, 
         producer.start(topics, 2, 1_000_000, 400)
         ramp.arrivals({"plain": plain}, producer.finish().events)
     with Worker(read_backlog, replace(reading, backlog=400)) as worker:
-        while not isinstance(cost := worker.hear("read", 300), Cost):
+        while not isinstance(cost := worker.receive("read", 300), Cost):
             assert cost <= 400
     assert cost.is_complete
     logs = [path for topic in topics for path in broker.data_dir.glob(f"*/{topic}-?/*.log")]

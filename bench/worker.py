@@ -1,0 +1,57 @@
+"""Runs a benchmark's function in a child process."""
+
+import multiprocessing
+import signal
+from collections.abc import Callable, Sequence
+from multiprocessing.connection import Connection
+from multiprocessing.context import ForkServerContext, SpawnContext
+from typing import Any, ClassVar, Self
+
+from totalorder.errors import Error
+
+
+class Worker:
+    """Runs `work(pipe, *arguments)` in a child process, which is killed at the end of the `with` block."""
+
+    context: ClassVar[SpawnContext | ForkServerContext] = multiprocessing.get_context("spawn")
+
+    def __init__(self, work: Callable[..., None], *arguments: object) -> None:
+        self.pipe, theirs = self.context.Pipe()
+        self._process = self.context.Process(target=_work, args=(theirs, work, arguments), daemon=True)
+        self._process.start()
+        theirs.close()
+        assert self._process.pid is not None
+        self.pid = self._process.pid
+
+    def receive(self, what: str, timeout_s: float) -> Any:
+        """Returns the worker's next message. Raises Error, naming the task `what`, if the worker exits or times out."""
+        try:
+            if self.pipe.poll(timeout_s):
+                return self.pipe.recv()
+        except (EOFError, ConnectionError):
+            raise Error(f"Worker process failed: {what}", remedy="See its output above") from None
+        raise Error(f"Worker process did not respond within {timeout_s:g} s: {what}")
+
+    def ended(self, within_s: float) -> bool:
+        """Returns whether the process exits within `within_s` seconds. Raises Error if it failed."""
+        self._process.join(within_s)
+        if self._process.exitcode:
+            raise Error(f"Worker process failed: exit code {self._process.exitcode}", remedy="See its output above")
+        return self._process.exitcode is not None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill()
+        self.pipe.close()
+
+    def kill(self) -> None:
+        """Sends SIGKILL and waits for the process to exit."""
+        self._process.kill()
+        self._process.join()
+
+
+def _work(pipe: Connection, work: Callable[..., None], arguments: Sequence[object]) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and then kills this process.
+    work(pipe, *arguments)
