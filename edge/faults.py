@@ -7,8 +7,9 @@ from pathlib import Path
 import msgspec
 
 from totalorder.edge.core.messages import Address
-from totalorder.edge.settings import check_range, parse_address
+from totalorder.edge.settings import check_range
 from totalorder.errors import SettingsError
+from totalorder.user_input import parse_address
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +30,7 @@ class Faults:
 
     def blocked(self) -> frozenset[Address]:
         """Return the addresses in `block`."""
-        return frozenset(parse_address("block", text) for text in self.block)
+        return frozenset(parse_address("block", text, min_port=1) for text in self.block)
 
 
 def read_faults(path: Path) -> Faults:

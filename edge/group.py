@@ -13,9 +13,9 @@ from totalorder.edge.core.messages import ROUND_S
 from totalorder.edge.faults import Faults
 from totalorder.edge.node import Node
 from totalorder.edge.port import UplinkRunner
-from totalorder.edge.settings import NodeSettings, check_member, check_name, check_range, format_address, parse_address
+from totalorder.edge.settings import NodeSettings, check_member, check_name, check_range
 from totalorder.errors import EventsLost, LimitExceeded, SettingsError
-from totalorder.user_input import user_path
+from totalorder.user_input import format_address, parse_address, user_path
 
 _REPLAY_BATCH = 256
 
@@ -75,8 +75,8 @@ class EdgeGroup:
             group=check_name("group name", name, 64),
             key=user_path(Path(key)).absolute() if isinstance(key, os.PathLike) else key,
             directory=user_path(Path(dir)).absolute(),
-            listen=parse_address("listen", listen, lowest_port=0),
-            join=[parse_address("join", seed) for seed in seeds],
+            listen=parse_address("listen", listen),
+            join=[parse_address("join", seed, min_port=1) for seed in seeds],
             member=MemberSettings(
                 name="" if member is None else check_member(member),
                 hold=int(check_range("hold", hold, 1, 100, whole=True)),

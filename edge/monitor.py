@@ -10,7 +10,8 @@ from totalorder.edge.core.member import Member
 from totalorder.edge.datagrams import DatagramCodec
 from totalorder.edge.directory import STATUS_VERSION
 from totalorder.edge.network import Network
-from totalorder.edge.settings import NodeSettings, format_address
+from totalorder.edge.settings import NodeSettings
+from totalorder.user_input import format_address
 
 LOG = logging.getLogger("totalorder.edge")
 

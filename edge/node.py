@@ -28,8 +28,9 @@ from totalorder.edge.keys import parse_keys, read_keys
 from totalorder.edge.monitor import LOG, Monitor
 from totalorder.edge.network import Network
 from totalorder.edge.port import UplinkRunner
-from totalorder.edge.settings import NodeSettings, format_address
+from totalorder.edge.settings import NodeSettings
 from totalorder.errors import Defect, Error, SettingsError, StateError, SubscriptionEnded
+from totalorder.user_input import format_address
 
 _Result = TypeVar("_Result")
 

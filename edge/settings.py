@@ -11,7 +11,6 @@ from totalorder.errors import SettingsError
 
 _NAME = re.compile(r"[A-Za-z0-9._-]+")
 _MEMBER = re.compile(r"[A-Za-z0-9._:-]{1,64}")
-_ADDRESS = re.compile(r"(?:\[([0-9A-Za-z:.%_-]+)\]|([A-Za-z0-9._-]+)):([0-9]{1,5})")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,19 +54,3 @@ def check_range(setting: str, value: object, low: int, high: int, *, whole: bool
     raise SettingsError(
         f"Invalid {setting}: {value!r:.80}", remedy=f"Use a {'whole ' * whole}number from {low:,} to {high:,}."
     )
-
-
-def parse_address(setting: str, text: object, *, lowest_port: int = 1) -> Address:
-    """Return the host and port in a text such as "saw:7470" or "[::1]:7470", or raise SettingsError."""
-    match = _ADDRESS.fullmatch(text.strip()) if isinstance(text, str) else None
-    if match is None or not lowest_port <= int(match[3]) <= 65535:
-        raise SettingsError(
-            f"Invalid {setting} address: {text!r:.80}", remedy="Write HOST:PORT, such as 10.0.0.5:7470 or [::1]:7470."
-        )
-    return match[1] or match[2], int(match[3])
-
-
-def format_address(address: Address) -> str:
-    """Return the text that `parse_address` reads."""
-    host, port = address
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,9 +1,12 @@
-"""Interprets text files as editors save them, and paths as people type them."""
+"""Interprets text files as editors save them, and paths and addresses as people type them."""
 
 import codecs
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from totalorder.errors import SettingsError
 
@@ -80,3 +83,27 @@ def expand_locations(kafka: Mapping[str, str]) -> dict[str, str]:
     """Applies `expand_home` to the Kafka client settings that name a file."""
     files = (".location", ".cafile", ".certfile", ".keyfile", ".crlfile")
     return {name: expand_home(value) if name.endswith(files) else value for name, value in kafka.items()}
+
+
+def parse_address(setting: str, text: object, default_port: int | None = None, *, min_port: int = 0) -> tuple[str, int]:
+    """Parses `HOST:PORT` or `[IPV6]:PORT`, and with `default_port` also `HOST`, or `PORT` on loopback.
+
+    Raises SettingsError, naming `setting`.
+    """
+    if isinstance(text, str):
+        address = f"127.0.0.1:{text}" if default_port and text.isdecimal() else text.strip()
+        with suppress(ValueError):
+            parts = urlsplit(f"//{address}")
+            host, port = parts.hostname or "", default_port if parts.port is None else parts.port
+            is_url = parts.path or parts.query or parts.username
+            if re.fullmatch(r"[\w.:%*-]+", host) and not is_url and port is not None and port >= min_port:
+                return host, port
+    raise SettingsError(
+        f"Invalid {setting} address: {text!r:.80}", remedy="Use HOST:PORT, such as 10.0.0.5:9000 or [::1]:9000"
+    )
+
+
+def format_address(address: tuple[str, int]) -> str:
+    """Returns `HOST:PORT`, with an IPv6 address in brackets."""
+    host, port = address
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -16,11 +16,12 @@ from typing import Any, Protocol
 
 from totalorder.errors import Error, SettingsError, WireError
 from totalorder.relay.mesh import wire
-from totalorder.relay.mesh.settings import format_address, split_address
+from totalorder.relay.mesh.settings import split_address
 from totalorder.relay.mesh.tls import TlsContexts, describe
 from totalorder.relay.overlay.messages import Message, Peer
 from totalorder.relay.server.sessions import send_progress
 from totalorder.relay.server.settings import is_loopback
+from totalorder.user_input import format_address
 
 WINDOW_BYTES = 64 * 1024
 """A link that has this much queued takes no more spans."""
@@ -78,7 +79,7 @@ def bind(host: str, port: int) -> socket.socket:
         listener = socket.create_server(address, family=family, backlog=1024)
     except OSError as error:
         raise SettingsError(
-            f"Cannot listen for peers on {format_address(host, port)}: {_reason(error)}",
+            f"Cannot listen for peers on {format_address((host, port))}: {_reason(error)}",
             remedy="Choose another address with --peer-listen",
         ) from None
     listener.setblocking(False)

@@ -9,7 +9,8 @@ import msgspec
 
 from totalorder.errors import SettingsError
 from totalorder.relay.overlay.messages import Address
-from totalorder.relay.server.settings import is_loopback, parse_address
+from totalorder.relay.server.settings import is_loopback
+from totalorder.user_input import format_address, parse_address
 
 DEFAULT_PEER_PORT = 8471
 
@@ -52,7 +53,7 @@ class MeshSettings:
         remote += [] if self.advertise is None else [("--peer-advertise", self.advertise)]
         for option, address in remote:
             if split_address(option, address)[1] == 0:
-                raise SettingsError(f"Invalid address for {option}: {address!r}", remedy="Use a port other than 0")
+                raise SettingsError(f"Invalid {option} address: {address!r}", remedy="Use a port other than 0")
         for option, address in [("--peer-listen", self.listen), *remote]:
             if self.cert is None and not is_loopback(split_address(option, address)[0]):
                 raise SettingsError(
@@ -72,15 +73,10 @@ def split_address(option: str, text: str) -> tuple[str, int]:
     """Returns the host and the port of a relay's peer address."""
     host, port = parse_address(option, text, DEFAULT_PEER_PORT)
     try:
-        msgspec.convert(format_address(host, port), Address)
+        msgspec.convert(format_address((host, port)), Address)
         host.encode("idna")
     except (msgspec.ValidationError, UnicodeError):
         raise SettingsError(
-            f"Invalid address for {option}: {text!r}", remedy="Use an ASCII host name or an IP address"
+            f"Invalid {option} address: {text!r}", remedy="Use an ASCII host name or an IP address"
         ) from None
     return host, port
-
-
-def format_address(host: str, port: int) -> str:
-    """Returns `HOST:PORT`, with an IPv6 address in brackets."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -12,13 +12,14 @@ from totalorder.relay.core.rings import Outcome
 from totalorder.relay.core.sources import SpanStore
 from totalorder.relay.core.spans import LiveSpan, Span
 from totalorder.relay.mesh.links import Links, bind
-from totalorder.relay.mesh.settings import MeshSettings, format_address, split_address
+from totalorder.relay.mesh.settings import MeshSettings, split_address
 from totalorder.relay.mesh.tls import load_contexts
 from totalorder.relay.overlay.messages import Message, Peer
 from totalorder.relay.overlay.node import OverlayNode
 from totalorder.relay.overlay.tuning import Tuning
 from totalorder.relay.server.feed import Feed
 from totalorder.relay.server.root import RootReader
+from totalorder.user_input import format_address
 
 _LOG = logging.getLogger("totalorder.relay.mesh")
 _LEVELS = {
@@ -54,9 +55,9 @@ class MeshSource:
         order = f"{origin.domain}/{origin.log}"
         host, port = split_address("--peer-listen", settings.listen)
         listener = bind(host, port)
-        address = format_address(host, listener.getsockname()[1])
+        address = format_address((host, listener.getsockname()[1]))
         if settings.advertise is not None:
-            address = format_address(*split_address("--peer-advertise", settings.advertise))
+            address = format_address(split_address("--peer-advertise", settings.advertise))
         self.peer = Peer(settings.replaces or secrets.token_hex(16), address, time.time_ns() // 1000)
         """This relay's id and address."""
         self._store = store
@@ -65,7 +66,7 @@ class MeshSource:
         self._node = OverlayNode(
             self.peer,
             order=order,
-            seeds=[format_address(*split_address("--join", seed)) for seed in settings.join],
+            seeds=[format_address(split_address("--join", seed)) for seed in settings.join],
             store=store,
             host=self,
             now=time.monotonic(),

@@ -4,7 +4,6 @@ import ipaddress
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from totalorder.errors import SettingsError
 from totalorder.relay.core.spans import WHOLE_DOMAIN
@@ -93,16 +92,3 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host.lower() == "localhost"
-
-
-def parse_address(option: str, text: str, default_port: int = DEFAULT_PORT) -> tuple[str, int]:
-    """Parse `HOST:PORT`, `[IPV6]:PORT`, `HOST`, or `PORT` on loopback."""
-    try:
-        parts = urlsplit(f"//127.0.0.1:{text}" if text.isdecimal() else f"//{text}")
-        if parts.hostname and not (parts.path or parts.query or parts.username):
-            return parts.hostname, default_port if parts.port is None else parts.port
-    except ValueError:
-        pass
-    raise SettingsError(
-        f"Invalid address for {option}: {text!r}", remedy=f"Use HOST:PORT, such as 127.0.0.1:{default_port}"
-    )

@@ -139,7 +139,8 @@ def run(
     from totalorder.relay.mesh.source import MeshSource
     from totalorder.relay.server.process import run_relay
     from totalorder.relay.server.relay import Relay
-    from totalorder.relay.server.settings import RelaySettings, parse_address
+    from totalorder.relay.server.settings import DEFAULT_PORT, RelaySettings
+    from totalorder.user_input import parse_address
 
     if not upstream and (where is not None or upstream_token_file or upstream_ca):
         raise SettingsError(
@@ -155,7 +156,7 @@ def run(
         )
     if upstream and peer_listen is not None:
         raise SettingsError("A leaf relay cannot be part of a mesh", remedy="Use either --upstream or --peer-listen")
-    host, port = parse_address("--listen", listen)
+    host, port = parse_address("--listen", listen, DEFAULT_PORT)
     settings = RelaySettings(
         host=host,
         port=port,

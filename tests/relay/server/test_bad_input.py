@@ -10,7 +10,8 @@ from waiting import wait_until
 from totalorder.errors import SettingsError
 from totalorder.relay import RelayReader
 from totalorder.relay.core.frames import MAX_REQUEST_BYTES
-from totalorder.relay.server.settings import RelaySettings, parse_address
+from totalorder.relay.server.settings import DEFAULT_PORT, RelaySettings
+from totalorder.user_input import parse_address
 
 ORDERS = {"topics": ["orders"]}
 UPGRADE = (
@@ -176,13 +177,13 @@ def test_invalid_settings(settings, message):
 
 
 def test_addresses(start_relay):
-    assert [parse_address("--listen", text) for text in ("9000", "[::1]:1", "relay")] == [
+    assert [parse_address("--listen", text, DEFAULT_PORT) for text in ("9000", "[::1]:1", "relay")] == [
         ("127.0.0.1", 9000),
         ("::1", 1),
         ("relay", 8470),
     ]
     for text in ("", ":80", "a:b", "a:70000", "http://a:1"):
-        with pytest.raises(SettingsError, match="Invalid address"):
-            parse_address("--listen", text)
+        with pytest.raises(SettingsError, match="Invalid --listen address"):
+            parse_address("--listen", text, DEFAULT_PORT)
     with pytest.raises(SettingsError, match=r"Cannot listen on .* already in use"):
         start_relay(port=start_relay().port)
