@@ -80,14 +80,14 @@ class Request:
 
     Attributes:
         size: How much to measure.
-        say: The progress callback.
+        on_progress: The progress callback.
         out: The directory for plots and data, which is created when first needed.
         beside: The Python of another installation, for benchmarks that can compare with one.
         flags: The flags that only this benchmark has, as far as they were given.
     """
 
     size: Size
-    say: ProgressCallback
+    on_progress: ProgressCallback
     out: Path
     beside: Path | None = None
     flags: Mapping[str, Any] = field(default_factory=dict)

@@ -240,8 +240,8 @@ class Node:
             self._next_round()
             waited, confirmed = member.state.round - start, member.confirm()
             # A member that has just started may not have heard its peers yet.
-            patience = _LINGER_ROUNDS if member.membership.live() else _LINGER_ROUNDS // 4
-            spreading = not confirmed and member.membership.contacts() and waited < patience
+            max_rounds = _LINGER_ROUNDS if member.membership.live() else _LINGER_ROUNDS // 4
+            spreading = not confirmed and member.membership.contacts() and waited < max_rounds
             uplinking = self._uplink_thread and self._uplink_thread.is_alive() and waited < _UPLINK_STOP_ROUNDS
             if not spreading and not uplinking:
                 break

@@ -35,10 +35,10 @@ def installed() -> Path:
     return program
 
 
-def verdict(told: str) -> tuple[int, str]:
+def verdict(output: str) -> tuple[int, str]:
     """Returns the exit code and the report for pip-audit's JSON output."""
     try:
-        packages = json.loads(told)["dependencies"]
+        packages = json.loads(output)["dependencies"]
     except (ValueError, KeyError, TypeError):
         return 2, "audit-deps: the advisory database is unreachable, so nothing was audited"
     skipped = [package["name"] for package in packages if "skip_reason" in package]

@@ -259,12 +259,12 @@ class Tree:
 
     def _run(self, stage: Stage, limit_s: float) -> str:
         """Runs a stage and returns the failing test, or "" if all pass."""
-        told, tells = _FORKS.Pipe(duplex=False)
-        self._process = _FORKS.Process(target=_test, args=(self._root, stage, self._output, tells))
+        receiver, sender = _FORKS.Pipe(duplex=False)
+        self._process = _FORKS.Process(target=_test, args=(self._root, stage, self._output, sender))
         self._process.start()
-        tells.close()
-        in_time = told.poll(limit_s)
-        code = _code(told) if in_time else None
+        sender.close()
+        in_time = receiver.poll(limit_s)
+        code = _code(receiver) if in_time else None
         self._process.join(_END_S if in_time else 0)
         self._kill()
         if self._is_over:
@@ -293,15 +293,15 @@ class Tree:
             self._process.kill()
 
 
-def _code(told: Connection) -> int | None:
+def _code(receiver: Connection) -> int | None:
     """Returns the exit code that a test run sent, or None if it died before sending one."""
     try:
-        return int(told.recv())
+        return int(receiver.recv())
     except EOFError:
         return None
 
 
-def _test(root: Path, stage: Stage, output: Path, tells: Connection) -> None:
+def _test(root: Path, stage: Stage, output: Path, sender: Connection) -> None:
     """Runs a stage in a copy of the repository, as a child process, and sends pytest's exit code over the pipe."""
     os.setsid()
     with output.open("w") as file:
@@ -314,7 +314,7 @@ def _test(root: Path, stage: Stage, output: Path, tells: Connection) -> None:
     sys.dont_write_bytecode = False  # Otherwise every run recompiles all tests.
     found = importlib.util.find_spec("totalorder.sequencer.engine")
     if found is None or not Path(found.origin or "").resolve().is_relative_to(root.resolve()):
-        tells.send(_FOREIGN)
+        sender.send(_FOREIGN)
         return
 
     import pytest
@@ -322,7 +322,7 @@ def _test(root: Path, stage: Stage, output: Path, tells: Connection) -> None:
 
     settings.register_profile("mutants", deadline=None, database=None, phases=[Phase.explicit, Phase.generate])
     options = "-x -q --no-header --tb=no -p no:cacheprovider --hypothesis-seed=0 --hypothesis-profile=mutants"
-    tells.send(int(pytest.main([*stage, *options.split()])))
+    sender.send(int(pytest.main([*stage, *options.split()])))
 
 
 def _killer(output: str) -> str:

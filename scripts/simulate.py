@@ -31,16 +31,16 @@ def main(arguments: list[str] | None = None) -> int:
     """Runs the simulations and returns the exit code."""
     options = _parsed(arguments)
     cases = [Case(seed, options.steps, options.without) for seed in range(options.first, options.first + options.seeds)]
-    began = told = time.monotonic()
+    began = reported_at = time.monotonic()
     done: list[Outcome] = []
     with _outcomes(cases, options.jobs) as outcomes:
         for outcome in outcomes:
             done.append(outcome)
             if outcome.failure:
                 break
-            if time.monotonic() - told >= _REPORT_S:
-                told = time.monotonic()
-                print(_progress(done, len(cases), told - began), flush=True)
+            if time.monotonic() - reported_at >= _REPORT_S:
+                reported_at = time.monotonic()
+                print(_progress(done, len(cases), reported_at - began), flush=True)
     if done[-1].failure:
         return _fail(done[-1])
     print(_progress(done, len(cases), time.monotonic() - began))

@@ -129,9 +129,11 @@ def step(
     claims = {row: claim for row, value in batch.control.items() if (claim := claim_in(value)) is not None}
     asked_at = None
     if claimed_at is not None:
-        behind = {int(batch.offset[row]): claim for row, claim in claims.items() if batch.offset[row] > claimed_at}
-        _require_undisputed(state.cold.config, behind.values())
-        asked_at = max((at for at, claim in behind.items() if _is_own(claim, state.cold.config)), default=None)
+        later_claims = {
+            int(batch.offset[row]): claim for row, claim in claims.items() if batch.offset[row] > claimed_at
+        }
+        _require_undisputed(state.cold.config, later_claims.values())
+        asked_at = max((at for at, claim in later_claims.items() if _is_own(claim, state.cold.config)), default=None)
     batch = batch.without(list(claims))
     late = _late(state.cold, batch)
     batch = batch.without(late)
@@ -214,8 +216,8 @@ class _Run:
         shown = batch.topic >= 0
         for at in np.flatnonzero(np.isin(self.in_pi, list(retired))).tolist():
             code = [topic == retired[int(self.in_pi[at])] for topic in batch.kafka_topics]
-            behind = self.in_pi[at:]
-            shown[behind] &= ~np.array(code)[batch.kafka_topic[behind]]
+            later_rows = self.in_pi[at:]
+            shown[later_rows] &= ~np.array(code)[batch.kafka_topic[later_rows]]
         return [batch.topics[code] for code in np.unique(batch.topic[shown]).tolist()]
 
     def _in_pi(self) -> Ints:

@@ -50,8 +50,8 @@ _DELETED_REMEDY = (
 )
 
 
-def require_all(domain: str, bounds: Mapping[int, tuple[int, int]], *, behind: SnapshotMark | None = None) -> None:
-    """Raises StateError if a stamps partition may be missing batches written after the snapshot `behind`.
+def require_all(domain: str, bounds: Mapping[int, tuple[int, int]], *, after: SnapshotMark | None = None) -> None:
+    """Raises StateError if a stamps partition may be missing batches written after the snapshot `after`.
 
     Without a snapshot, all batches are required. `bounds` holds each partition's current start and end offsets.
 
@@ -62,7 +62,7 @@ def require_all(domain: str, bounds: Mapping[int, tuple[int, int]], *, behind: S
     only claims arrived between the snapshot request and the snapshot, its batch lies further back, so the reader may
     see nothing but stale duplicates.
     """
-    firsts = dict(enumerate(behind.stamps_ends or behind.stamps_begins)) if behind else {}
+    firsts = dict(enumerate(after.stamps_ends or after.stamps_begins)) if after else {}
     for partition, (begin, end) in bounds.items():
         first = firsts.get(partition, 0)  # a partition created by a later split is needed from offset 0
         if begin > first:
@@ -86,11 +86,11 @@ class StampsLog:
     from a replaced job, and raises Contradiction if one batch has two different contents.
     """
 
-    def __init__(self, domain: str, partitions: int, *, behind: Snapshot | None = None) -> None:
-        """Starts after the snapshot `behind`. Earlier batches are skipped, and its own batch must match its digests."""
-        numbers, states = range(partitions), behind.states if behind else ()
+    def __init__(self, domain: str, partitions: int, *, after: Snapshot | None = None) -> None:
+        """Starts after the snapshot `after`. Earlier batches are skipped, and its own batch must match its digests."""
+        numbers, states = range(partitions), after.states if after else ()
         digests = {part: digest for state in states for part, digest in state.hot.digests.items()}
-        last = behind.mark.batch if behind else 0
+        last = after.mark.batch if after else 0
         self._assemblers = [StampsAssembler(domain=domain, partition=number) for number in numbers]
         self._chains = [Chain(domain, number, batch=last, digest=digests.get(number, "")) for number in numbers]
         self._waiting: list[deque[StampedBatch]] = [deque() for _ in numbers]

@@ -200,8 +200,8 @@ class SnapshotAssembler:
             content = _unpacked(packed)
             if _digest_of(content) != digest:
                 raise self._error(f"the state of shard {shard} does not match its digest")
-            told = content, MAX_JSON_UNITS + _UNITS_A_BYTE * len(packed)
-            if found.setdefault(shard, told)[0] != content:
+            content_and_limit = content, MAX_JSON_UNITS + _UNITS_A_BYTE * len(packed)
+            if found.setdefault(shard, content_and_limit)[0] != content:
                 raise StateError(
                     f"Conflicting snapshot: {self._name} has two different states for shard {shard}", remedy=_FOREIGN
                 )

@@ -228,9 +228,15 @@ class _Recovery:
         topics: TopicAdmin,
         own: Mapping[str, TopicFacts],
         store: FileStore,
-        say: Callable[[str], None],
+        on_progress: Callable[[str], None],
     ) -> None:
-        self._settings, self._topics, self._own, self._store, self._say = settings, topics, own, store, say
+        self._settings, self._topics, self._own, self._store, self._on_progress = (
+            settings,
+            topics,
+            own,
+            store,
+            on_progress,
+        )
         self._wanted, self._keys = wanted, keys
 
     def run(self, *, check: bool, settle_s: float) -> Report:
@@ -240,8 +246,10 @@ class _Recovery:
         record = self._record(max([FIRST_INCARNATION, *known]) + 1)
         if not check:
             record = replace(record, claim=claims.hold(settings, record).offset)
-            self._say(f"claimed incarnation {record.incarnation} of domain {settings.domain}")
-        ranges = log_reader.written_ranges(settings) if check else log_reader.settle(settings, settle_s, self._say)
+            self._on_progress(f"claimed incarnation {record.incarnation} of domain {settings.domain}")
+        ranges = (
+            log_reader.written_ranges(settings) if check else log_reader.settle(settings, settle_s, self._on_progress)
+        )
         newest = log_reader.newest_cuts(settings, ranges)
         marks = log_reader.marks(settings, _MAX_SNAPSHOTS) if settings.own_topics.state in self._own else []
         if not marks:
@@ -251,7 +259,7 @@ class _Recovery:
             made, log, snapshot = self._replay_history(stack, ranges, marks, first.owner if first else record.identity)
             answered = log_reader.answers_since(settings, ranges, made.batch)
             self._require_same_topics(answered.topic_by)
-            repair = LastBatchRepair(settings, self._topics, made, answered, self._say)
+            repair = LastBatchRepair(settings, self._topics, made, answered, self._on_progress)
             last = repair.last(log, self._newest(newest, ranges, made, snapshot))
             self._require_selected(last.cut, made)
             begin = checkpoint_writer.beginning(settings, made, last)
@@ -295,7 +303,7 @@ class _Recovery:
             except BrokerUnavailable:
                 raise
             except Error as error:
-                self._say(f"skipping the snapshot of batch {mark.batch:,}: {error.what}")
+                self._on_progress(f"skipping the snapshot of batch {mark.batch:,}: {error.what}")
                 refused = refused or error
         try:
             return self._from_the_first(control, ranges, identity)
@@ -309,11 +317,11 @@ class _Recovery:
     ) -> tuple[Recovery, StampsLog, Snapshot]:
         settings, names = self._settings, self._settings.own_topics
         snapshot = log_reader.snapshot(settings, mark)
-        self._say(f"starting from the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
+        self._on_progress(f"starting from the snapshot of batch {mark.batch:,}, cut {mark.cut:,}")
         (control_offset,) = (offset for source, offset in mark.ends.items() if source.topic == names.control)
         made = Recovery.after_snapshot(snapshot, self._config(""), control(control_offset), self._keys)
-        log = StampsLog(settings.domain, settings.stamps_partitions, behind=snapshot)
-        require_all(settings.domain, self._stamps_in(ranges), behind=mark)
+        log = StampsLog(settings.domain, settings.stamps_partitions, after=snapshot)
+        require_all(settings.domain, self._stamps_in(ranges), after=mark)
         self._absorb(made, log, log_reader.ranges_after(ranges, mark, names.stamps))
         return made, log, snapshot
 
@@ -343,7 +351,7 @@ class _Recovery:
             made.absorb(batch)
             if time.monotonic() > reported_s + _REPORT_EVERY_S:
                 reported_s = time.monotonic()
-                self._say(f"replayed batch {made.batch:,}, global sequence number {batch[0].g:,}")
+                self._on_progress(f"replayed batch {made.batch:,}, global sequence number {batch[0].g:,}")
 
     def _config(self, identity: str) -> EngineConfig:
         return EngineConfig(identity=identity, **{name: getattr(self._wanted, name) for name in FIXED})
@@ -362,7 +370,7 @@ class _Recovery:
             self._require_cuts(found)
             return found
         own = cut_of(snapshot.mark)
-        found = found or log_reader.newest_cuts(self._settings, ranges, behind=own)
+        found = found or log_reader.newest_cuts(self._settings, ranges, after=own)
         if made.last or found[-1].cut != own.cut:
             return found
         if not any(_ends(own) == _ends(cut) for cut in found):

@@ -413,7 +413,7 @@ class Sequencer:
         for step in (
             self._stop_query,
             self._runner.remove_mailbox,
-            self._batches.say,
+            self._batches.flush,
             self._close_guard,
             self._stop_spark,
             self._close_topics,

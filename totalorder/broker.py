@@ -229,8 +229,8 @@ class LocalBroker:
         except (OSError, Error):
             return ""
         full = [f"The disk under {self.data_dir} is full: {free / 1e6:,.1f} MB are free."] if free < _FULL_BYTES else []
-        said = [line for line in log if not _SETTING.match(line)]
-        return "\n".join([*said[-lines:], *full])
+        messages = [line for line in log if not _SETTING.match(line)]
+        return "\n".join([*messages[-lines:], *full])
 
     # --- steps --------------------------------------------------------------------------------------------------------
 

@@ -11,9 +11,9 @@ MAX_SILENCE_S = 30.0
 
 
 @contextmanager
-def when_long(say: Callable[[], object]) -> Iterator[None]:
-    """Calls `say` once, from another thread, if the block takes longer than `LONG_S`."""
-    timer = Timer(LONG_S, say)
+def when_long(notify: Callable[[], object]) -> Iterator[None]:
+    """Calls `notify` once, from another thread, if the block takes longer than `LONG_S`."""
+    timer = Timer(LONG_S, notify)
     timer.daemon = True
     timer.start()
     try:
@@ -23,14 +23,14 @@ def when_long(say: Callable[[], object]) -> Iterator[None]:
 
 
 @contextmanager
-def while_long(say: Callable[[], object]) -> Iterator[None]:
-    """Calls `say` from another thread at increasing intervals until the block ends."""
+def while_long(notify: Callable[[], object]) -> Iterator[None]:
+    """Calls `notify` from another thread at increasing intervals until the block ends."""
     over = Event()
 
     def keep_saying() -> None:
         pause_s = LONG_S
         while not over.wait(pause_s):
-            say()
+            notify()
             pause_s = min(2 * pause_s, MAX_SILENCE_S)
 
     thread = Thread(target=keep_saying, daemon=True)

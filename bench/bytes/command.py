@@ -75,7 +75,7 @@ def run(request: Request) -> Outcome:
     with LocalBroker() as broker:
         for shape in SHAPES:
             for m in (2, 1):
-                request.say(f"shape {shape}, m = {m}: {plan.subscribers:,} subscribers, {plan.events:,} events")
+                request.on_progress(f"shape {shape}, m = {m}: {plan.subscribers:,} subscribers, {plan.events:,} events")
                 found[shape, m] = measure(Workload(topics=TOPICS, shape=shape), m, plan, broker.bootstrap_servers)
     costs = {shape: _delivery(request, shape, plan.subscribers) for shape in SHAPES}
     data = {str(shape): _json(found[shape, 2], found[shape, 1], costs[shape]) for shape in SHAPES}
@@ -148,7 +148,7 @@ def encoded(stamps: Iterable[StampedBatch]) -> list[tuple[int, WireRecord]]:
 
 def _delivery(request: Request, shape: float, subscribers: int) -> DeliveryCost:
     batches, readers = request.size.pick(smoke=(1, 1), quick=(4, 5), full=(8, 20))
-    request.say(f"shape {shape}: measuring the delivery cost of {readers} subscribers")
+    request.on_progress(f"shape {shape}: measuring the delivery cost of {readers} subscribers")
     workload = Workload(topics=TOPICS, shape=shape)
     return delivery_cost(workload, subscribers=subscribers, size=STEADY_BATCH, batches=batches, readers=readers)
 

@@ -64,19 +64,19 @@ def run(request: Request) -> Outcome:
     """Measures the assembler alone, and then the backlog, latency and memory with a real connector."""
     find_programs()
     plan, data = Plan.of(request.size), dict[str, Any]()
-    data["assembler_rows_per_cpu_s"] = _assembler_rates(plan.transactions, request.say)
-    request.say("Starting Kafka, PostgreSQL, and Kafka Connect with Debezium")
+    data["assembler_rows_per_cpu_s"] = _assembler_rates(plan.transactions, request.on_progress)
+    request.on_progress("Starting Kafka, PostgreSQL, and Kafka Connect with Debezium")
     with LocalBroker() as broker, deployed(broker.bootstrap_servers, "shop", settings=_CONNECTOR) as shop:
-        _write_backlog(shop, plan.transactions, request.say)
-        data["transactions_per_s"] = _backlog(shop, plan.transactions, request.say)
-        data["latency"] = _latency(shop, plan.seconds, request.say)
+        _write_backlog(shop, plan.transactions, request.on_progress)
+        data["transactions_per_s"] = _backlog(shop, plan.transactions, request.on_progress)
+        data["latency"] = _latency(shop, plan.seconds, request.on_progress)
         shop.connect.kill()
-        data["peak_mb"] = _peak_mb(shop, plan.large_rows, request.say)
+        data["peak_mb"] = _peak_mb(shop, plan.large_rows, request.on_progress)
     data |= {"transactions": plan.transactions, "rate": RATE, "seconds": plan.seconds, "large_rows": plan.large_rows}
     return Outcome(data=data, tables=tables(data))
 
 
-def _assembler_rates(transactions: int, say: ProgressCallback) -> dict[str, float]:
+def _assembler_rates(transactions: int, on_progress: ProgressCallback) -> dict[str, float]:
     cases = {
         "4 rows": (transactions, 4, False),
         "4 rows, with schemas": (transactions, 4, True),
@@ -84,7 +84,7 @@ def _assembler_rates(transactions: int, say: ProgressCallback) -> dict[str, floa
     }
     trials = [[assembler.rows_per_cpu_second(n, rows, schemas=s) for n, rows, s in cases.values()] for _ in range(3)]
     rates: dict[str, float] = dict(zip(cases, np.median(trials, axis=0).tolist(), strict=True))
-    say("Assembler, rows per CPU second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
+    on_progress("Assembler, rows per CPU second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
     return rates
 
 
@@ -92,7 +92,7 @@ def _database(number: int) -> str:
     return f"baseline_{number}"
 
 
-def _write_backlog(shop: Deployment, transactions: int, say: ProgressCallback) -> None:
+def _write_backlog(shop: Deployment, transactions: int, on_progress: ProgressCallback) -> None:
     """Runs pgbench while the connector is suspended and before the job starts, so that it has the whole machine."""
     postgres = shop.postgres
     postgres.create(SOURCE, "CREATE TABLE large (id int PRIMARY KEY, n int, note text)")
@@ -105,13 +105,13 @@ def _write_backlog(shop: Deployment, transactions: int, say: ProgressCallback) -
     shop.until(lambda: postgres.sql(SOURCE, streaming), "Starting the connector")
     assert shop.connect.process is not None
     worker = psutil.Process(shop.connect.process.pid)
-    say(f"Writing {transactions:,} transactions with pgbench")
+    on_progress(f"Writing {transactions:,} transactions with pgbench")
     worker.suspend()
     try:
         postgres.finish(postgres.start_pgbench(SOURCE, "-n", "-c", _CLIENTS, "-t", transactions // _CLIENTS))
     finally:
         worker.resume()
-    say("Starting the sequencer job, and waiting until it has stamped them")
+    on_progress("Starting the sequencer job, and waiting until it has stamped them")
     shop.start_job(topics, trigger_ms=_TRIGGER_MS)
     for _ in batches(shop, "stamped", transactions):
         pass
@@ -135,19 +135,19 @@ def _rate(shop: Deployment, database: str, started: float | None = None) -> floa
     return float(len(times) / (times.max() - (started or times.min())))
 
 
-def _backlog(shop: Deployment, transactions: int, say: ProgressCallback) -> dict[str, float]:
-    say("Applying the backlog")
+def _backlog(shop: Deployment, transactions: int, on_progress: ProgressCallback) -> dict[str, float]:
+    on_progress("Applying the backlog")
     with _applying(shop) as (_, started):
         shop.until_equal(_COUNT, _REPLICA)
     rates = {"pgbench": _rate(shop, SOURCE), "cdc apply": _rate(shop, _REPLICA, started)}
     for number, (name, shares_commits) in enumerate(_BASELINES.items()):
         started = apply_row_by_row(shop, _database(number), transactions, shares_commits=shares_commits)
         rates[name] = _rate(shop, _database(number), started)
-    say("Transactions per second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
+    on_progress("Transactions per second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
     return rates
 
 
-def _latency(shop: Deployment, seconds: int, say: ProgressCallback) -> dict[str, dict[str, float]]:
+def _latency(shop: Deployment, seconds: int, on_progress: ProgressCallback) -> dict[str, dict[str, float]]:
     postgres, polls = shop.postgres, records(shop.servers, [f"{shop.name}.transaction"])
     received: dict[str, float] = {}
 
@@ -175,7 +175,7 @@ def _latency(shop: Deployment, seconds: int, say: ProgressCallback) -> dict[str,
     for name, times in ends.items():
         p50, p99 = np.percentile((np.array(times) - [row[0] for row in source]) * 1000, (50, 99)).tolist()
         latency[name] = {"p50_ms": p50, "p99_ms": p99}
-        say(f"Latency of {name}: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
+        on_progress(f"Latency of {name}: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
     return latency
 
 
@@ -190,11 +190,11 @@ def _publish_large(shop: Deployment, rows: int) -> None:
         raise Error(f"Timed out after {TIMEOUT_S:g} s: the broker has not accepted the large transaction")
 
 
-def _peak_mb(shop: Deployment, rows: int, say: ProgressCallback) -> float:
+def _peak_mb(shop: Deployment, rows: int, on_progress: ProgressCallback) -> float:
     """Samples the applier's resident memory five times a second."""
-    say(f"Publishing one transaction of {rows:,} rows")
+    on_progress(f"Publishing one transaction of {rows:,} rows")
     _publish_large(shop, rows)
-    say("Applying it")
+    on_progress("Applying it")
     samples = []
     with _applying(shop) as (applier, _), shop.postgres.connect(_REPLICA) as replica:
 

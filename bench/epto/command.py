@@ -16,7 +16,7 @@ _ROUND_MS = 20
 
 def run(request: Request) -> Outcome:
     """Simulates figures 3 and 6 to 10. The seeds are fixed, so every run gives the same figures."""
-    figures = run_figures(request.size, request.say)
+    figures = run_figures(request.size, request.on_progress)
     bounds = [
         {"processes": n, "c": c, "given": hole_bound(n, c), "any": any_hole_bound(n, c)}
         for n in (100, 1000, 10_000)

@@ -60,7 +60,7 @@ def experiments(size: Size) -> dict[str, list[tuple[str, Scenario]]]:
     }
 
 
-def run_figures(size: Size, say: ProgressCallback) -> Figures:
+def run_figures(size: Size, on_progress: ProgressCallback) -> Figures:
     """Runs every scenario once, with as many seeds as it takes to broadcast enough events."""
     events = size.pick(smoke=1, quick=100, full=250)
 
@@ -71,7 +71,9 @@ def run_figures(size: Size, say: ProgressCallback) -> Figures:
 
     figures: Figures = {}
     for name, scenarios in experiments(size).items():
-        say(f"Simulating {'the hold on a LAN' if name == 'hold' else f'figure {name}'} ({len(scenarios)} scenarios)")
+        on_progress(
+            f"Simulating {'the hold on a LAN' if name == 'hold' else f'figure {name}'} ({len(scenarios)} scenarios)"
+        )
         figures[name] = [Curve(label, result(scenario)) for label, scenario in scenarios]
     return figures
 

@@ -52,7 +52,7 @@ class Plan:
 def run(request: Request) -> Outcome:
     """Measures the backlog with each copier, then latency, and then a takeover."""
     plan, data = Plan.of(request.size), dict[str, Any]()
-    request.say(f"Starting a broker and Spark, and ordering a backlog of {plan.events:,} events")
+    request.on_progress(f"Starting a broker and Spark, and ordering a backlog of {plan.events:,} events")
     with Cluster(TOPICS) as cluster:
         keys = [f"key-{number}" for number in range(_KEYS)]
         fill(cluster.servers, TOPICS, keys * (plan.events // _KEYS))
@@ -60,7 +60,7 @@ def run(request: Request) -> Outcome:
             with Worker(_read_backlog, cluster.servers, plan.events) as reader:
                 reader.hear("read the backlog", _TIMEOUT_S)
             data["backlog"] = _backlogs(cluster, plan.events, request)
-            request.say(f"Measuring latency at {RATE} events/s, and a takeover")
+            request.on_progress(f"Measuring latency at {RATE} events/s, and a takeover")
             data |= _latencies(cluster, plan.seconds)
     data |= {"events": plan.events, "rate": RATE, "commit_interval_ms": copiers.COMMIT_MS}
     return Outcome(data=data, tables=tables(data))
@@ -86,7 +86,7 @@ def _backlogs(cluster: Cluster, events: int, request: Request) -> dict[str, dict
 
     def measure(name: str, pid: int | None, targets: Sequence[str]) -> None:
         found[name] = _copy(cluster, psutil.Process(pid), targets, events)
-        request.say(f"{name}: " + ", ".join(f"{key} {value:,.1f}" for key, value in found[name].items()))
+        request.on_progress(f"{name}: " + ", ".join(f"{key} {value:,.1f}" for key, value in found[name].items()))
 
     mirrored = [f"source.{topic}" for topic in TOPICS]
     cluster.make_topics(["bare", "live", "stamped", *mirrored], 1, retention_ms="-1")

@@ -108,14 +108,14 @@ def run(request: Request) -> Outcome:
         smoke=(50, 2.0, 1_000), quick=(1_000, 10.0, 200_000), full=(1_000, 30.0, 1_000_000)
     )
     low_rate, phases = max(rate // 10, 10), {}
-    with deployed([[_NEAR], _FAR], request.say) as deployment:
-        request.say("Measuring the stamping rate")
+    with deployed([[_NEAR], _FAR], request.on_progress) as deployment:
+        request.on_progress("Measuring the stamping rate")
         _, one, two = (_stamping_rate(deployment, _FAR[:count], burst) for count in (1, 1, 2))
-        request.say("Measuring the traffic")
+        request.on_progress("Measuring the traffic")
         load = _Load(deployment)
         load.run(_ALL, low_rate, seconds / 4)
         phases["full"] = load.run(_FAR, rate, seconds)
-        request.say("Measuring the latency, with samplers instead of jobs")
+        request.on_progress("Measuring the latency, with samplers instead of jobs")
         load.drop("stamps")
         load.run(_ALL, low_rate, seconds / 4)
         deployment.replace_jobs_with_samplers()

@@ -101,9 +101,9 @@ def run(request: Request) -> Outcome:
     """Measures all figures. The outcome writes the plots, the data and a page to `request.out`."""
     plan = Plan.of(request.size)
     found = Found(
-        sizes=_sizes(plan, request.say),
-        forwarded=_forwarded(plan, request.say),
-        live=measured(plan.live, plan.loads(), request.say),
+        sizes=_sizes(plan, request.on_progress),
+        forwarded=_forwarded(plan, request.on_progress),
+        live=measured(plan.live, plan.loads(), request.on_progress),
     )
     data = summary(plan, found)
     shown = tables(data)
@@ -115,19 +115,19 @@ def run(request: Request) -> Outcome:
     return Outcome(data=data, tables=shown, write=write)
 
 
-def _sizes(plan: Plan, say: ProgressCallback) -> Sizes:
+def _sizes(plan: Plan, on_progress: ProgressCallback) -> Sizes:
     found = {}
     for shape in SHAPES:
         for size in plan.sizes:
-            say(f"Timestamp size, shape {shape}: {plan.clients:,} clients with {size} topics each")
+            on_progress(f"Timestamp size, shape {shape}: {plan.clients:,} clients with {size} topics each")
             found[shape, plan.clients * size] = timestamp_sizes(
                 Workload(topics=TOPICS, shape=shape), plan.clients, size, plan.events
             )
     return found
 
 
-def _forwarded(plan: Plan, say: ProgressCallback) -> dict[tuple[float, int], Forwarded]:
-    say("Computing the traffic between the paper's servers")
+def _forwarded(plan: Plan, on_progress: ProgressCallback) -> dict[tuple[float, int], Forwarded]:
+    on_progress("Computing the traffic between the paper's servers")
     clients = plan.live.subscribers
     return {
         (shape, count): forwarded_by_site(Workload(topics=TOPICS, shape=shape), clients, count // clients, plan.draws)

@@ -68,9 +68,9 @@ class Domains:
     topics: int = 1_000
 
 
-def measured(domains: Domains, loads: Sequence[Load], say: ProgressCallback) -> dict[Load, Seen]:
+def measured(domains: Domains, loads: Sequence[Load], on_progress: ProgressCallback) -> dict[Load, Seen]:
     """Runs all loads in one Spark session, grouped by domain."""
-    say("Starting a broker and Spark")
+    on_progress("Starting a broker and Spark")
     found: dict[Load, Seen] = {}
     with Cluster(KAFKA_TOPICS, topic_by="key") as cluster, kafka_clients.admin(cluster.servers) as admin:
         published = Published()
@@ -81,7 +81,9 @@ def measured(domains: Domains, loads: Sequence[Load], say: ProgressCallback) -> 
                     domain.publish(load.rate, domains.phase_s)
                 seen = domain.seen()
             for load, each in zip(own, seen, strict=True):
-                say(f"shape {shape}, {subscriptions:,} subscriptions, {load.rate:,}/s: mean {each.mean_ms:.0f} ms")
+                on_progress(
+                    f"shape {shape}, {subscriptions:,} subscriptions, {load.rate:,}/s: mean {each.mean_ms:.0f} ms"
+                )
                 found[load] = each
     return found
 

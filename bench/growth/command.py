@@ -87,7 +87,7 @@ def run(request: Request) -> Outcome:
     by_topics, by_subscriptions = request.size.pick(smoke=_SMOKE, quick=_QUICK, full=_FULL)
     known: dict[Scale, Point] = {}
     for scale in dict.fromkeys((*by_topics, *by_subscriptions)):
-        request.say(f"{scale.topics:,} topics, {scale.subscribers:,} subscribers with {scale.size} topics each")
+        request.on_progress(f"{scale.topics:,} topics, {scale.subscribers:,} subscribers with {scale.size} topics each")
         known[scale] = measure(scale)
     lines = {
         "topics": [known[scale] for scale in by_topics],

@@ -84,7 +84,7 @@ def run(request: Request) -> Outcome:
     assert request.beside is not None
     pythons = {"other": _checked(request.beside), "this": sys.executable}
     plan, measured = Plan.of(request.size), {name: Measured() for name in pythons}
-    request.say("Starting a broker")
+    request.on_progress("Starting a broker")
     with LocalBroker() as broker, tempfile.TemporaryDirectory(prefix="totalorder-bench-") as folder:
         with kafka_clients.admin(broker.bootstrap_servers) as admin:
             admin.create_topics({name: {"num_partitions": 1} for name in TOPICS})
@@ -93,7 +93,7 @@ def run(request: Request) -> Outcome:
             for name, python in pythons.items():
                 place = Path(folder) / f"{name}-{number}"
                 place.mkdir()
-                turn = _Turn(python, broker.bootstrap_servers, place, plan, request.say)
+                turn = _Turn(python, broker.bootstrap_servers, place, plan, request.on_progress)
                 turn.run(measured[name])
     data = summary(measured)
     return Outcome(data=data, tables=tables(data))
@@ -105,9 +105,9 @@ def _checked(python: Path) -> str:
     try:
         subprocess.run(command, check=True, capture_output=True, timeout=_PROBE_S, env=_environment(), cwd="/")
     except (OSError, subprocess.SubprocessError) as error:
-        said = getattr(error, "stderr", None) or str(error).encode()
+        stderr = getattr(error, "stderr", None) or str(error).encode()
         raise SettingsError(
-            f"--beside: {python} cannot load totalorder.bench: {said.decode(errors='replace').strip()[-200:]}",
+            f"--beside: {python} cannot load totalorder.bench: {stderr.decode(errors='replace').strip()[-200:]}",
             remedy="Pass the Python of a virtual environment that has totalorder and its 'bench' extra installed",
         ) from None
     return command[0]
@@ -122,13 +122,19 @@ def _environment() -> dict[str, str]:
 
 
 class _Turn:
-    def __init__(self, python: str, servers: str, folder: Path, plan: Plan, say: ProgressCallback) -> None:
-        self._python, self._servers, self._folder, self._plan, self._say = python, servers, folder, plan, say
+    def __init__(self, python: str, servers: str, folder: Path, plan: Plan, on_progress: ProgressCallback) -> None:
+        self._python, self._servers, self._folder, self._plan, self._on_progress = (
+            python,
+            servers,
+            folder,
+            plan,
+            on_progress,
+        )
 
     def run(self, measured: Measured) -> None:
         """Measures latency and backlog throughput, and adds the results to `measured`."""
         name, plan = self._folder.name, self._plan
-        self._say(f"{name}: starting, then warming up for {plan.warm_up_s:g} s at {plan.rates[0]} events/s")
+        self._on_progress(f"{name}: starting, then warming up for {plan.warm_up_s:g} s at {plan.rates[0]} events/s")
         with self._job("live") as job, _receiver(self._python, self._servers, name) as pipe:
             phases = self._phases(job, measured)
             rows = _all_of(pipe, sum(count for _, count in phases.values()))
@@ -138,7 +144,7 @@ class _Turn:
             batches = job.until_read(plan.events)
         counted = whole_batches(batches)
         measured.backlog += counted[len(counted) // 2 :]
-        self._say(f"{name}: backlog at {events_per_s(counted[len(counted) // 2 :]):,.0f} events/s")
+        self._on_progress(f"{name}: backlog at {events_per_s(counted[len(counted) // 2 :]):,.0f} events/s")
 
     def _job(self, name: str) -> "Job":
         arguments = {
@@ -187,7 +193,7 @@ class _Turn:
             if rate:
                 measured.delays.setdefault(rate, []).append(delays)
                 p50, p99 = percentiles_ms([delays])
-                self._say(f"{self._folder.name} at {rate} events/s: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
+                self._on_progress(f"{self._folder.name} at {rate} events/s: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
 
 
 class Job:
@@ -252,9 +258,9 @@ def batches_of(lines: Sequence[str]) -> list[BatchTime]:
     found = []
     for line in lines:
         with contextlib.suppress(ValueError):
-            said = json.loads(line)
-            if isinstance(said, dict) and said.get("event") == "batch":
-                found.append(BatchTime(rows=said["events"] + said["controls"], ms={WHOLE: said["trigger_ms"]}))
+            entry = json.loads(line)
+            if isinstance(entry, dict) and entry.get("event") == "batch":
+                found.append(BatchTime(rows=entry["events"] + entry["controls"], ms={WHOLE: entry["trigger_ms"]}))
     return found
 
 

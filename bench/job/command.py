@@ -102,17 +102,17 @@ def run(request: Request) -> Outcome:
     plan = Plan.of(request.size)
     measured = {kind: Measured() for kind in KINDS}
     live = Measured()
-    request.say("Starting a broker and Spark")
+    request.on_progress("Starting a broker and Spark")
     with Cluster(TOPICS, max_events_per_batch=plan.batch) as cluster:
-        request.say(f"Publishing a backlog of {plan.events} events")
+        request.on_progress(f"Publishing a backlog of {plan.events} events")
         fill(cluster.servers, TOPICS, [None] * plan.events)
         for number in range(plan.rounds + 1):
             for kind in KINDS:
                 kept = measured[kind] if number else Measured()
-                _Delays(cluster, plan, kept, request.say).run(kind, number)
+                _Delays(cluster, plan, kept, request.on_progress).run(kind, number)
             if number:
-                _Delays(cluster, plan, live, request.say).run(LIVE, number)
-        _backlogs(cluster, plan, measured, request.say)
+                _Delays(cluster, plan, live, request.on_progress).run(LIVE, number)
+        _backlogs(cluster, plan, measured, request.on_progress)
     data = summary(measured, live)
     return Outcome(data=data, tables=tables(data))
 
@@ -120,7 +120,7 @@ def run(request: Request) -> Outcome:
 # --- throughput -------------------------------------------------------------------------------------------------------
 
 
-def _backlogs(cluster: Cluster, plan: Plan, measured: Mapping[str, Measured], say: ProgressCallback) -> None:
+def _backlogs(cluster: Cluster, plan: Plan, measured: Mapping[str, Measured], on_progress: ProgressCallback) -> None:
     for number in range(plan.rounds + 1):
         for kind in KINDS:
             settings = cluster.settings(f"backlog-{kind}-{number}")
@@ -131,7 +131,7 @@ def _backlogs(cluster: Cluster, plan: Plan, measured: Mapping[str, Measured], sa
             counted = whole_batches(batches)
             if number:
                 measured[kind].backlog += counted
-            say(f"Backlog, round {number}, {KINDS[kind]}: {events_per_s(counted):,.0f} events/s")
+            on_progress(f"Backlog, round {number}, {KINDS[kind]}: {events_per_s(counted):,.0f} events/s")
 
 
 @contextmanager
@@ -149,17 +149,19 @@ def _running(cluster: Cluster, kind: str, settings: Settings) -> Iterator[Stream
 class _Delays:
     """One latency trial, with a query, a receiver and a publisher for each rate."""
 
-    def __init__(self, cluster: Cluster, plan: Plan, measured: Measured, say: ProgressCallback) -> None:
+    def __init__(self, cluster: Cluster, plan: Plan, measured: Measured, on_progress: ProgressCallback) -> None:
         self._cluster = cluster
         self._plan = plan
         self._measured = measured
-        self._say = say
+        self._on_progress = on_progress
 
     def run(self, kind: str, number: int) -> None:
         """Starts the query, publishes events and records their latencies once all have arrived."""
         cluster, plan = self._cluster, self._plan
         settle_s = plan.settle_s if number else plan.warm_up_s
-        self._say(f"Latency, round {number}, {_NAMES[kind]}: warming up for {settle_s:g} s at {plan.rates[0]} events/s")
+        self._on_progress(
+            f"Latency, round {number}, {_NAMES[kind]}: warming up for {settle_s:g} s at {plan.rates[0]} events/s"
+        )
         settings = cluster.settings(f"delay-{kind}-{number}", starting_offsets="latest")
         with _running(cluster, kind, settings) as query, self._receiver(kind, settings.domain) as receiver:
             times = BatchTimes(query)
@@ -204,7 +206,9 @@ class _Delays:
                 )
             self._measured.delays.setdefault(rate, []).append(delays)
             p50, p99 = percentiles_ms([delays])
-            self._say(f"Latency, round {number}, {_NAMES[kind]} at {rate} events/s: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
+            self._on_progress(
+                f"Latency, round {number}, {_NAMES[kind]} at {rate} events/s: p50 {p50:.0f} ms, p99 {p99:.0f} ms"
+            )
 
 
 def delays_between(rows: Floats, began: float, end: float) -> Floats:

@@ -38,7 +38,7 @@ def run(request: Request) -> Outcome:
     )
     found: dict[str, _Figures] = {}
     for shape in SHAPES:
-        request.say(f"shape {shape}: {subscribers:,} subscribers, each with {_SIZE} of {_TOPICS:,} topics")
+        request.on_progress(f"shape {shape}: {subscribers:,} subscribers, each with {_SIZE} of {_TOPICS:,} topics")
         workload = Workload(topics=_TOPICS, shape=shape)
         members = groups_of(workload.subscriptions(subscribers, _SIZE), _TOPICS, _MIN_SUBSCRIPTIONS)
         found[str(shape)] = _measured(members, workload.events(events), twin_events, request)
@@ -57,9 +57,9 @@ def groups_of(subscriptions: Ints, topics: int, min_subscriptions: int) -> list[
 def _measured(members: list[Ints], events: Ints, twin_events: int, request: Request) -> _Figures:
     groups = _as_groups(members)
     warm()
-    request.say(f"  compiled kernel, {len(events):,} events, {_REPEATS} times")
+    request.on_progress(f"  compiled kernel, {len(events):,} events, {_REPEATS} times")
     entries, seconds = best_of(_REPEATS, lambda: _stamped(groups, events))
-    request.say(f"  plain Python, {twin_events:,} events, {_REPEATS} times")
+    request.on_progress(f"  plain Python, {twin_events:,} events, {_REPEATS} times")
     plain = events[:twin_events].tolist()
     by_topic = dict(enumerate(peers.tolist() for peers in members))
     _, twin_seconds = best_of(_REPEATS, lambda: _twin(by_topic, plain))

@@ -57,17 +57,19 @@ class Plan:
 def run(request: Request) -> Outcome:
     """Measures with the job running, while it is killed and restarted, with the standby alone, and with neither."""
     plan = Plan.of(request.size)
-    request.say("Starting a broker, the job and a standby sampler")
+    request.on_progress("Starting a broker, the job and a standby sampler")
     with deployed(_PARTITIONS) as deployment, JavaProducer(deployment.servers) as producer:
-        data = _Run(plan, deployment, producer, request.say).measured()
+        data = _Run(plan, deployment, producer, request.on_progress).measured()
     return Outcome(data=data, tables=tables(data))
 
 
 class _Run:
     """The phases of one run."""
 
-    def __init__(self, plan: Plan, deployment: Deployment, producer: JavaProducer, say: ProgressCallback) -> None:
-        self._plan, self._deployment, self._producer, self._say = plan, deployment, producer, say
+    def __init__(
+        self, plan: Plan, deployment: Deployment, producer: JavaProducer, on_progress: ProgressCallback
+    ) -> None:
+        self._plan, self._deployment, self._producer, self._on_progress = plan, deployment, producer, on_progress
         self._delays: dict[tuple[str, int, str], list[Floats]] = {}
         """The latencies by case, rate and kind of receiver."""
         self._cpu: dict[tuple[str, int, str], list[float]] = {}
@@ -147,14 +149,14 @@ class _Run:
                     self._delays.setdefault(key, []).append(found)
                     self._cpu.setdefault(key, []).append((after[name] - before[name]) / self._plan.phase_s)
                 medians = ", ".join(f"{name} {percentiles_ms([found])[0]:.1f} ms" for name, found in delays.items())
-                self._say(f"{case}, {rate} events/s: {medians}")
+                self._on_progress(f"{case}, {rate} events/s: {medians}")
 
     def _receivers_cpu_s(self) -> dict[str, float]:
         return {name: _cpu_s([psutil.Process(receiver.pid)]) for name, receiver in self._receivers.items()}
 
     def _restart(self, job: Process) -> tuple[float, Process]:
         """Kills and restarts the job under load. Returns the longest pause of a live subscriber, and the new job."""
-        self._say("Killing and restarting the job")
+        self._on_progress("Killing and restarting the job")
         rate, jobs = self._plan.rates[0], []
         self._publish(rate, self._plan.phase_s / 4)
 

@@ -53,16 +53,16 @@ class Backlog:
 def run(request: Request) -> Outcome:
     """Measures the three backlogs, and then a full audit."""
     large, backlogs = request.size.pick(smoke=2_000, quick=1_000_000, full=2_000_000), []
-    request.say("Starting a broker and the job")
+    request.on_progress("Starting a broker and the job")
     with deployed(_PARTITIONS) as deployment:
         job = deployment.start_job()
         deployment.subscribe(_SUBSCRIBER)
         deployment.stop(job)
         for events in (large // 10, large, large // 10):
-            request.say(f"Ordering, recording and auditing a backlog of {events:,} events")
+            request.on_progress(f"Ordering, recording and auditing a backlog of {events:,} events")
             begins = _ends(deployment)
             backlogs.append(_backlog(deployment, events))
-            request.say(", ".join(f"{name} {value:,.1f}" for name, value in asdict(backlogs[-1]).items()))
+            request.on_progress(", ".join(f"{name} {value:,.1f}" for name, value in asdict(backlogs[-1]).items()))
             if events == large:
                 copy_s = _copy(deployment, begins)
         _check_rows(deployment, sum(one.events for one in backlogs))

@@ -13,7 +13,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.errors import Error
 from totalorder.streaming.query.processor import FIGURES
-from totalorder.streaming.query.progress import OBSERVED, Trigger, behind
+from totalorder.streaming.query.progress import OBSERVED, Trigger, progress_after
 from totalorder.streaming.spark.worker_errors import error_from
 
 _CHECK_S = 0.25
@@ -40,7 +40,7 @@ class BatchTimes:
 
     def poll(self) -> list[BatchTime]:
         """Returns all batches so far, oldest first. Raises Error if the query has failed."""
-        for progress in behind(self._query, self._seen):
+        for progress in progress_after(self._query, self._seen):
             self._seen = progress.batchId, progress.timestamp
             if rows := records_of(progress):
                 self._found[progress.batchId] = BatchTime(rows=rows, ms=dict(progress.durationMs))

@@ -94,12 +94,12 @@ def run(request: Request) -> Outcome:
     """Runs each variant in its own domain. The outcome writes a page and data to `request.out`."""
     plan = Plan.of(request.size)
     variants, found = plan.variants(), {}
-    request.say("Starting a broker and Spark")
+    request.on_progress("Starting a broker and Spark")
     with Cluster(variants[0].topics, partitions=variants[0].each) as cluster:
         for variant in variants[1:]:
             cluster.make_topics(variant.topics, variant.each, **variant.configs)
         for variant in variants:
-            found[variant] = _Run(cluster, plan, variant, request.say).judged()
+            found[variant] = _Run(cluster, plan, variant, request.on_progress).judged()
     data = summary(plan.pairs, found)
     write = partial(write_page, request.out, "order", data, page(data))
     return Outcome(data=data, tables=tables(data), write=write)
@@ -108,8 +108,8 @@ def run(request: Request) -> Outcome:
 class _Run:
     """Runs one variant with its own domain, job and publishers."""
 
-    def __init__(self, cluster: Cluster, plan: Plan, variant: Variant, say: ProgressCallback) -> None:
-        self._cluster, self._plan, self._variant, self._say = cluster, plan, variant, say
+    def __init__(self, cluster: Cluster, plan: Plan, variant: Variant, on_progress: ProgressCallback) -> None:
+        self._cluster, self._plan, self._variant, self._on_progress = cluster, plan, variant, on_progress
         more = {TOPIC_ORDER: variant.topics[::-1]} if variant.kind == TOPIC_ORDER else {}
         self._settings = cluster.settings(f"order-{variant.name}", topics=variant.topics, **more)
 
@@ -121,19 +121,21 @@ class _Run:
         with self._cluster.sequencing(self._settings) as query:
             times = BatchTimes(query)
             live = cases_of(self._variant, read=False)
-            self._say(f"{name}: warming up")
+            self._on_progress(f"{name}: warming up")
             warm = self._published(times, drawn(live, round(plan.rate * plan.warm_up_s)), read=False)
-            self._say(f"{name}: {len(live)} cases, {plan.pairs} pairs each, child sent after the acknowledgement")
+            self._on_progress(
+                f"{name}: {len(live)} cases, {plan.pairs} pairs each, child sent after the acknowledgement"
+            )
             pairs = self._published(times, drawn(live, plan.pairs * len(live)), read=False)
             read = cases_of(self._variant, read=True)
-            self._say(f"{name}: {len(read)} cases, {plan.pairs} pairs each, child sent after the delivery")
+            self._on_progress(f"{name}: {len(read)} cases, {plan.pairs} pairs each, child sent after the delivery")
             pairs += self._published(times, drawn(read, plan.pairs * len(read)), read=True)
-            self._say(f"{name}: the same with a live subscriber")
+            self._on_progress(f"{name}: the same with a live subscriber")
             read = [replace(case, is_live=True) for case in read]
             pairs += self._published(times, drawn(read, plan.pairs * len(read)), read=True)
             stamps = self._stamps(times, len(_FIRST) + 2 * (len(warm) + len(pairs)))
         first = are_children_first(pairs, stamps)
-        self._say(f"{name}: {sum(first)} of {len(pairs)} children were ordered before their parents")
+        self._on_progress(f"{name}: {sum(first)} of {len(pairs)} children were ordered before their parents")
         return [
             Judged(pair.case, pair.gap_s, pair.acknowledged_s, is_first)
             for pair, is_first in zip(pairs, first, strict=True)

@@ -125,19 +125,19 @@ def run(request: Request) -> Outcome:
     plan = Plan.of(request.size)
     layouts = plan.layouts
     found = {layout.name: {kind: Measured() for kind in KINDS} for layout in layouts}
-    request.say("Starting a broker and Spark")
+    request.on_progress("Starting a broker and Spark")
     with Cluster(layouts[0].topics, partitions=layouts[0].each) as cluster, JavaProducer(cluster.servers) as producer:
         for layout in layouts[1:]:
             cluster.make_topics([*layout.topics, *map(copy_of, layout.topics)], layout.each)
         for kind in KINDS:
-            request.say(f"Warming up, {KINDS[kind]}: {plan.warm_up_s:g} s at {plan.rates[0]} events/s")
-            _Turn(cluster, producer, plan, layouts[0], kind, request.say).warm_up()
+            request.on_progress(f"Warming up, {KINDS[kind]}: {plan.warm_up_s:g} s at {plan.rates[0]} events/s")
+            _Turn(cluster, producer, plan, layouts[0], kind, request.on_progress).warm_up()
         for layout in layouts:
             topics, each = layout.load
             producer.prime(topics, each)
             producer.prime([copy_of(topic) for topic in topics], layout.each)
             for kind in KINDS:
-                _Turn(cluster, producer, plan, layout, kind, request.say).run(found[layout.name][kind])
+                _Turn(cluster, producer, plan, layout, kind, request.on_progress).run(found[layout.name][kind])
     data = summary(plan.rates, found)
     write = partial(write_page, request.out, "partitions", data, page(data))
     return Outcome(data=data, tables=tables(data), write=write)
@@ -147,14 +147,20 @@ class _Turn:
     """One trial of one query on one layout, with one receiver for all rates."""
 
     def __init__(
-        self, cluster: Cluster, producer: JavaProducer, plan: Plan, layout: Layout, kind: str, say: ProgressCallback
+        self,
+        cluster: Cluster,
+        producer: JavaProducer,
+        plan: Plan,
+        layout: Layout,
+        kind: str,
+        on_progress: ProgressCallback,
     ) -> None:
         self._cluster = cluster
         self._producer = producer
         self._plan = plan
         self._layout = layout
         self._kind = kind
-        self._say = say
+        self._on_progress = on_progress
         self._sent = 0
 
     def warm_up(self) -> None:
@@ -165,20 +171,20 @@ class _Turn:
     def run(self, measured: Measured) -> None:
         """Publishes at each rate until the query falls behind. An Error ends the trial and is recorded."""
         plan, name = self._plan, f"{self._layout.name} partitions, {KINDS[self._kind]}"
-        self._say(f"{name}: starting")
+        self._on_progress(f"{name}: starting")
         try:
             with self._started("turn") as (query, receiver):
                 self._publish(BatchTimes(query), plan.rates[0], plan.settle_s)
                 for rate in plan.rates:
                     phase = self._phase(query, receiver, rate, plan.phase_s)
                     measured.phases[rate] = phase
-                    self._say(f"{name} at {rate} events/s: {phase.describe()}")
+                    self._on_progress(f"{name} at {rate} events/s: {phase.describe()}")
                     if phase.missing:
                         break
                 measured.memory = memory_of(self._cluster.spark)
         except Error as error:
             measured.failure = error.what
-            self._say(f"{name}: {error.what}")
+            self._on_progress(f"{name}: {error.what}")
 
     @contextmanager
     def _started(self, name: str) -> Iterator[tuple[StreamingQuery, Receiver]]:

@@ -40,9 +40,9 @@ def run(request: Request) -> Outcome:
     )
     # The smoke run skips the second merge, which runs the same code with a longer wait.
     peers = request.size.pick(smoke=PEERS[:3] + PEERS[4:], quick=PEERS, full=PEERS)
-    request.say("Starting a Kafka broker")
+    request.on_progress("Starting a Kafka broker")
     with LocalBroker() as broker:
-        found = {peer: measure(peer, plan, broker.bootstrap_servers, request.say) for peer in peers}
+        found = {peer: measure(peer, plan, broker.bootstrap_servers, request.on_progress) for peer in peers}
     return Outcome(data=_data(plan, found), tables=_tables(plan, found))
 
 

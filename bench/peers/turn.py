@@ -67,14 +67,14 @@ class Measured:
     stamping_s: float
 
 
-def measure(peer: Peer, plan: Plan, servers: str, say: ProgressCallback) -> Measured:
+def measure(peer: Peer, plan: Plan, servers: str, on_progress: ProgressCallback) -> Measured:
     """Runs one peer and stops all of its processes, also on failure.
 
     Undelivered events are counted as lost. Raises totalorder.Error if a process dies or a step times out.
     """
     with ExitStack() as stack:
         address = stack.enter_context(NatsServer()).url if peer.kind == "nats" else servers
-        run = _Run(peer, plan, address, stack.enter_context(Processes(_WORKER)), say)
+        run = _Run(peer, plan, address, stack.enter_context(Processes(_WORKER)), on_progress)
         run.prepare()
         backlog = run.backlog()
         live = run.live()
@@ -87,8 +87,16 @@ class _Run:
 
     stamping_s = 0.0
 
-    def __init__(self, peer: Peer, plan: Plan, address: str, processes: Processes, say: ProgressCallback) -> None:
-        self._peer, self._plan, self._address, self._processes, self._say_line = peer, plan, address, processes, say
+    def __init__(
+        self, peer: Peer, plan: Plan, address: str, processes: Processes, on_progress: ProgressCallback
+    ) -> None:
+        self._peer, self._plan, self._address, self._processes, self._on_progress = (
+            peer,
+            plan,
+            address,
+            processes,
+            on_progress,
+        )
         self._prefix = f"{peer.name}."
         self._topics = subscriptions(plan.subsets)
 
@@ -157,7 +165,7 @@ class _Run:
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def _print_progress(self, text: str) -> None:
-        self._say_line(f"{self._peer.name}: {text}")
+        self._on_progress(f"{self._peer.name}: {text}")
 
     def _start_sequencer(self, topics: list[str]) -> None:
         self._print_progress("starting the sequencer on Spark")
@@ -198,11 +206,11 @@ class _Run:
         """Waits until all events are delivered or the deliveries stall."""
         load = self._plan.loads[scene]
         wanted = {name: len(load.expected(topics)) for name, topics in self._topics.items()}
-        patience = _StallTimer()
+        stall_timer = _StallTimer()
 
         def done() -> bool:
             counts = {name: each.status.get(scene, 0) for name, each in self._subscribers.items()}
-            return patience.exhausted(sum(counts.values())) or all(counts[name] >= wanted[name] for name in wanted)
+            return stall_timer.exhausted(sum(counts.values())) or all(counts[name] >= wanted[name] for name in wanted)
 
         self._processes.until(done, what="Delivering", timeout_s=_DELIVERY_TIMEOUT_S)
 

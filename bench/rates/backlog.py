@@ -22,7 +22,9 @@ from totalorder.kafka.kafka_python.clients import admin
 _STALL_S, _CHECK_S = 300.0, 0.05
 
 
-def measure(deployment: Deployment, plan: Plan, compression: str, say: ProgressCallback) -> list[dict[str, Any]]:
+def measure(
+    deployment: Deployment, plan: Plan, compression: str, on_progress: ProgressCallback
+) -> list[dict[str, Any]]:
     """Publishes a backlog to empty topics while the job runs, and returns the figures of each way."""
     partitions = len(deployment.topics) * deployment.each
     events, rate = plan.backlog(partitions)
@@ -34,7 +36,7 @@ def measure(deployment: Deployment, plan: Plan, compression: str, say: ProgressC
         elif way == "export":
             with deployment.exporting(reading):
                 pass
-    say(f"Publishing a backlog of {events:,} events")
+    on_progress(f"Publishing a backlog of {events:,} events")
     with JavaProducer(deployment.servers, compression, batched=partitions < SPARSE_PARTITIONS) as producer:
         producer.start(deployment.topics, deployment.each, rate, events)
         producer.finish(deployment.processes.check)
@@ -45,7 +47,7 @@ def measure(deployment: Deployment, plan: Plan, compression: str, say: ProgressC
         repeats = plan.baseline_trials if way in baselines else 1
         trials = sorted((trial(deployment, reading) for _ in range(repeats)), key=lambda cost: cost.cpu_s)
         costs[way] = trials[repeats // 2]
-        say(f"{way}: {costs[way].cpu_s / events * 1e6:.2f} µs per event, {costs[way].peak_mb:.0f} MB")
+        on_progress(f"{way}: {costs[way].cpu_s / events * 1e6:.2f} µs per event, {costs[way].peak_mb:.0f} MB")
     return figures(costs, events)
 
 

@@ -41,14 +41,18 @@ def run(request: Request) -> Outcome:
         flags += ["--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}"]
     data: dict[str, Any] = {"client": plan.client, "trigger_ms": plan.trigger_ms, "backlog": [], "latency": []}
     for partitions, compression in product(plan.partitions, plan.compression):
-        request.say(f"Starting a broker and the job: {partitions:,} partitions, compression {compression}")
+        request.on_progress(f"Starting a broker and the job: {partitions:,} partitions, compression {compression}")
         case = {"partitions": partitions, "compression": compression}
         with deployed(partitions) as deployment:
             deployment.start_job(*flags)
             if "backlog" in plan.parts:
-                data["backlog"] += [case | row for row in backlog.measure(deployment, plan, compression, request.say)]
+                data["backlog"] += [
+                    case | row for row in backlog.measure(deployment, plan, compression, request.on_progress)
+                ]
             if "latency" in plan.parts:
-                data["latency"] += [case | row for row in ramp.measure(deployment, plan, compression, request.say)]
+                data["latency"] += [
+                    case | row for row in ramp.measure(deployment, plan, compression, request.on_progress)
+                ]
     return Outcome(data=data, tables=tables(data))
 
 

@@ -22,15 +22,17 @@ _BOUND_FACTOR, _BOUND_MS = 2, 25
 _WARM_UP_RATE = 1_000
 
 
-def measure(deployment: Deployment, plan: Plan, compression: str, say: ProgressCallback) -> Iterator[dict[str, Any]]:
+def measure(
+    deployment: Deployment, plan: Plan, compression: str, on_progress: ProgressCallback
+) -> Iterator[dict[str, Any]]:
     """Yields the steps and the highest rates of each way."""
     with JavaProducer(deployment.servers, compression) as producer:
-        say("Warming up")
+        on_progress("Warming up")
         producer.prime(deployment.topics, deployment.each)
         _publish(deployment, producer, _WARM_UP_RATE, plan.warm_up_s)
         for way in plan.ways:
             deployment.wait_until_stamped()  # A new Reader starts after the last stamp.
-            steps = _steps(deployment, producer, plan, way, say)
+            steps = _steps(deployment, producer, plan, way, on_progress)
             yield {"way": way, "steps": steps, **highest(steps)}
 
 
@@ -40,7 +42,7 @@ def _publish(deployment: Deployment, producer: JavaProducer, rate: int, seconds:
 
 
 def _steps(
-    deployment: Deployment, producer: JavaProducer, plan: Plan, way: str, say: ProgressCallback
+    deployment: Deployment, producer: JavaProducer, plan: Plan, way: str, on_progress: ProgressCallback
 ) -> list[dict[str, Any]]:
     behind_s = _BEHIND_STAMPS_S + (plan.trigger_ms or 0) / 1_000 if way in BY_STAMPS else _BEHIND_S
     readings = {name: deployment.reading(name, plan.client) for name in ("plain", way)}
@@ -56,7 +58,9 @@ def _steps(
             rows = arrivals(receivers, sent + published.events)
             steps.append(found := step(rate, published, rows[way][sent:], rows["plain"][sent:], behind_s))
             sent += published.events
-            say(f"{way}, {rate:,} events/s: p50 {found['p50_ms']:,.1f} ms, plain {found['plain_p50_ms']:,.1f} ms")
+            on_progress(
+                f"{way}, {rate:,} events/s: p50 {found['p50_ms']:,.1f} ms, plain {found['plain_p50_ms']:,.1f} ms"
+            )
             if found["behind"]:
                 break
     return steps

@@ -14,9 +14,9 @@ _MEANS = ("lost", "dropped", "resumption_ms", "ordering_degree", "last_pending_m
 
 def run(request: Request) -> Outcome:
     """Simulate all protocols. The results depend only on the size, not on the machine."""
-    request.say("Table 1")
+    request.on_progress("Table 1")
     table = experiments.table_1(request.size.pick(smoke=3, quick=20, full=100))
-    found = experiments.sweeps(request.size, request.say)
+    found = experiments.sweeps(request.size, request.on_progress)
     comparisons = {
         costly.what: {"published": costly.published, "simulated": costly.ours, "free indexing": free.ours}
         for costly, free in zip(*(experiments.compare(table, found, x) for x in (INCREMENTAL, FREE_INDEX)), strict=True)

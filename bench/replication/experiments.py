@@ -56,14 +56,14 @@ class Sweep:
         return [float("nan") if (value := mean(runs, metric)) is None else value for runs in self.runs[name]]
 
 
-def sweeps(size: Size, say: Callable[[str], None]) -> dict[str, Sweep]:
+def sweeps(size: Size, on_progress: Callable[[str], None]) -> dict[str, Sweep]:
     """Run the experiments of Figures 7 to 11. A smoke run has a tenth of the subscriptions and publications."""
     seeds = size.pick(smoke=1, quick=2, full=5)
     shrink = size.pick(smoke=10, quick=1, full=1)
     base = Scenario(subscriptions=1_000 // shrink, pending=100 // shrink, live=50 // shrink)
 
     def sweep(title: str, names: Sequence[str], points: Sequence[tuple[float | None, Scenario]]) -> Sweep:
-        say(f"Varying {title}")
+        on_progress(f"Varying {title}")
         if size is Size.SMOKE:
             points = [points[0], points[-1]]
         loads = [[generate(scenario, seed) for seed in range(seeds)] for _, scenario in points]

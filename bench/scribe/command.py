@@ -43,18 +43,18 @@ def run(request: Request) -> Outcome:
     topology = Topology(shape, np.random.default_rng(0))
     lookups = {}
     for nodes in sizes:
-        request.say(f"Routing among {nodes:,} nodes")
+        request.on_progress(f"Routing among {nodes:,} nodes")
         rng = np.random.default_rng(nodes)
         overlay = Overlay(topology, nodes, rng)
         overlay.fill_tables()
         lookups[nodes] = look_up(overlay, count, rng)
-    request.say("Building trees")
+    request.on_progress("Building trees")
     costs = measure(overlay, random_trees(overlay, rng))
     largest = _summary(lookups[sizes[-1]], costs)
     del overlay
 
     joining, repeats = size.pick(smoke=24, quick=200, full=500), size.pick(smoke=1, quick=10, full=10)
-    request.say(f"Joining {joining:,} nodes by messages")
+    request.on_progress(f"Joining {joining:,} nodes by messages")
     small, failures = {}, broken(lookups)
     for method in ("filled", "joined"):
         overlay = Overlay(topology, joining, np.random.default_rng(1))

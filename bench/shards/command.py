@@ -119,22 +119,22 @@ def run(request: Request) -> Outcome:
     """Subscribes in one domain per shard count, then runs every domain over each backlog."""
     plan = Plan.of(request.size)
     drawn = plan.drawn()
-    request.say(f"Starting a broker and Spark with two executors ({_MASTER})")
+    request.on_progress(f"Starting a broker and Spark with two executors ({_MASTER})")
     with Cluster(KAFKA_TOPICS, **_cluster_settings(plan)) as cluster:
         domains = {shards: cluster.settings(f"shards-{shards}", shards=shards) for shards in SHARDS}
         for shards, settings in domains.items():
-            request.say(f"Subscribing, {shards} shards")
+            request.on_progress(f"Subscribing, {shards} shards")
             cluster.subscribe(settings, plan.subscriptions())
             with cluster.sequencing(settings) as query:
                 BatchTimes(query).until_read(plan.subscribers, _TIMEOUT_S)
         turns: dict[int, list[Turn]] = {shards: [] for shards in SHARDS}
         for turn, topics in enumerate(drawn, 1):
-            request.say(f"Publishing a backlog of {plan.events} events ({turn} of {plan.turns})")
+            request.on_progress(f"Publishing a backlog of {plan.events} events ({turn} of {plan.turns})")
             fill(cluster.servers, KAFKA_TOPICS, [plan.names[topic] for topic in topics.tolist()])
             for shards, settings in domains.items():
                 turns[shards].append(_turn(cluster, settings, plan))
-                request.say(f"{shards} shards: {events_per_s(turns[shards][-1].whole):,.0f} events/s")
-        request.say("Measuring reading and stamping in isolation")
+                request.on_progress(f"{shards} shards: {events_per_s(turns[shards][-1].whole):,.0f} events/s")
+        request.on_progress("Measuring reading and stamping in isolation")
         alone = _alone(cluster.servers, plan, drawn[0])
         runs = {shards: _run(turns[shards], settings, plan, drawn[0]) for shards, settings in domains.items()}
     data = summary(runs, alone)

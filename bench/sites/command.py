@@ -25,7 +25,7 @@ def run(request: Request) -> Outcome:
 
     @cache
     def measure(protocol: str, shape: float, size: int, rate: int) -> Result:
-        request.say(f"{protocol}, shape {shape}, {size} topics a client, {rate:,} events/s")
+        request.on_progress(f"{protocol}, shape {shape}, {size} topics a client, {rate:,} events/s")
         return _PROTOCOLS[protocol](deployment(shape, size), rate, seconds)
 
     keys = [(protocol, shape) for protocol in _PROTOCOLS for shape in SHAPES[::-1]]

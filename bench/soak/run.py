@@ -54,8 +54,8 @@ def _free_port() -> int:
 class Soak:
     """One run. It writes `samples.jsonl`, the last metrics and the logs to `out`."""
 
-    def __init__(self, load: Load, out: Path, say: Callable[[str], None]) -> None:
-        self._load, self._out, self._say = load, out, say
+    def __init__(self, load: Load, out: Path, on_progress: Callable[[str], None]) -> None:
+        self._load, self._out, self._on_progress = load, out, on_progress
         self._ports: dict[str, int] = {}
         self._readers: dict[Process, tuple[str, ...]] = {}
         self._published: Counter[str] = Counter()
@@ -82,7 +82,7 @@ class Soak:
         with clients.admin(servers) as admin:
             admin.create_topics({name: {"num_partitions": _PARTITIONS} for name in TOPICS})
             admin.wait_for_topics(list(TOPICS))
-        self._say("Starting the sequencer …")
+        self._on_progress("Starting the sequencer …")
         pace = [
             f"--trigger-ms={load.trigger_ms}",
             f"--sample-interval-ms={load.look_ms}",
@@ -92,7 +92,7 @@ class Soak:
             "sequencer", "sequence", f"--topics={','.join(TOPICS)}", f"--checkpoint-dir={folder}/state", *pace
         )
         self._await_ready()
-        self._say("Starting the lineage job, a relay and the subscribers …")
+        self._on_progress("Starting the lineage job, a relay and the subscribers …")
         relay = f"{HOST}:{_free_port()}"
         self._command("lineage", "lineage", f"--tables={folder}/tables", f"--interval-s={load.lineage_interval_s}")
         self._command(
@@ -138,7 +138,7 @@ class Soak:
 
     def _publish_and_sample(self, producer: Any) -> None:
         load, started = self._load, time.monotonic()
-        self._say(f"Running for {load.minutes:g} minutes. The samples are in {self._out}/samples.jsonl.")
+        self._on_progress(f"Running for {load.minutes:g} minutes. The samples are in {self._out}/samples.jsonl.")
         sample_at = heap_at = 0.0
         with (self._out / "samples.jsonl").open("w", buffering=1) as file:
             while (elapsed_s := time.monotonic() - started) < 60 * load.minutes:

@@ -74,7 +74,7 @@ def run(request: Request) -> Outcome:
     turns: dict[str, list[Turn]] = {client: [] for client in plan.clients}
     for number in range(plan.turns):
         for client in plan.clients:
-            request.say(f"Trial {number + 1}, {client}: starting a broker, Spark, the job and a subscriber")
+            request.on_progress(f"Trial {number + 1}, {client}: starting a broker, Spark, the job and a subscriber")
             turns[client].append(_turn(plan, client))
     data = summary(plan.until_s, turns)
     return Outcome(data=data, tables=tables(data))

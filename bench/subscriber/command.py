@@ -81,13 +81,13 @@ Found = Mapping[str, Mapping[Reader, Sequence[Reading]]]
 def run(request: Request) -> Outcome:
     """Runs alternating trials of all readers on the same backlogs."""
     plan = Plan.of(request.size)
-    request.say("Starting a broker and Spark")
+    request.on_progress("Starting a broker and Spark")
     with Cluster([topic for topics in LAYOUTS.values() for topic in topics]) as cluster:
-        found = _measured(cluster, plan, request.say)
+        found = _measured(cluster, plan, request.on_progress)
     return Outcome(data=summary(found), tables=tables(found))
 
 
-def _measured(cluster: Cluster, plan: Plan, say: ProgressCallback) -> Found:
+def _measured(cluster: Cluster, plan: Plan, on_progress: ProgressCallback) -> Found:
     with cluster.sequencing(cluster.settings(_DOMAIN)) as query:
         for layout in plan.layouts:
             topics = LAYOUTS[layout]
@@ -95,13 +95,13 @@ def _measured(cluster: Cluster, plan: Plan, say: ProgressCallback) -> Found:
             ids = [_id(layout, reader, turn) for reader in ordered for turn in range(plan.rounds)]
             with Worker(subscribe, cluster.servers, topics, _DOMAIN, ids) as subscriber:
                 subscriber.hear("subscribe", READY_TIMEOUT_S)
-            say(f"Publishing {plan.events_of(layout):,} events, {layout}")
+            on_progress(f"Publishing {plan.events_of(layout):,} events, {layout}")
             fill(cluster.servers, _skewed(topics) if layout == "skewed" else topics, [None] * plan.events_of(layout))
         BatchTimes(query).until_read(sum(map(plan.events_of, plan.layouts)), _STAMPS_TIMEOUT_S)
-        return {layout: _by_turns(cluster, layout, plan, say) for layout in plan.layouts}
+        return {layout: _by_turns(cluster, layout, plan, on_progress) for layout in plan.layouts}
 
 
-def _by_turns(cluster: Cluster, layout: str, plan: Plan, say: ProgressCallback) -> dict[Reader, list[Reading]]:
+def _by_turns(cluster: Cluster, layout: str, plan: Plan, on_progress: ProgressCallback) -> dict[Reader, list[Reading]]:
     found: dict[Reader, list[Reading]] = {reader: [] for reader in plan.readers_of(layout)}
     expected = plan.events_of(layout)
     for turn in range(plan.rounds):
@@ -112,7 +112,7 @@ def _by_turns(cluster: Cluster, layout: str, plan: Plan, say: ProgressCallback) 
                 events, reading = worker.hear("read", _READ_TIMEOUT_S)
             if events != expected:
                 raise Error(f"Wrong event count: {reader.label} received {events} of {expected} ({layout})")
-            say(f"{layout}, {reader.label}: {_rate(reading):,.0f} events per CPU second")
+            on_progress(f"{layout}, {reader.label}: {_rate(reading):,.0f} events per CPU second")
             found[reader].append(reading)
     return found
 

@@ -240,14 +240,14 @@ class _Loop:
 @contextmanager
 def _looping(reader: Reader, settings: Mapping[str, Any], topics: Sequence[str]) -> Iterator[Take]:
     """Runs the loop in a thread and yields a function that returns the number of events since its last call."""
-    loop, told = _Loop(reader.face, settings, topics), 0
+    loop, reported = _Loop(reader.face, settings, topics), 0
 
     def take() -> int:
-        nonlocal told
+        nonlocal reported
         if wait([running], _CHECK_S).done:
             running.result()
-        before, told = told, loop.events
-        return told - before
+        before, reported = reported, loop.events
+        return reported - before
 
     with ThreadPoolExecutor(1) as thread:
         running = thread.submit(loop.run)

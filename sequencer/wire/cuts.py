@@ -431,7 +431,7 @@ def is_key_cut(headers: Mapping[str, bytes]) -> bool:
 
 
 class CutsAssembler:
-    """Decodes a domain's cuts in log order, starting at the first key cut or after the known cut `behind`.
+    """Decodes a domain's cuts in log order, starting at the first key cut or after the known cut `after`.
 
     If a job publishes a cut but stops before Spark logs it, the next process plans that cut again. The same number then
     appears with different content. The last version is valid, unless the next cut continues another one. A version that
@@ -439,11 +439,11 @@ class CutsAssembler:
     version, the assembler starts again at the next key cut.
     """
 
-    def __init__(self, *, domain: str, behind: Cut | None = None) -> None:
-        self._domain, self._behind = domain, behind
+    def __init__(self, *, domain: str, after: Cut | None = None) -> None:
+        self._domain, self._start_cut = domain, after
         self._before: Cut | None = None
         """The cut that the newest cuts continue."""
-        self._newest: list[Cut] = [behind] if behind else []
+        self._newest: list[Cut] = [after] if after else []
         """The versions of the highest-numbered cut so far, with the valid one last."""
 
     @property
@@ -469,13 +469,13 @@ class CutsAssembler:
         try:
             return self._again(value, headers) if number == newest.cut else self._next(value, headers, number)
         except (Contradiction, EventsLost):
-            if self._behind is not None and self._before is self._behind and number == newest.cut + 1:
+            if self._start_cut is not None and self._before is self._start_cut and number == newest.cut + 1:
                 raise EventsLost(
                     f"Cuts are missing: {self._domain}.cuts has a cut {newest.cut}, but not the version that cut "
                     f"{number} continues",
                     remedy="Retention may have left only a version that never ran. Retain cuts for as long as stamps",
                 ) from None
-            if self._before is not None or newest.cut == 1 or newest is self._behind:
+            if self._before is not None or newest.cut == 1 or newest is self._start_cut:
                 raise
             # No cut continues the key cut at which reading started, so it is a stale record that never ran.
             self._newest = []

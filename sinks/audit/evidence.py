@@ -46,14 +46,19 @@ class Evidence:
         spark: Returns a session with Delta support, whose views and settings may be changed. It is called only if
             Spark is needed, and must then return the same session each time.
         on_spark: Whether Spark runs all queries. Set it for SQL other than the built-in audits without parameters.
-        said: Shows progress messages.
+        report_step: Shows progress messages.
     """
 
     def __init__(
-        self, root: str, spark: Callable[[], SparkSession], *, on_spark: bool = False, said: StepReporter = _silently
+        self,
+        root: str,
+        spark: Callable[[], SparkSession],
+        *,
+        on_spark: bool = False,
+        report_step: StepReporter = _silently,
     ) -> None:
         self.root = root.rstrip("/") if "://" in root else os.path.abspath(root)
-        self.spark, self.on_spark, self._said = spark, on_spark, said
+        self.spark, self.on_spark, self._report_step = spark, on_spark, report_step
         self._embedded: EmbeddedAuditor | None = None
 
     @cached_property
@@ -97,7 +102,7 @@ class Evidence:
     def open(self, window: Window, sql: Iterable[str] | None = None) -> Iterator[Auditor]:
         """Yields an auditor on which these queries, or by default all built-in ones, see the window."""
         sql = None if sql is None else list(sql)
-        with self._said("Opening the tables …"):
+        with self._report_step("Opening the tables …"):
             tables = None if self.on_spark else self._small(window, words_used(sql))
             self._embedded = None if tables is None else EmbeddedAuditor(tables, sql=sql, window=window)
         auditor = self._embedded or auditors.Auditor(self.spark(), self.root, sql=sql, window=window)

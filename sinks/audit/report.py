@@ -139,12 +139,12 @@ def page(results: Sequence[Result], figures: Figures, *, tables: str, now: datet
     if figures.not_compared:
         not_judged += f"<p>Not checked (earlier rows are deleted): {escape(', '.join(figures.not_compared))}.</p>"
     start = f" from position {figures.after_g + 1:,}" if figures.after_g else ""
-    behind = f" (positions up to {newest_g:,} are not complete yet)" if newest_g > through_g else ""
+    incomplete_note = f" (positions up to {newest_g:,} are not complete yet)" if newest_g > through_g else ""
     lost = f'<p class="bad">{escape(_lost(figures.lost))}</p>' if figures.lost else ""
     body = [
         f'<header><p class="kind">totalorder audit</p>{_headline(count, whole=not not_judged)}',
         f"<p>{count['holds']} of {judged} audits hold{empty}.</p>",
-        f"<p>Checked{start} through position {through_g:,} of the total order{behind}.</p>{not_judged}{lost}",
+        f"<p>Checked{start} through position {through_g:,} of the total order{incomplete_note}.</p>{not_judged}{lost}",
         f"<p>Tables: <code>{escape(tables)}</code>, {now:%Y-%m-%d %H:%M} UTC.</p></header>",
         _section("Verdicts", "", _verdicts(results)),
         *_pictures(figures.received),
@@ -194,12 +194,12 @@ def _verdict(result: Result) -> str:
         for word, text in (("Proves:", audit.proves), ("How:", audit.how), ("Limits:", audit.limits))
         if text
     )
-    told = f"<details><summary>{escape(result.title)}</summary>{how}<pre>{escape(audit.sql)}</pre></details>"
+    details = f"<details><summary>{escape(result.title)}</summary>{how}<pre>{escape(audit.sql)}</pre></details>"
     shown = (
         f"<details{' open' if result.verdict == 'violated' else ''}><summary>rows</summary>{_rows(result)}</details>"
     )
     return (
-        f'<tr><td>{told}{shown if result.rows else ""}</td><td><span class="verdict {result.verdict}">'
+        f'<tr><td>{details}{shown if result.rows else ""}</td><td><span class="verdict {result.verdict}">'
         f'{result.verdict}</span></td><td class="number">{result.rows_examined:,}</td>'
         f'<td class="number">{result.seconds:.1f}</td></tr>'
     )
@@ -298,8 +298,8 @@ def _lanes(
 def _circle(dot: _Dot, colour: int) -> str:
     one = dot.received
     when = datetime.fromtimestamp(one.at_ms / 1000, UTC).isoformat(timespec="milliseconds")
-    told = escape(f"{one.subscriber} received {one.topic}#{one.n} (g {one.g}) at {when}")
-    return f'<circle class="c{colour}" cx="{dot.x:.1f}" cy="{_y(dot.lane):.1f}" r="5"><title>{told}</title></circle>'
+    tooltip = escape(f"{one.subscriber} received {one.topic}#{one.n} (g {one.g}) at {when}")
+    return f'<circle class="c{colour}" cx="{dot.x:.1f}" cy="{_y(dot.lane):.1f}" r="5"><title>{tooltip}</title></circle>'
 
 
 def _paths(dots: Sequence[_Dot]) -> str:
@@ -453,11 +453,11 @@ def _count_line(count: int, most: int, left: float, right: float) -> str:
 
 def _bin(number: int, count: int, most: int, x: float, width: float, *, shown: bool) -> str:
     tall = max(_TALL * count / most, 1)  # keeps very small bins visible
-    told = f"<title>{_edge(number)} to {_edge(number + 1)} ms: {count:,} deliveries</title>"
+    tooltip = f"<title>{_edge(number)} to {_edge(number + 1)} ms: {count:,} deliveries</title>"
     size = f'x="{x + 1:.1f}" y="{_FLOOR - tall:.1f}" width="{width - 2:.1f}" height="{tall:.1f}"'
     place = f'x="{x + width / 2:.1f}" y="{_FLOOR - tall - 4:.1f}"'
     text = f'<text class="tick" {place} text-anchor="middle">{count:,}</text>' if shown else ""
-    return f'<rect class="bar" {size}>{told}</rect>{text}'
+    return f'<rect class="bar" {size}>{tooltip}</rect>{text}'
 
 
 def _bin_ticks(low: int, high: int, left: float, width: float) -> str:
@@ -485,16 +485,18 @@ def _edge(number: int) -> str:
 
 
 def _bars(kind: str, rows: Sequence[Mapping[str, Any]]) -> str:
-    told = [" / ".join(f"{row[f'to_delivery_{p}']:,}" for p in ("p50", "p95", "p99")) for row in rows]
-    room = 16 + max((_text_width(text, _SMALL) for text in told), default=0)
+    captions = [" / ".join(f"{row[f'to_delivery_{p}']:,}" for p in ("p50", "p95", "p99")) for row in rows]
+    room = 16 + max((_text_width(text, _SMALL) for text in captions), default=0)
     most = max((row["to_delivery_p99"] for row in rows), default=0)
     scale = (_WIDTH - _LEFT - room) / max(most, 1)
-    content = [_bar(kind, row, text, scale, 8 + 24 * at) for at, (row, text) in enumerate(zip(rows, told, strict=True))]
+    content = [
+        _bar(kind, row, text, scale, 8 + 24 * at) for at, (row, text) in enumerate(zip(rows, captions, strict=True))
+    ]
     content.append(f'<line class="rail" x1="{_LEFT}" x2="{_LEFT}" y1="4" y2="{24 * len(rows) + 4}"/>')
     return _svg(24 * len(rows) + 12, "".join(content), f"Latency by {kind}")
 
 
-def _bar(kind: str, row: Mapping[str, Any], told: str, scale: float, y: float) -> str:
+def _bar(kind: str, row: Mapping[str, Any], caption: str, scale: float, y: float) -> str:
     p50, p95, p99 = (_LEFT + scale * max(row[f"to_delivery_{p}"], 0) for p in ("p50", "p95", "p99"))
     return (
         f'<text x="{_LEFT - 14}" y="{y + 12}" text-anchor="end">{escape(_short(row[kind]))}'
@@ -503,7 +505,7 @@ def _bar(kind: str, row: Mapping[str, Any], told: str, scale: float, y: float) -
         f'<path class="whisker" d="M{p95:.1f} {y + 8}H{p99:.1f}M{p99:.1f} {y + 2}V{y + 14}"/>'
         f'<rect class="bar" x="{p50:.1f}" y="{y + 2}" width="{max(p95 - p50, 2):.1f}" height="12" rx="2"/>'
         f'<circle class="median" cx="{p50:.1f}" cy="{y + 8}" r="4"/>'
-        f'<text class="tick" x="{p99 + 8:.1f}" y="{y + 12}">{told}</text>'
+        f'<text class="tick" x="{p99 + 8:.1f}" y="{y + 12}">{caption}</text>'
     )
 
 

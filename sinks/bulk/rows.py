@@ -11,7 +11,7 @@ from totalorder.sinks.bulk.plan import EventsTask, Ranges
 from totalorder.sinks.decode import TIME, Ints, LoggedBatch, LogRecord
 from totalorder.streaming.source.reading.chunk import Chunk
 
-_MOST_MS = np.iinfo(np.int64).max // 1000
+_MAX_MS = np.iinfo(np.int64).max // 1000
 """The largest timestamp that fits a column of microseconds."""
 
 
@@ -39,7 +39,7 @@ class _Reads:
         at = np.searchsorted(self._known, keys)
         missing, times = self._known[at] != keys, self._times[at]
         read = {
-            "event_time": pa.array(times * 1000, mask=missing | (times > _MOST_MS) | (times < -_MOST_MS)).cast(TIME),
+            "event_time": pa.array(times * 1000, mask=missing | (times > _MAX_MS) | (times < -_MAX_MS)).cast(TIME),
             "read_crc32": pa.array(self._crcs[at], mask=missing),
         }
         rows = decode.event_rows(batches)

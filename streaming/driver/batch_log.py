@@ -40,9 +40,9 @@ class BatchLog:
     def log_if_due(self) -> None:
         """Logs the collected batches if a summary is due."""
         if self._verbose or self._logged_s is None or self._now_s() - self._logged_s >= PERIOD_S:
-            self.say()
+            self.flush()
 
-    def say(self) -> None:
+    def flush(self) -> None:
         """Logs the collected batches."""
         batches, self._gathered = self._gathered, []
         if not batches:

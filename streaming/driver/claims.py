@@ -60,7 +60,7 @@ def _claim_of(record: DomainRecord) -> Claim:
     return Claim(incarnation=record.incarnation, owner=record.identity)
 
 
-def successor(settings: Settings, record: DomainRecord, behind: int) -> FirstClaim | None:
+def successor(settings: Settings, record: DomainRecord, from_offset: int) -> FirstClaim | None:
     """Returns the claim with which a recovered checkpoint took over the domain, or None.
 
     The search starts at the given offset of the control topic. The job stops when it reads such a claim, so completed
@@ -68,7 +68,7 @@ def successor(settings: Settings, record: DomainRecord, behind: int) -> FirstCla
     """
     own = -1 if record.claim is None else record.claim
     with reading.reader(settings) as consumer:
-        for offset, claim in _claims(consumer, settings, max(behind, own + 1), None):
+        for offset, claim in _claims(consumer, settings, max(from_offset, own + 1), None):
             if claim.incarnation == record.incarnation + 1:
                 return FirstClaim(owner=claim.owner, offset=offset)
     return None
@@ -99,11 +99,11 @@ def _known(consumer: KafkaConsumer, settings: Settings, before: int | None = Non
 
 
 def _claims(
-    consumer: KafkaConsumer, settings: Settings, behind: int, before: int | None
+    consumer: KafkaConsumer, settings: Settings, from_offset: int, before: int | None
 ) -> Iterator[tuple[int, Claim]]:
     """Yields the offset and claim of each claim record in the given offset range of the control topic."""
     ((control, (begin, end)),) = reading.held(consumer, {settings.own_topics.control: 1}).items()
-    ranges = {control: (max(begin, behind), end if before is None else before)}
+    ranges = {control: (max(begin, from_offset), end if before is None else before)}
     for record in reading.records(consumer, ranges, settings.broker_timeout_s):
         if (claim := claim_in(record.value)) is not None:
             yield record.offset, claim

@@ -188,15 +188,15 @@ def first_cut(settings: Settings, ranges: Ranges) -> Cut:
     return found[0]
 
 
-def newest_cuts(settings: Settings, ranges: Ranges, *, behind: Cut | None = None) -> tuple[Cut, ...]:
+def newest_cuts(settings: Settings, ranges: Ranges, *, after: Cut | None = None) -> tuple[Cut, ...]:
     """Returns every version of the newest cut, with the effective one last.
 
     The result is empty if the topic has no key cut. If the caller passes a known cut, no key cut is needed, and the
     known cut is returned when nothing follows it.
     """
     at, (begin, end) = _cuts(settings, ranges)
-    if behind is not None:
-        return _newest(settings, at, begin, end, behind)
+    if after is not None:
+        return _newest(settings, at, begin, end, after)
     return _newest(settings, at, max(begin, end - _NEWEST_CUTS), end) or _newest(settings, at, begin, end)
 
 
@@ -205,22 +205,22 @@ def _cuts(settings: Settings, ranges: Ranges) -> tuple[TopicPartition, tuple[int
     return found
 
 
-def _newest(settings: Settings, at: TopicPartition, begin: int, end: int, behind: Cut | None = None) -> tuple[Cut, ...]:
-    assembler = CutsAssembler(domain=settings.domain, behind=behind)
+def _newest(settings: Settings, at: TopicPartition, begin: int, end: int, after: Cut | None = None) -> tuple[Cut, ...]:
+    assembler = CutsAssembler(domain=settings.domain, after=after)
     with reading.reader(settings) as consumer:
         for record in reading.records(consumer, {at: (begin, end)}, settings.broker_timeout_s):
             assembler.add(record.value, dict(record.headers))
     return assembler.newest
 
 
-def settle(settings: Settings, settle_s: float, say: Callable[[str], None]) -> Ranges:
+def settle(settings: Settings, settle_s: float, on_progress: Callable[[str], None]) -> Ranges:
     """Waits until nothing is written for `settle_s` seconds, then returns the offset ranges.
 
     Raises StateError if the writes continue for ten times that long.
     """
     found, since_s = written_ranges(settings), time.monotonic()
     until_s = since_s + 10 * settle_s
-    say(f"waiting until nothing is written for {settle_s:g} s")
+    on_progress(f"waiting until nothing is written for {settle_s:g} s")
     while time.monotonic() < since_s + settle_s:
         time.sleep(min(0.2, settle_s))
         now = written_ranges(settings)

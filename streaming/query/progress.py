@@ -55,14 +55,14 @@ class ProgressReader:
         last = self._query.lastProgress
         if last is None or _trigger(last) == self._seen:
             return
-        for progress in [last] if last.batchId == self._next else behind(self._query, self._seen):
+        for progress in [last] if last.batchId == self._next else progress_after(self._query, self._seen):
             self._seen, self._next = _trigger(progress), -1
             for batch in _figures(progress, self._looks):
                 self._next = progress.batchId + 1
                 yield batch
 
 
-def behind(query: StreamingQuery, seen: Trigger | None) -> list[StreamingQueryProgress]:
+def progress_after(query: StreamingQuery, seen: Trigger | None) -> list[StreamingQueryProgress]:
     """Returns the progress entries after the trigger `seen`, oldest first, or all entries if Spark no longer has it.
 
     Unlike pyspark's `recentProgress`, this transfers only the needed entries from the JVM.

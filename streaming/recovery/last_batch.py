@@ -51,7 +51,7 @@ class LastBatchRepair:
     _topics: TopicAdmin
     _made: Recovery
     _answered: BatchResponses
-    _say: Callable[[str], None]
+    _on_progress: Callable[[str], None]
 
     def last(self, log: StampsLog, newest: Sequence[Cut]) -> LastBatch:
         """Returns the missing parts of the newest batch. An incomplete batch is replayed from its cut.
@@ -65,7 +65,7 @@ class LastBatchRepair:
         if begun or more:
             self._require_next(begun, more, cut)
             made.in_incarnation((*begun, *more)[0].incarnation)
-            self._say(f"replaying batch {made.batch + 1}, which is missing from some stamps partitions")
+            self._on_progress(f"replaying batch {made.batch + 1}, which is missing from some stamps partitions")
             # Partitions are only added after a complete batch.
             made.in_partitions(self._settings.stamps_partitions)
             missed = frozenset(range(self._settings.stamps_partitions)) - log.whole()

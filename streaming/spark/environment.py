@@ -124,11 +124,13 @@ def _fault_of_python(value: str) -> str | None:
     if program is None:
         return "there is no such program, and the driver starts Python workers too"
     try:
-        said = subprocess.run([program, "-c", _PROBE], capture_output=True, text=True, timeout=_PROBE_S).stdout.strip()
+        version = subprocess.run(
+            [program, "-c", _PROBE], capture_output=True, text=True, timeout=_PROBE_S
+        ).stdout.strip()
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"it does not run: {error}"
     own = f"{sys.version_info[0]}.{sys.version_info[1]}"
-    return None if said == own else f"it is Python {said or 'of an unknown version'}, but the driver uses {own}"
+    return None if version == own else f"it is Python {version or 'of an unknown version'}, but the driver uses {own}"
 
 
 _FAULTS: dict[str, Callable[[str], str | None]] = {

@@ -36,8 +36,8 @@ def relayed(line: str, log: Any) -> bool:
     if not isinstance(content, dict) or not {"event", "level"} <= content.keys():
         return False
     level = str(content.pop("level"))
-    say = getattr(log, level) if level in ("debug", "info", "warning", "error") else log.error
-    say(str(content.pop("event")), **content)
+    log_at_level = getattr(log, level) if level in ("debug", "info", "warning", "error") else log.error
+    log_at_level(str(content.pop("event")), **content)
     return True
 
 

@@ -157,13 +157,13 @@ def _launched(settings: Settings, inherited_fd: int | None, stopping: threading.
     prepare(settings.master, settings.spark)
     os.environ["JAVA_HOME"] = str(find_java().path)
     scratch = Scratch(temporary_dir())
-    conf, said = _conf(settings, scratch.path), deque[str](maxlen=_LAST_LINES)
+    conf, last_lines = _conf(settings, scratch.path), deque[str](maxlen=_LAST_LINES)
     conf.set(_JAVA_OPTIONS, " ".join((*map(_quoted, archive_options("spark")), conf.get(_JAVA_OPTIONS, ""))))
     # Without an address, Spark looks up this machine's name, which a container often cannot resolve.
     address = {"SPARK_LOCAL_IP": LOOPBACK} if is_local(_master(settings)) else {}
     # An exception while pyspark launches the JVM would leave the JVM running.
     with interrupts_kept() as obey, host.exported(host.variables() | address):
-        gateway = _launch(conf, [fd for fd in (scratch.fd, inherited_fd) if fd is not None], said)
+        gateway = _launch(conf, [fd for fd in (scratch.fd, inherited_fd) if fd is not None], last_lines)
         _SCRATCH[gateway.proc.pid] = scratch
     try:
         obey()
@@ -241,12 +241,12 @@ def _conf(settings: Settings, tmpdir: Path | None = None) -> SparkConf:
     return conf
 
 
-def _launch(conf: SparkConf, fds: list[int], said: deque[str]) -> Any:
-    """Starts the JVM and returns its gateway. Its output is logged, and the last lines are kept in `said`."""
+def _launch(conf: SparkConf, fds: list[int], last_lines: deque[str]) -> Any:
+    """Starts the JVM and returns its gateway. Its output is logged, and the last lines are kept in `last_lines`."""
     for fd in fds:
         os.set_inheritable(fd, True)
     output, written = os.pipe()
-    lines = _remembered(output, said)
+    lines = _remembered(output, last_lines)
     reader = threading.Thread(target=_relay, args=(lines,), name="totalorder-spark-log", daemon=True)
     reader.start()
     try:
@@ -255,21 +255,21 @@ def _launch(conf: SparkConf, fds: list[int], said: deque[str]) -> Any:
             return launch_gateway(conf, popen_kwargs=process | {"pass_fds": fds})  # type: ignore[no-untyped-call]
     except PySparkRuntimeError as error:
         reader.join(_JAVA_END_S)
-        raise _not_started(said) from error
+        raise _not_started(last_lines) from error
 
 
-def _remembered(output: int, said: deque[str]) -> Iterator[str]:
+def _remembered(output: int, last_lines: deque[str]) -> Iterator[str]:
     with os.fdopen(output, encoding="utf-8", errors="replace") as lines:
         for line in lines:
             if not _FRAME.match(line):
-                said.append(line.strip())
+                last_lines.append(line.strip())
             yield line
 
 
-def _not_started(said: Iterable[str]) -> EnvironmentProblem:
+def _not_started(last_lines: Iterable[str]) -> EnvironmentProblem:
     variables = environment.in_effect()
     return EnvironmentProblem(
-        f"Spark's JVM did not start: {' / '.join(said) or 'it printed nothing'}",
+        f"Spark's JVM did not start: {' / '.join(last_lines) or 'it printed nothing'}",
         remedy=f"Check these environment variables: {variables}" if variables else "Check the --spark settings",
     )
 

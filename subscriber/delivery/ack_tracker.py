@@ -154,10 +154,10 @@ class AckTracker:
             if names is not None and source.topic not in names:
                 continue
             known = min((frontier.get(source, 0) for frontier in frontiers), default=0)
-            owed = self._events.oldest_pending(source)
-            if source in self._events.closed and owed is None:
+            oldest_pending = self._events.oldest_pending(source)
+            if source in self._events.closed and oldest_pending is None:
                 continue
-            offsets[source] = max(acked_to, known if owed is None else min(known, owed))
+            offsets[source] = max(acked_to, known if oldest_pending is None else min(known, oldest_pending))
         return offsets
 
     @property
@@ -195,7 +195,7 @@ class AckTracker:
         grouped = BySource(item)
         for number, start, end in grouped.spans:
             self.sources[self._events.sources[number]] = grouped.offset.item(end - 1) + 1
-            self._events.owed[number].acknowledge(end - start)
+            self._events.pending_offsets[number].acknowledge(end - start)
         self._stamps.acknowledge(item.mark)
 
     def _pass(self, switch: TopicSetChange) -> None:

@@ -46,7 +46,7 @@ class EventPartition:
     source: Source
     read_from: int
     received_to: int
-    owed: PendingOffsets
+    pending_offsets: PendingOffsets
     delivered_to: int = 0
     ready_batch: int = 0
     """If not 0, the first offset to read is certain only once all stamps up to this batch are known."""
@@ -114,7 +114,7 @@ class EventPartition:
         assert not len(offsets) or offsets[-1] < self.received_to, f"{name} buffers an offset that has not arrived"
         assert len(offsets) < max_buffered or self.paused, f"{name} buffers {len(offsets)} events but is not paused"
         assert not self.paused or len(offsets) > max_buffered // 2, f"{name} is paused with only {len(offsets)} events"
-        self.owed.check_whole()
+        self.pending_offsets.check_whole()
 
     def found_after(self, offset: int) -> int:
         """Return the known offset at which reading resumed after a lost one, or GONE if the topic was deleted."""
@@ -185,10 +185,10 @@ def release(rows: Rows, here: Bools, state_of: Callable[[int], EventPartition]) 
     are_all_here = bool(came.all())
     for number, start, end in grouped.spans:
         state, count = state_of(number), end - start if are_all_here else int(came[start:end].sum())
-        assert state.owed.next == offsets.item(start), "g order must follow offset order"
+        assert state.pending_offsets.next == offsets.item(start), "g order must follow offset order"
         before, state.delivered_to = state.delivered_to, offsets.item(end - 1) + 1
         assert before < state.delivered_to, f"{source_name(state.source)} is delivered again below offset {before}"
-        state.owed.deliver(end - start)
+        state.pending_offsets.deliver(end - start)
         topics.append(state.held[1, :count])
         blocks += state.release(count)
         counts.append((state, end - start))

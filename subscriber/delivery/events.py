@@ -74,7 +74,7 @@ class Events:
         self._max_buffered = max_buffered
         self.sources: list[Source] = []
         """The partitions by number. Numbers are stable for the life of the machine."""
-        self.owed: list[PendingOffsets] = []
+        self.pending_offsets: list[PendingOffsets] = []
         """The stamped, unacknowledged offsets by partition number, including partitions that are no longer read."""
         self._numbers: dict[Source, int] = {}
         self.read: dict[Source, EventPartition] = {}
@@ -97,7 +97,7 @@ class Events:
         if number is None:
             number = self._numbers[source] = len(self.sources)
             self.sources.append(source)
-            self.owed.append(PendingOffsets())
+            self.pending_offsets.append(PendingOffsets())
         return number
 
     @property
@@ -113,7 +113,7 @@ class Events:
     def oldest_pending(self, source: Source) -> int | None:
         """Return the first stamped offset that is not acknowledged."""
         number = self._numbers.get(source)
-        return None if number is None else self.owed[number].oldest
+        return None if number is None else self.pending_offsets[number].oldest
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -121,7 +121,7 @@ class Events:
         """Read an event partition from `offset`, discarding its buffer if it was already being read."""
         state = self.read.get(source)
         if state is None:
-            state = EventPartition(source, offset, offset, self.owed[self.number(source)])
+            state = EventPartition(source, offset, offset, self.pending_offsets[self.number(source)])
             self.read[source] = state
         else:
             state.read_from = state.received_to = offset
@@ -144,7 +144,7 @@ class Events:
     def seek_stamped(self, topic: str) -> None:
         """Read a topic's partitions from their next stamped events, because no grant gives their offsets."""
         for source in [source for source in self.read if source.topic == topic]:
-            if (offset := self.read[source].owed.next) is None:
+            if (offset := self.read[source].pending_offsets.next) is None:
                 self._stop(source)
             else:
                 self.begin(source, offset)
@@ -238,17 +238,17 @@ class Events:
             wanted |= among(ids, switch.topics) & (offsets >= switch.next_offsets.get(state.source, 0))
         never = np.full(len(offsets), state.closed) | self._is_skipped(state.source, offsets)
         if never.any():
-            wanted &= ~never | state.owed.has(offsets)
+            wanted &= ~never | state.pending_offsets.has(offsets)
         return wanted
 
     def _check_unwanted(
         self, state: EventPartition, offsets: Ints, unwanted: Bools, topics: Sequence[str | None] | None
     ) -> None:
         """Raise Contradiction if a discarded event has a pending stamp."""
-        wrong = np.flatnonzero(unwanted & state.owed.has(offsets))
+        wrong = np.flatnonzero(unwanted & state.pending_offsets.has(offsets))
         if len(wrong):
             offset, topic = int(offsets[wrong[0]]), state.source.topic if topics is None else topics[wrong[0]]
-            raise self._mistaken(state, offset, state.owed.topic_of(offset), topic)
+            raise self._mistaken(state, offset, state.pending_offsets.topic_of(offset), topic)
 
     def _mistaken(self, state: EventPartition, offset: int, stamped: int, topic: str | None) -> Contradiction:
         return self._contradicts(
@@ -268,7 +268,9 @@ class Events:
                 self._unstamped[state.source] = int(offsets[0])
                 return
             # The same holds for the other events of its topic up to the frontier or the next stamped offset.
-            end = min(part.frontier[state.source], GONE if state.owed.next is None else state.owed.next)
+            end = min(
+                part.frontier[state.source], GONE if state.pending_offsets.next is None else state.pending_offsets.next
+            )
             state.keep((offsets > offsets[0]) & ((topics != topics[0]) | (offsets >= end)))
             self._resume(state)
 
@@ -277,15 +279,15 @@ class Events:
         if not state.records.count:
             return None
         offset, topic = state.held.item(0, 0), state.held.item(1, 0)
-        if state.owed.next == offset or topic not in self._sets.topics:
+        if state.pending_offsets.next == offset or topic not in self._sets.topics:
             return None
         dropped = next((switch.g for switch in self._sets.switches if topic not in switch.topics), None)
         if dropped is not None:
-            later = state.owed.pending[:, :1].ravel().tolist()
+            later = state.pending_offsets.pending[:, :1].ravel().tolist()
             if not (later and offset < later[0] and later[2] <= dropped):
                 return None  # it may come after the change that drops its topic
         part = self._stamps.holding(topic)
-        is_passed = part.frontier.get(state.source, 0) > offset and not state.owed.has(np.array([offset]))[0]
+        is_passed = part.frontier.get(state.source, 0) > offset and not state.pending_offsets.has(np.array([offset]))[0]
         return part if is_passed else None
 
     # --- stamps -------------------------------------------------------------------------------------------------------
@@ -299,13 +301,13 @@ class Events:
 
     def _add_pending(self, number: int, stamped: Ints, batch: int, *, is_rising: bool) -> None:
         source = self.sources[number]
-        disorder = self.owed[number].add(stamped, is_rising=is_rising)
+        disorder = self.pending_offsets[number].add(stamped, is_rising=is_rising)
         if disorder is not None:
-            (offset, _, g), (behind, _, other) = (column.tolist() for column in disorder)
+            (offset, _, g), (other_offset, _, other) = (column.tolist() for column in disorder)
             raise self._contradicts(
                 f"{place(source, offset)} is stamped twice, as g {g} and {other}"
-                if offset == behind
-                else f"{place(source, offset)} is stamped as g {g}, but {place(source, behind)} as g {other}"
+                if offset == other_offset
+                else f"{place(source, offset)} is stamped as g {g}, but {place(source, other_offset)} as g {other}"
             )
         if source in self._skipped and len(skipped := np.flatnonzero(self._is_skipped(source, stamped[0]))):
             offset, _, g = stamped[:, skipped[0]].tolist()
@@ -398,13 +400,13 @@ class Events:
         self._stamps.forget_retired(over)
         for state in [state for source, state in self.read.items() if source.kafka_topic in over]:
             state.closed = True
-            state.keep(state.owed.has(state.held[0]))
+            state.keep(state.pending_offsets.has(state.held[0]))
             self._resume(state)
             self._stop_closed(state)
 
     def _stop_closed(self, state: EventPartition) -> None:
         """Stop reading a closed partition once all its stamped events are delivered."""
-        if state.closed and state.owed.next is None:
+        if state.closed and state.pending_offsets.next is None:
             self._stop(state.source)
             self.closed.add(state.source)
 
@@ -423,18 +425,20 @@ class Events:
     def check_whole(self, rows: Rows) -> None:
         """Check expensive invariants (sequencer/wire/invariants.py). `rows` are the queued, undelivered rows."""
         in_order = by_source(rows)
-        for number, (source, owed) in enumerate(zip(self.sources, self.owed, strict=True)):
+        for number, (source, pending_offsets) in enumerate(zip(self.sources, self.pending_offsets, strict=True)):
             name, state = source_name(source), self.read.get(source)
             stamped = in_order.get(number, NONE)
             stamped = stamped[:, np.argsort(stamped[0], kind="stable")]
-            assert np.array_equal(stamped, owed.pending), f"the queued rows of {name} differ from its pending events"
-            assert state is not None or owed.next is None, f"{name} has a pending event but is not read"
-            assert state is None or state.owed is owed, f"{name} has two tables of pending events"
+            assert np.array_equal(stamped, pending_offsets.pending), (
+                f"the queued rows of {name} differ from its pending events"
+            )
+            assert state is not None or pending_offsets.next is None, f"{name} has a pending event but is not read"
+            assert state is None or state.pending_offsets is pending_offsets, f"{name} has two tables of pending events"
         for source, state in self.read.items():
             name = source_name(source)
             state.check_whole(self._max_buffered)
             assert self._wanted(state.held, state).all(), f"{name} buffers an event that no set needs"
-            first = state.owed.next
+            first = state.pending_offsets.next
             assert first is None or first >= state.delivered_to, f"{name} has a pending event before its deliveries"
             assert (source in self._unready) == (state.ready_batch > 0), f"{name} disagrees with the unready set"
         assert self._unready <= self.read.keys(), "a partition that is not read waits for a batch"

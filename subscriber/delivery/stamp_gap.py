@@ -107,7 +107,7 @@ def _within(losses: Sequence[Skipped], after: int, through: int) -> list[Skipped
 def _missed(
     topics: Mapping[int, str],
     before: Mapping[int, int],
-    behind: Mapping[int, int],
+    after: Mapping[int, int],
     losses: Sequence[Skipped],
     topic_by: str,
 ) -> set[str]:
@@ -115,7 +115,7 @@ def _missed(
     lossy = {loss.topic for loss in losses}
     if lossy and topic_by != "topic":
         return set(topics.values())
-    return {name for topic, name in topics.items() if behind.get(topic) != before[topic] or name in lossy}
+    return {name for topic, name in topics.items() if after.get(topic) != before[topic] or name in lossy}
 
 
 def _missed_by_pattern(

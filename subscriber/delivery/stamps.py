@@ -113,11 +113,11 @@ class Stamps:
             if len(within):
                 parts.append(self._of(rows, within, interval.topics))
             before = through
-        owed = Rows.joined([part for part in parts if len(part)])
-        if len(owed):
-            for place, at in groups(owed.source.copy()):
-                owed.source[at] = number_of(batch.sources[place])
-        return owed
+        pending = Rows.joined([part for part in parts if len(part)])
+        if len(pending):
+            for place, at in groups(pending.source.copy()):
+                pending.source[at] = number_of(batch.sources[place])
+        return pending
 
     def _of(self, rows: StampRows, at: Ints, topics: Mapping[int, str]) -> Rows:
         """Return the rows at `at` that belong to `topics` and are not duplicates. `source` still indexes the batch."""

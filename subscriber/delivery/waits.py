@@ -113,7 +113,7 @@ def _stamps(stamps: Stamps, topic: str | None, source: Source | None, offset: in
 
 def _unstamped(sets: TopicSets, stamps: Stamps, state: EventPartition) -> Wait | None:
     offset, topic = int(state.held[0, 0]), int(state.held[1, 0])
-    if topic not in sets.names or state.owed.next is not None:
+    if topic not in sets.names or state.pending_offsets.next is not None:
         return None  # a stamped event is already queued in the order
     if not sets.partitions_of({topic: sets.names[topic]}) <= stamps.parts.keys():
         return None  # its set starts after a split that reading has not reached

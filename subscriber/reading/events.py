@@ -79,7 +79,7 @@ class Sources:
     def _add_pending(self, number: int, stamped: Ints, end: int, *, is_rising: bool) -> None:
         state, source = self._states[number], self.sources[number]
         first, last = stamped.item(0, 0), stamped.item(0, -1)
-        disorder = state.owed.add(stamped, is_rising=is_rising)
+        disorder = state.pending_offsets.add(stamped, is_rising=is_rising)
         if disorder is not None or first < self._known_to.get(source, 0) or last >= end:
             raise self._contradicts(
                 f"{place(source, first)} to {last} are stamped twice, out of offset order, or "
@@ -96,11 +96,11 @@ class Sources:
 
     def _chosen(self, state: EventPartition, offsets: Ints) -> npt.NDArray[np.bool_]:
         """Return which offsets are chosen, or may be once their stamps are known."""
-        return (offsets >= self._known_to.get(state.source, 0)) | state.owed.has(offsets)
+        return (offsets >= self._known_to.get(state.source, 0)) | state.pending_offsets.has(offsets)
 
     def _are_chosen(self, state: EventPartition, begin: int, end: int) -> bool:
         """Check cheaply that all offsets of `begin:end` are `_chosen`."""
-        return state.owed.has_all(begin, min(end, self._known_to.get(state.source, 0)))
+        return state.pending_offsets.has_all(begin, min(end, self._known_to.get(state.source, 0)))
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -158,7 +158,7 @@ class Sources:
         if (altered := altered_value(rows, here, released.records, self.sources)) is not None:
             raise self._contradicts(altered)
         for state, count in released.counts:
-            state.owed.acknowledge(count)
+            state.pending_offsets.acknowledge(count)
             self._resume(state)
             self._stop_closed(state)
         return released.records
@@ -166,7 +166,7 @@ class Sources:
     def unstamped(self) -> Iterator[tuple[Source, int]]:
         """Yield the first buffered event of each partition that has no pending stamp."""
         for state in self._states:
-            if state.records.count and state.owed.next is None:
+            if state.records.count and state.pending_offsets.next is None:
                 yield state.source, int(state.held[0, 0])
 
     def received_to(self, source: Source) -> int:
@@ -181,15 +181,15 @@ class Sources:
         """Check expensive invariants (sequencer/wire/invariants.py). `rows` are the queued rows."""
         in_line = by_source(rows)
         for number, (source, state) in enumerate(zip(self.sources, self._states, strict=True)):
-            name, stamped, owed = source_name(source), in_line.get(number, NONE), state.owed.pending
+            name, stamped, pending = source_name(source), in_line.get(number, NONE), state.pending_offsets.pending
             if source in self._over:
                 assert not state.records.count, f"{name} is no longer read but has buffered events"
                 continue
             state.check_whole(self._max_buffered)
-            assert np.array_equal(stamped, owed[:, : stamped.shape[1]]), (
+            assert np.array_equal(stamped, pending[:, : stamped.shape[1]]), (
                 f"the pending events of {name} differ from the queued rows"
             )
-            let_go = (state.held[0] < self._known_to.get(source, 0)) & ~state.owed.has(state.held[0])
+            let_go = (state.held[0] < self._known_to.get(source, 0)) & ~state.pending_offsets.has(state.held[0])
             assert not let_go.any(), f"{name} buffers an event that is not chosen"
 
     # --- retired topics -----------------------------------------------------------------------------------------------
@@ -201,7 +201,7 @@ class Sources:
             self._stop_closed(state)
 
     def _stop_closed(self, state: EventPartition) -> None:
-        if self._closed and state.source.kafka_topic in self._closed and state.owed.next is None:
+        if self._closed and state.source.kafka_topic in self._closed and state.pending_offsets.next is None:
             self._stop(state)
 
     def stop(self) -> None:

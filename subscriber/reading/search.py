@@ -65,9 +65,9 @@ class Search:
         assert self._high - self._low < left, "each probe must shrink the search range"
         self.offset = (self._low + self._high) // 2 if self._low < self._high else None
 
-    def mark(self, behind: int) -> StampsMark:
-        """Return where to start reading, given that all batches up to number `behind` end before the target."""
+    def mark(self, after_batch: int) -> StampsMark:
+        """Return where to start reading, given that all batches up to number `after_batch` end before the target."""
         if self.last is None:
-            return StampsMark(offset=self.begin, batch=behind)
+            return StampsMark(offset=self.begin, batch=after_batch)
         offset = max(self.begin, self.last.offset + 1 - _BACK)
-        return StampsMark(offset=offset, batch=max(behind, self.last.batch))
+        return StampsMark(offset=offset, batch=max(after_batch, self.last.batch))

@@ -82,7 +82,7 @@ def test_a_python_without_totalorder_is_refused_before_anything_starts(tmp_path:
     said: list[str] = []
     for python in (bare, tmp_path / "missing"):
         with pytest.raises(SettingsError, match=f"--beside: {python} cannot load"):
-            run(Request(size=Size.SMOKE, say=said.append, out=tmp_path, beside=python))
+            run(Request(size=Size.SMOKE, on_progress=said.append, out=tmp_path, beside=python))
     assert said == []
 
 

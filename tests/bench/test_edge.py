@@ -32,7 +32,7 @@ def test_counting_tcp_bytes_leaks_no_descriptors():
 
 @pytest.mark.slow
 def test_the_command_measures_an_edge_group_and_nats(tmp_path):
-    outcome = command.run(Request(size=Size.SMOKE, say=lambda line: None, out=tmp_path))
+    outcome = command.run(Request(size=Size.SMOKE, on_progress=lambda line: None, out=tmp_path))
     assert not outcome.broken
     steady = outcome.data["steady"]
     assert [(row["system"], row["deliveries"], row["missing"]) for row in steady] == [

@@ -65,14 +65,14 @@ def test_only_the_smallest_sizes_may_exceed_a_claim(
     for sizes in ("_QUICK", "_FULL"):
         monkeypatch.setattr(growth, sizes, growth._SMOKE)
     monkeypatch.setattr(growth, "CLAIMS", {**CLAIMS, "cold_bytes": -1.0})
-    outcome = growth.run(Request(size=size, say=lambda _: None, out=tmp_path))
+    outcome = growth.run(Request(size=size, on_progress=lambda _: None, out=tmp_path))
     assert outcome.data["claims_held"] is False
     assert any("cold bytes" in line for line in outcome.broken) == fails
 
 
 def test_run_returns_and_writes_points_and_exponents(tmp_path: Path) -> None:
     said: list[str] = []
-    outcome = growth.run(Request(size=Size.SMOKE, say=said.append, out=tmp_path / "new"))
+    outcome = growth.run(Request(size=Size.SMOKE, on_progress=said.append, out=tmp_path / "new"))
     data = json.loads(json.dumps(outcome.data))
     assert data.keys() == {*AXES, "claims_held"}
     for axis in AXES:

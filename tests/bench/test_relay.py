@@ -72,7 +72,7 @@ def test_a_process_that_fails_ends_the_run_with_an_error():
 
 @pytest.mark.slow
 def test_a_smoke_run_measures_every_server_and_both_failovers(tmp_path):
-    data = json.loads(json.dumps(command.run(Request(size=Size.SMOKE, say=print, out=tmp_path)).data))
+    data = json.loads(json.dumps(command.run(Request(size=Size.SMOKE, on_progress=print, out=tmp_path)).data))
     assert len(data["fanout"]) == 6
     assert all(each["deliveries_per_cpu_s"] > 0 and each["median_ms"] > 0 for each in data["fanout"])
     assert [(each["seconds"] > 0, each["replays"]) for each in data["resume"]] == [(True, 0)]
@@ -94,7 +94,7 @@ def test_latency_on_kafka_and_spark():
     # In a process of its own, because it starts and stops a Spark session.
     program = (
         "import json; from totalorder.bench.outcome import *; from totalorder.bench.relay import command;"
-        "print(json.dumps(command.measure_latency(Request(size=Size.SMOKE, say=len, out=Path()), 5)[0]))"
+        "print(json.dumps(command.measure_latency(Request(size=Size.SMOKE, on_progress=len, out=Path()), 5)[0]))"
     )
     output = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, check=True).stdout
     data = json.loads(output.splitlines()[-1])

@@ -115,7 +115,7 @@ def test_the_relays_replica_delivers_everything_even_after_the_neighbours_timed_
 
 @pytest.mark.long
 def test_the_command_writes_its_data_and_plots(tmp_path):
-    outcome = command.run(Request(size=Size.SMOKE, say=print, out=tmp_path))
+    outcome = command.run(Request(size=Size.SMOKE, on_progress=print, out=tmp_path))
     data, *plots = outcome.write()
     assert len(json.loads(data.read_text())["table_1"]) == len(outcome.tables[0].rows) == 10
     assert [path.read_bytes()[:4] for path in plots] == [b"\x89PNG"] * 2

@@ -79,7 +79,7 @@ def test_what_was_lost_is_recovered_or_refused_wherever_stamps_were_trimmed(seed
 
 
 def checked(lost: History, mark: SnapshotMark) -> Recovery:
-    require_all("d", lost.stamps_bounds, behind=mark)
+    require_all("d", lost.stamps_bounds, after=mark)
     return lost.recovery(behind=mark)[0]
 
 

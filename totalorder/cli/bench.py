@@ -150,7 +150,9 @@ def _measure(
     size = Size.QUICK if quick else Size.SMOKE if smoke else Size.FULL
     module = import_module(f"totalorder.bench.{'job.beside' if beside is not None else f'{name}.command'}")
     with _ended_by_signals():
-        outcome: Outcome = module.run(Request(size=size, say=_print_progress, out=out, beside=beside, flags=flags))
+        outcome: Outcome = module.run(
+            Request(size=size, on_progress=_print_progress, out=out, beside=beside, flags=flags)
+        )
     if as_json:
         print(json.dumps(outcome.data), flush=True)
     else:

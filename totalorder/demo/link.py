@@ -19,7 +19,7 @@ class Link:
         self._out = os.fdopen(os.dup(1), "wb", buffering=0)
         os.dup2(2, 1)
         self._orders: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
-        self._said_at = 0.0
+        self._reported_at = 0.0
         threading.Thread(target=self._listen, name="orders", daemon=True).start()
         self.spec = self.await_order()
 
@@ -30,8 +30,8 @@ class Link:
     def report_throttled(self, status: Callable[[], dict[str, object]]) -> None:
         """Sends a status update, unless this method sent one a moment ago."""
         now = time.monotonic()
-        if now - self._said_at >= _REPORT_EVERY_S:
-            self._said_at = now
+        if now - self._reported_at >= _REPORT_EVERY_S:
+            self._reported_at = now
             self.report(**status())
 
     def order(self) -> dict[str, Any]:

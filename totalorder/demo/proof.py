@@ -30,10 +30,10 @@ class Proof:
     audits: tuple[Audited, ...]
 
     @classmethod
-    def of(cls, said: dict[str, Any]) -> "Proof":
+    def of(cls, data: dict[str, Any]) -> "Proof":
         """Builds the result from the status of the process that runs `prove`."""
-        audits = tuple(Audited(**{**audit, "rows": tuple(audit["rows"])}) for audit in said["audits"])
-        return cls(events=said["events"], deliveries=said["deliveries"], audits=audits)
+        audits = tuple(Audited(**{**audit, "rows": tuple(audit["rows"])}) for audit in data["audits"])
+        return cls(events=data["events"], deliveries=data["deliveries"], audits=audits)
 
     @property
     def violated(self) -> tuple[Audited, ...]:

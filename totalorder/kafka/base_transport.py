@@ -222,8 +222,8 @@ class KafkaTransport(ABC):
         if not is_outage(error):
             raise kafka_clients.explained(self._servers, error) from error
         reason = None if isinstance(error, KafkaTimeoutError) else error
-        said = isinstance(error, BrokerResponseError)  # The broker responded, so the connection works.
-        self._outage.missed(asked, reason if said else self._failure() or reason)
+        responded = isinstance(error, BrokerResponseError)  # The broker responded, so the connection works.
+        self._outage.missed(asked, reason if responded else self._failure() or reason)
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -411,12 +411,12 @@ class KafkaTransport(ABC):
 
     def _waits(self, partition: Partition, asked: float, deadline: float) -> Iterator[float]:
         """Splits the time until the deadline into waits, and records an outage each time ANSWER_S passes."""
-        tell_at = asked + ANSWER_S
+        report_at = asked + ANSWER_S
         while (now := time.monotonic()) < deadline:
-            if now >= tell_at:
+            if now >= report_at:
                 self._write_outage.missed(asked, f"{partition.topic}[{partition.number}]")
-                tell_at = now + ANSWER_S
-            yield min(deadline, tell_at) - now
+                report_at = now + ANSWER_S
+            yield min(deadline, report_at) - now
 
     def _refuse_deleted(self, topic: str, error: KafkaError) -> None:
         """Raises if the topic was deleted. A producer cannot distinguish that from metadata that is not loaded yet."""

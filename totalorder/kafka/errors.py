@@ -63,9 +63,9 @@ def unavailable(bootstrap_servers: str, error: Exception) -> BrokerUnavailable:
     """Returns the error that reports an outage."""
     silent = isinstance(error, _SILENT)
     did = "did not answer in time" if silent else "returned a transient error"
-    said = str(error) if silent else f"{type(error).__name__}: {error.args[0] if error.args else 'no details'}"
+    detail = str(error) if silent else f"{type(error).__name__}: {error.args[0] if error.args else 'no details'}"
     return BrokerUnavailable(
-        f"The Kafka broker at {bootstrap_servers} {did} ({said}){THROTTLING.suffix()}",
+        f"The Kafka broker at {bootstrap_servers} {did} ({detail}){THROTTLING.suffix()}",
         remedy="Check that it runs and can be reached.",
     )
 
@@ -130,8 +130,8 @@ class OutageTimer:
         else:
             self._since = asked_at
             if self.left_s > 0:  # A single request may have used up the whole timeout.
-                said = "no Kafka broker at %s %s; retrying for %.0f s"
-                _LOG.warning(said, self._servers, self._words.does, self.left_s)
+                message = "no Kafka broker at %s %s; retrying for %.0f s"
+                _LOG.warning(message, self._servers, self._words.does, self.left_s)
         self.raise_if_over()
 
     def raise_if_over(self) -> None:

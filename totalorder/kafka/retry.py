@@ -103,7 +103,7 @@ def retry_until(ask: Callable[[], T], bound_s: float, stopping: threading.Event)
 
     Raises BrokerUnavailable after `bound_s`, or as soon as `stopping` is set.
     """
-    deadline_s, said = time.monotonic() + bound_s, False
+    deadline_s, warned = time.monotonic() + bound_s, False
     while True:
         try:
             return ask()
@@ -111,8 +111,8 @@ def retry_until(ask: Callable[[], T], bound_s: float, stopping: threading.Event)
             left_s = deadline_s - time.monotonic()
             if left_s <= 0 or stopping.wait(min(_RETRY_S, left_s)):
                 raise
-            if not said:
+            if not warned:
                 structlog.get_logger().warning(
                     "the broker does not answer", reason=error.what, gives_up_in_s=round(left_s)
                 )
-            said = True
+            warned = True

@@ -81,7 +81,7 @@ class RangeErrors(LastError):
             )
         if code in _REFUSED:
             raise Error(f"Not authorized to read {name}: {text}", remedy="Grant the job READ on the topic")
-        self._said = f"{name}: {text}"
+        self._message = f"{name}: {text}"
         return at
 
     def _raise_if_deleted(self, text: str, offset: int, wanted: Range, at: int) -> int:

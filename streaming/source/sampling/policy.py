@@ -89,9 +89,9 @@ def routes(sources: Sequence[Source], cluster: Cluster) -> Routes:
 class Ends:
     """Collects the brokers' responses to one sampling attempt and decides whether they form a sample."""
 
-    def __init__(self, *, patience_s: float) -> None:
-        """`patience_s` is how long a partition without a response may delay samples."""
-        self._patience_s = patience_s
+    def __init__(self, *, timeout_s: float) -> None:
+        """`timeout_s` is how long a partition without a response may delay samples."""
+        self._timeout_s = timeout_s
         self.sources: tuple[Source, ...] = ()
         self._boundaries: dict[Source, Mark] = {}
         """From the last validation: the records from `end` onwards were written after `epoch`."""
@@ -213,8 +213,8 @@ class Ends:
         A broker that has been unresponsive for long gets only `MOMENT_S`. It gets the full timeout again once a late
         response shows that its response time, `took_s`, is within that timeout.
         """
-        until_s = np.minimum(self._lacking_since[places], self._began_s) + self._patience_s
-        moment_s = self._patience_s if took_s <= self._patience_s else min(self._patience_s, MOMENT_S)
+        until_s = np.minimum(self._lacking_since[places], self._began_s) + self._timeout_s
+        moment_s = self._timeout_s if took_s <= self._timeout_s else min(self._timeout_s, MOMENT_S)
         return float(np.where(until_s > self._began_s, until_s, self._began_s + moment_s).max(initial=0.0))
 
     def judge(self, now_s: float) -> OffsetSample | None:
@@ -222,7 +222,7 @@ class Ends:
         silent: frozenset[int] = frozenset()
         if self._in_trouble or self._count < len(self.sources):
             lacking = self._note_lacking()
-            held = lacking & ~self._gone & (now_s - self._lacking_since < self._patience_s)
+            held = lacking & ~self._gone & (now_s - self._lacking_since < self._timeout_s)
             if held.any():
                 return None
             silent = frozenset(np.flatnonzero(lacking).tolist())
@@ -252,14 +252,14 @@ class Ends:
         found = [place for place in places.tolist() if place in self._doubts]
         return [Doubt(place, self._doubts.pop(place), int(self._epochs[place])) for place in found]
 
-    def validate(self, doubt: Doubt, told: EpochEnd) -> None:
+    def validate(self, doubt: Doubt, epoch_end: EpochEnd) -> None:
         """Applies the new leader's statement of where the earlier epoch ends. Raises Error if it refused to tell."""
         place, source = doubt.place, self.sources[doubt.place]
-        if told.error:
-            self._refuse_errors(np.array([place]), np.array([told.error]))
+        if epoch_end.error:
+            self._refuse_errors(np.array([place]), np.array([epoch_end.error]))
             return
-        kept, boundary = told.offset, self._boundaries.get(source)
-        if boundary is not None and 0 <= told.epoch <= boundary.epoch:
+        kept, boundary = epoch_end.offset, self._boundaries.get(source)
+        if boundary is not None and 0 <= epoch_end.epoch <= boundary.epoch:
             # The log has no records of the later epochs, so what it has after the boundary are other records.
             kept = min(kept, boundary.end)
         if 0 <= kept < self._ends[place]:
@@ -267,7 +267,7 @@ class Ends:
             self._fell_since[place] = min(self._fell_since[place], self._began_s)
             return
         if kept >= 0:
-            self._boundaries[source] = Mark(told.offset, doubt.epoch)
+            self._boundaries[source] = Mark(epoch_end.offset, doubt.epoch)
         self._diverged.pop(place, None)
         self._epochs, self._standing = self._epochs.copy(), []
         self._epochs[place] = doubt.current

@@ -34,7 +34,7 @@ from totalorder.streaming.source.sampling.policy import Doubt, Ends, Ints, Mark,
 
 T = TypeVar("T")
 
-SAMPLE_MS, IDLE_LOOK_MS, LOOK_PATIENCE_MS, LOOK_WARN_MS = 5, 10, 1_000, 500
+SAMPLE_MS, IDLE_LOOK_MS, SAMPLE_TIMEOUT_MS, LOOK_WARN_MS = 5, 10, 1_000, 500
 _CONNECT_S = 5.0
 _ANSWER_S = 10.0
 """The sampler reconnects to a broker that has not responded for this long."""
@@ -128,7 +128,7 @@ class OffsetSampler:
         on_look: Callable[[OffsetSample], None],
         look_ms: float = SAMPLE_MS,
         idle_look_ms: float = IDLE_LOOK_MS,
-        look_patience_ms: float = LOOK_PATIENCE_MS,
+        look_patience_ms: float = SAMPLE_TIMEOUT_MS,
         look_warn_ms: float = LOOK_WARN_MS,
         quiet: bool = False,
     ) -> None:
@@ -143,7 +143,7 @@ class OffsetSampler:
         self._connector = Connector(bootstrap_servers, kafka)
         self._metadata = MetadataClient(bootstrap_servers, kafka, timeout_s=_CONNECT_S)
         self._on_look, self._warn_s = on_look, look_warn_ms / 1000
-        self._ends = Ends(patience_s=look_patience_ms / 1000)
+        self._ends = Ends(timeout_s=look_patience_ms / 1000)
         self._interval, self._minute = SampleInterval(look_ms / 1000, idle_look_ms / 1000), Minute()
         self._stopping, self._lock = Event(), Lock()
         self._watched: tuple[Sequence[Source], Sequence[int] | None, Mapping[Source, Mark] | None] | None = None
@@ -343,8 +343,8 @@ class OffsetSampler:
             if isinstance(outcome, Error):
                 raise outcome
             if doubts := self._validating.get(route.address):
-                for doubt, told in zip(doubts, read_epochs(self._queries(doubts), outcome), strict=True):
-                    self._ends.validate(doubt, told)
+                for doubt, epoch_end in zip(doubts, read_epochs(self._queries(doubts), outcome), strict=True):
+                    self._ends.validate(doubt, epoch_end)
                 return
             offsets = route.question.read(outcome)
         except (BrokerUnavailable, ResponseError) as error:

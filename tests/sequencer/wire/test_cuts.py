@@ -298,7 +298,7 @@ def test_delta_cuts_based_on_cuts_before_the_first_key_cut_are_skipped() -> None
 def test_no_key_cut_is_needed_after_a_cut_with_known_end_offsets() -> None:
     """A snapshot provides such a cut."""
     ends = TWO.ends.tolist()
-    assembler = CutsAssembler(domain="d", behind=cut(2, ends, ends))
+    assembler = CutsAssembler(domain="d", after=cut(2, ends, ends))
     same(read(assembler, delta(ONE), delta(TWO)), [])
     same(read(assembler, delta(THREE)), [THREE])
     assert [one.cut for one in assembler.newest] == [3]
@@ -306,14 +306,14 @@ def test_no_key_cut_is_needed_after_a_cut_with_known_end_offsets() -> None:
 
 def test_abandoned_cut_left_by_retention_is_not_blamed_on_a_second_writer() -> None:
     ends = ONE.ends.tolist()
-    assembler = CutsAssembler(domain="d", behind=cut(1, ends, ends))
+    assembler = CutsAssembler(domain="d", after=cut(1, ends, ends))
     read(assembler, key(cut(2, ends, [end + 100 for end in ends])))
     with pytest.raises(EventsLost, match="has a cut 2, but not the version that cut 3 continues"):
         read(assembler, delta(THREE))
 
 
 def test_cut_that_does_not_continue_the_known_cut_is_refused() -> None:
-    assembler = CutsAssembler(domain="d", behind=cut(2, [5, 5], [5, 5]))
+    assembler = CutsAssembler(domain="d", after=cut(2, [5, 5], [5, 5]))
     with pytest.raises(Contradiction, match="cut 3 of"):
         read(assembler, delta(THREE))
     with pytest.raises(EventsLost, match="goes from cut 2 to 9"):

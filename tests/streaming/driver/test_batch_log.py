@@ -55,8 +55,8 @@ def run(*, verbose: bool, **more: int) -> list[dict[str, Any]]:
             log.add(batch(number, **more, trigger_ms=100 + number))
             log.log_if_due()
             clock.at_s += 0.2
-        log.say()
-        log.say()
+        log.flush()
+        log.flush()
     return list(map(dict, logs))
 
 
@@ -131,7 +131,7 @@ def test_summary_has_the_longest_offset_sample() -> None:
         log = BatchLog(structlog.get_logger(), verbose=False)
         for number, look_ms in enumerate((5.0, 250.4, 7)):
             log.add(batch(number, look_ms=look_ms))
-        log.say()
+        log.flush()
     assert [line["look_ms"] for line in logs] == [250]
 
 
@@ -142,5 +142,5 @@ def test_unresponsive_partitions_are_logged_only_if_there_are_any(verbose: bool)
         log = BatchLog(structlog.get_logger(), verbose=verbose)
         for silent in (0, 3, 2):
             log.add(batch(1, silent=silent))
-        log.say()
+        log.flush()
     assert [line.get("silent") for line in logs] == ([None, 3, 2] if verbose else [3])

@@ -9,7 +9,7 @@ from uuid import UUID
 from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
-from totalorder.streaming.query.progress import OBSERVED, ProgressReader, behind
+from totalorder.streaming.query.progress import OBSERVED, ProgressReader, progress_after
 from totalorder.streaming.spark.session import KEPT_PROGRESS
 
 TRIGGERS = count()
@@ -94,8 +94,8 @@ def test_progress_backlog_is_read_completely_with_few_jvm_calls() -> None:
     assert read(reader) == list(range(50, KEPT_PROGRESS))
     assert max(one.told for one in query.kept) <= 4, "once as the latest, once to read it, once as the boundary"
     newest = KEPT_PROGRESS - 1, f"trigger {query.kept[-1].trigger}"
-    assert len(behind(cast(StreamingQuery, query), None)) == KEPT_PROGRESS
-    assert behind(cast(StreamingQuery, query), newest) == []
+    assert len(progress_after(cast(StreamingQuery, query), None)) == KEPT_PROGRESS
+    assert progress_after(cast(StreamingQuery, query), newest) == []
 
 
 def test_a_trigger_that_found_nothing_has_the_number_of_the_next_batch() -> None:

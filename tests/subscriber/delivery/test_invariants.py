@@ -50,7 +50,7 @@ BREAKS: dict[str, Callable[[Any], Any]] = {
     "buffers an offset that has not arrived": lambda it: setattr(held(it), "received_to", 1),
     "buffers an event that no set needs": lambda it: setattr(held(it), "delivered_to", 2),
     "disagrees with the unready set": lambda it: it._events._unready.add(src("b")),
-    "differ from its pending events": lambda it: held(it).owed.pending.__setitem__((0, 0), 7),
+    "differ from its pending events": lambda it: held(it).pending_offsets.pending.__setitem__((0, 0), 7),
     "has a pending event but is not read": lambda it: it._events.read.pop(src("b")),
     "the line's clock is": lambda it: it._order._clock.update({0: 9}),
     "deliveries are unsettled": lambda it: setattr(it._acked, "delivered", 2),

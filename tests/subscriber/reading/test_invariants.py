@@ -48,7 +48,7 @@ BREAKS: dict[str, Callable[[Any], Any]] = {
     "is paused with only 1 events": lambda it: setattr(held(it), "paused", True),
     "different numbers of events and records": lambda it: held(it).records.take(1),
     "buffers an offset that has not arrived": lambda it: setattr(held(it), "received_to", 1),
-    "differ from the queued rows": lambda it: held(it).owed.deliver(1),
+    "differ from the queued rows": lambda it: held(it).pending_offsets.deliver(1),
     "buffers an event that is not chosen": lambda it: held(it).held.__setitem__((0, 0), 0),
     "is no longer read but has buffered events": lambda it: it._events._over.add(src("a")),
     "but g 3 is still queued": lambda it: setattr(it, "g", 4),

@@ -269,7 +269,7 @@ def test_state_of_a_deleted_topic_is_freed() -> None:
         assert {source.topic for frontier in frontiers for source in frontier} == {"a", "c"}
     machine = subscriber._session.machine
     assert machine._sets._joins == {}
-    assert sum(pending._table.nbytes for pending in machine._events.owed) == 0
+    assert sum(pending._table.nbytes for pending in machine._events.pending_offsets) == 0
     named = subscriber._session.subscription.selector._matcher._named
     assert {topic.name for topic in named} == {"a", "b", "c", "d.control"}
 

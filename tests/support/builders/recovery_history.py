@@ -301,7 +301,7 @@ class History:
         snapshot = self.snapshot(behind)
         (goes_on,) = (offset for source, offset in snapshot.mark.ends.items() if source.topic == "d.control")
         made = Recovery.after_snapshot(snapshot, config, ControlLog(requests[goes_on:], verdicts), keys)
-        return made, StampsLog(config.domain, self.config.stamps_partitions, behind=snapshot)
+        return made, StampsLog(config.domain, self.config.stamps_partitions, after=snapshot)
 
     def snapshot(self, mark: SnapshotMark) -> Snapshot:
         """Read the snapshot that a mark refers to."""

@@ -140,8 +140,8 @@ def _behind(lost: SimSequencer, shards: int, mark: SnapshotMark) -> _Past:
     # The real job admits no topic whose first records have expired, but the simulated job does.
     later = {source: begin for source, begin in lost.starts.items() if source not in mark.ends}
     made.starts = {**mark.starts, **later}
-    log = StampsLog(lost.domain.name, lost.domain.stamps_partitions, behind=snapshot)
-    require_all(lost.domain.name, _bounds(lost), behind=mark)
+    log = StampsLog(lost.domain.name, lost.domain.stamps_partitions, after=snapshot)
+    require_all(lost.domain.name, _bounds(lost), after=mark)
     _absorb(lost, made, log, mark.stamps_begins)
     own = cut_of(mark)
     newest = _newest_cuts(lost) or _newest_cuts(lost, own)
@@ -181,7 +181,7 @@ def _requests(lost: SimSequencer, begin: int) -> ControlLog:
 
 
 def _newest_cuts(lost: SimSequencer, behind: PublicCut | None = None) -> tuple[PublicCut, ...]:
-    assembler = CutsAssembler(domain=lost.domain.name, behind=behind)
+    assembler = CutsAssembler(domain=lost.domain.name, after=behind)
     for record in lost.kafka.logs.get(Partition(lost.names.cuts, 0), []):
         assembler.add(record.value, _headers(record))
     return assembler.newest

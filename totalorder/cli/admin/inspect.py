@@ -348,5 +348,5 @@ def _of_topic(answer: "Retired | Skipped") -> str:
         for partition, (first, end) in sorted(answer.lost.items())
     ]
     more = f", … {len(lost) - _ENTRIES_SHOWN} more partitions" if len(lost) > _ENTRIES_SHOWN else ""
-    told = f"lost, never stamped: {', '.join(lost[:_ENTRIES_SHOWN])}{more}" if lost else "nothing is lost"
-    return f"Kafka topic {answer.topic} ({answer.topic_id}), requested by {answer.id}; {told}"
+    loss_summary = f"lost, never stamped: {', '.join(lost[:_ENTRIES_SHOWN])}{more}" if lost else "nothing is lost"
+    return f"Kafka topic {answer.topic} ({answer.topic_id}), requested by {answer.id}; {loss_summary}"

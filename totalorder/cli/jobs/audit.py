@@ -128,7 +128,9 @@ def run(
     with lazy_session(tables, conf) as (root, session):
         from totalorder.sinks.audit.evidence import Evidence
 
-        evidence = Evidence(root, session, on_spark=engine == "spark" or bool(sql or values), said=notice_if_slow)
+        evidence = Evidence(
+            root, session, on_spark=engine == "spark" or bool(sql or values), report_step=notice_if_slow
+        )
         if incremental:
             results = _audit_new(evidence, most_rows, acknowledge=acknowledge, as_json=as_json)
         else:
@@ -331,12 +333,12 @@ class _Board:
             self._console.print(f"\nnot checked (earlier rows are deleted): {what}")
         self.show_violations()
         through_g, newest_g = known
-        behind = f"; positions up to {newest_g:,} are not complete yet" if newest_g > through_g else ""
+        incomplete_note = f"; positions up to {newest_g:,} are not complete yet" if newest_g > through_g else ""
         if after_g and through_g <= after_g:
             self._console.print(f"\nNo position after g {after_g:,} is complete yet, so none was checked.")
         else:
             start = f" from g {after_g + 1:,}" if after_g else ""
-            self._console.print(f"\nThe order was checked{start} through g {through_g:,}{behind}.")
+            self._console.print(f"\nThe order was checked{start} through g {through_g:,}{incomplete_note}.")
 
     def show_violations(self) -> None:
         """Prints the rows that the audits returned."""

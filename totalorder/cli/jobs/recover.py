@@ -118,8 +118,8 @@ def run(
     from totalorder.streaming.recover import recover, reshard
 
     make = reshard if reshards else recover
-    say = partial(print, file=sys.stderr, flush=True)
-    report = make(settings, check=check, former_key_file=former_key_file, say=say)
+    on_progress = partial(print, file=sys.stderr, flush=True)
+    report = make(settings, check=check, former_key_file=former_key_file, say=on_progress)
     if as_json:
         print(json.dumps(asdict(report)))
     else:

@@ -123,17 +123,17 @@ class Deployment:
 
 
 @contextmanager
-def deployed(clusters: Sequence[Sequence[str]], say: Callable[[str], object]) -> Iterator[Deployment]:
+def deployed(clusters: Sequence[Sequence[str]], on_progress: Callable[[str], object]) -> Iterator[Deployment]:
     """Starts one broker for each list of site names and one job for each site, and joins the sites."""
     with ExitStack() as stack:
-        say(f"starting {len(clusters)} Kafka brokers")
+        on_progress(f"starting {len(clusters)} Kafka brokers")
         brokers = [stack.enter_context(closing(LocalBroker(heap_mb=_HEAP_MB))) for _ in clusters]
         with ThreadPoolExecutor() as pool:
             list(pool.map(LocalBroker.start, brokers))
         by_site = {site: broker for broker, sites in zip(brokers, clusters, strict=True) for site in sites}
         deployment = Deployment(stack, by_site)
         for site, broker in by_site.items():
-            say(f"starting the Spark job of {site}")
+            on_progress(f"starting the Spark job of {site}")
             with clients.kafka_errors(broker.bootstrap_servers), clients.admin(broker.bootstrap_servers) as admin:
                 create(admin, [NewTopic(name=topic_of(site), partitions=1)])
             deployment.start_job(site)

@@ -258,5 +258,5 @@ def _broker_message(error: BrokerResponseError) -> str:
     """Extracts the broker's message from a kafka-python exception, which may quote a whole request and response."""
     text = str(error.args[0]) if error.args else ""
     words = re.search(r"error_message=(['\"])(.+?)\1[,)]", text)
-    said = words[2] if words else "" if text.startswith("Request ") else text
-    return f"{type(error).__name__}: {said or error.description}"
+    detail = words[2] if words else "" if text.startswith("Request ") else text
+    return f"{type(error).__name__}: {detail or error.description}"

@@ -307,9 +307,9 @@ def refused(bootstrap_servers: str, protocol: str, error: BaseException) -> Sett
             remedy="Use the address of a listener with SASL, or another protocol",
         )
     if isinstance(error, _LOGIN_ERRORS):
-        said = _reason(error)
+        reason = _reason(error)
         return SettingsError(
-            f"{where} refused the login: {said}", remedy=_OAUTH_REMEDY if "_token" in said else _LOGIN_REMEDY
+            f"{where} refused the login: {reason}", remedy=_OAUTH_REMEDY if "_token" in reason else _LOGIN_REMEDY
         )
     if _tls_error(error) is not None:
         return SettingsError(

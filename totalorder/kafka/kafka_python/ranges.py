@@ -36,8 +36,8 @@ def reader(settings: ConnectionSettings) -> Iterator[KafkaConsumer]:
 def held(consumer: KafkaConsumer, partitions: Mapping[str, int]) -> Ranges:
     """Returns the committed range of every partition. `partitions` maps each topic to its partition count."""
     sources = [TopicPartition(topic, number) for topic, count in partitions.items() for number in range(count)]
-    begins, behind = consumer.beginning_offsets(sources), consumer.end_offsets(sources)
-    return {source: (begins[source], behind[source]) for source in sources}
+    begins, end_offsets = consumer.beginning_offsets(sources), consumer.end_offsets(sources)
+    return {source: (begins[source], end_offsets[source]) for source in sources}
 
 
 def records(consumer: KafkaConsumer, ranges: Ranges, silence_s: float, *, trimmed: bool = False) -> Iterator[Any]:

@@ -160,14 +160,16 @@ def library() -> Library:
 class Client:
     """A simple consumer whose started partitions feed one queue. Not thread-safe."""
 
-    def __init__(self, settings: Mapping[str, Any], said: Callable[[int, str], None]) -> None:
-        """`said` is the error callback, called with a code and a text. Raises SettingsError.
+    def __init__(self, settings: Mapping[str, Any], on_error: Callable[[int, str], None]) -> None:
+        """`on_error` is the error callback, called with a code and a text. Raises SettingsError.
 
         `settings` may have `oauth_cb` and `throttle_cb`, as for confluent-kafka.
         """
         self._library = library()
         # Keep a reference, because the library stores only the function's address.
-        self._on_error = _ERROR_CALLBACK(lambda _client, code, text, _opaque: said(code, text.decode(errors="replace")))
+        self._on_error = _ERROR_CALLBACK(
+            lambda _client, code, text, _opaque: on_error(code, text.decode(errors="replace"))
+        )
         texts = dict(settings)
         throttled, self._token = texts.pop("throttle_cb", lambda _: None), texts.pop("oauth_cb", None)
         self._on_throttle = _THROTTLE_CALLBACK(

@@ -27,7 +27,7 @@ class LastError:
     """Remembers the last error and the last failed login of a client."""
 
     def __init__(self) -> None:
-        self._said, self._refusal = "", ""
+        self._message, self._refusal = "", ""
         self._refused: str | None = None
         """The last refusal, also after it was handled."""
 
@@ -37,8 +37,8 @@ class LastError:
 
     def of_client(self, code: int, text: str) -> None:
         """Records a client-level error, given its code and text."""
-        if not (code == _ALL_DOWN and self._said):  # That code only summarizes the earlier errors of each broker.
-            self._said = text
+        if not (code == _ALL_DOWN and self._message):  # That code only summarizes the earlier errors of each broker.
+            self._message = text
         if is_refusal(code, text):
             self._refusal = self._refused = text
 
@@ -53,8 +53,8 @@ class LastError:
     @property
     def remedy(self) -> str:
         """The remedy for a timeout."""
-        return REFUSED_REMEDY if self._said == self._refused else "Check that the brokers run and can be reached"
+        return REFUSED_REMEDY if self._message == self._refused else "Check that the brokers run and can be reached"
 
     def hint(self) -> str:
         """Returns the client's last error as a suffix for a timeout message, or "" if there was none."""
-        return (f"; last client error: {self._said}" if self._said else "") + THROTTLING.suffix()
+        return (f"; last client error: {self._message}" if self._message else "") + THROTTLING.suffix()

@@ -140,8 +140,8 @@ class MetadataClient:
         """
         left, until_s = dict(topic_ids), time.monotonic() + _CONFIRM_DELETED_S
         while left:
-            told = self.reported_ids(left, by_all=True)
-            left = {name: topic_id for name, topic_id in left.items() if topic_id not in told[name]}
+            reported = self.reported_ids(left, by_all=True)
+            left = {name: topic_id for name, topic_id in left.items() if topic_id not in reported[name]}
             if time.monotonic() > until_s:
                 break
             if left:
@@ -198,13 +198,14 @@ class MetadataClient:
         self, names: frozenset[str], whom: Callable[[Cluster], set[Address]], left_s: float
     ) -> dict[str, set[str | None]]:
         first, answer = self._request_any(self._metadata_request(names), left_s)
-        told = {first: _whole(self._checked(answer))}
-        while new := {address for cluster in told.values() for address in whom(cluster)} - told.keys():
+        clusters = {first: _whole(self._checked(answer))}
+        while new := {address for cluster in clusters.values() for address in whom(cluster)} - clusters.keys():
             answers = self._request_all(dict.fromkeys(new, self._metadata_request(names)), left_s)
-            told |= {address: _whole(self._checked(answer)) for address, answer in answers.items()}
+            clusters |= {address: _whole(self._checked(answer)) for address, answer in answers.items()}
         return {
             name: {
-                None if topic is None else topic.topic_id for topic in (each.topics.get(name) for each in told.values())
+                None if topic is None else topic.topic_id
+                for topic in (each.topics.get(name) for each in clusters.values())
             }
             for name in names
         }

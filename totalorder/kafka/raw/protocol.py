@@ -256,15 +256,15 @@ class Cluster:
     errors: dict[str, int]
 
 
-def merged(known: Cluster | None, told: Cluster) -> Cluster:
-    """Returns the metadata `told`, but keeps each known leader that has a higher epoch.
+def merged(known: Cluster | None, reported: Cluster) -> Cluster:
+    """Returns the metadata `reported`, but keeps each known leader that has a higher epoch.
 
     A broker that is cut off from the controller still names itself as the leader of the partitions that it has lost.
     """
     if known is None:
-        return told
-    topics, brokers = dict(told.topics), dict(told.brokers)
-    for name, new in told.topics.items():
+        return reported
+    topics, brokers = dict(reported.topics), dict(reported.brokers)
+    for name, new in reported.topics.items():
         old = known.topics.get(name)
         if old is None or old.topic_id != new.topic_id or old.epochs == new.epochs:
             continue
@@ -276,7 +276,7 @@ def merged(known: Cluster | None, told: Cluster) -> Cluster:
                 if leader in known.brokers:
                     brokers[leader] = known.brokers[leader]
         topics[name] = TopicMetadata(new.topic_id, tuple(leaders), tuple(epochs))
-    return Cluster(brokers=brokers, topics=topics, errors=told.errors)
+    return Cluster(brokers=brokers, topics=topics, errors=reported.errors)
 
 
 def metadata_request(topics: Iterable[str], client_id: str = CLIENT_ID) -> bytes:

@@ -24,7 +24,7 @@ from totalorder.streaming.source.sampling.interval import (
 from totalorder.streaming.source.sampling.policy import FALL_S, MOMENT_S, Ends, Mark, OffsetSample, routes
 
 SEEDS = st.integers(0, 1 << 32)
-PATIENCE_S = 1.0
+TIMEOUT_S = 1.0
 LEADERS = {1: Address("a", 1), 2: Address("b", 2)}
 
 
@@ -94,7 +94,7 @@ def test_each_partition_is_requested_from_at_most_one_broker(seed: int) -> None:
 
 
 def test_unchanged_sample_reuses_the_end_offsets_array() -> None:
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(2))
     places, answer = np.array([0, 1]), told([5, 6])
     seen = []
@@ -114,7 +114,7 @@ def test_unchanged_sample_reuses_the_end_offsets_array() -> None:
 
 
 def test_changing_the_sources_keeps_known_end_offsets() -> None:
-    ends = Ends(patience_s=0.0)
+    ends = Ends(timeout_s=0.0)
     one, two, three = sources(3)
     ends.watch([one, two], [4, -1])
     look = looked(ends, 1.0)
@@ -133,38 +133,38 @@ def test_changing_the_sources_keeps_known_end_offsets() -> None:
 
 
 def test_unresponsive_broker_gets_a_short_wait_until_it_responds_quickly_again() -> None:
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(2))
     places = np.array([1])
     ends.begin(10.0)
-    assert ends.waits_until_s(places, 0.001) == 10.0 + PATIENCE_S
+    assert ends.waits_until_s(places, 0.001) == 10.0 + TIMEOUT_S
     ends.take(np.array([0]), told([1]))
-    assert ends.judge(10.0 + PATIENCE_S / 2) is None
+    assert ends.judge(10.0 + TIMEOUT_S / 2) is None
     ends.begin(10.6)
-    assert ends.waits_until_s(places, 0.001) == 10.0 + PATIENCE_S
+    assert ends.waits_until_s(places, 0.001) == 10.0 + TIMEOUT_S
     ends.take(np.array([0]), told([2]))
-    look = ends.judge(10.0 + PATIENCE_S)
+    look = ends.judge(10.0 + TIMEOUT_S)
     assert look is not None
     assert look.silent == {1}
     ends.begin(12.0)
     assert ends.waits_until_s(places, math.inf) == 12.0 + MOMENT_S
-    assert ends.waits_until_s(places, PATIENCE_S * 1.01) == 12.0 + MOMENT_S
-    assert ends.waits_until_s(places, PATIENCE_S / 2) == 12.0 + PATIENCE_S
+    assert ends.waits_until_s(places, TIMEOUT_S * 1.01) == 12.0 + MOMENT_S
+    assert ends.waits_until_s(places, TIMEOUT_S / 2) == 12.0 + TIMEOUT_S
 
 
 def test_deleted_partitions_do_not_delay_a_sample() -> None:
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(2))
     ends.confirm([1], 0.0)
     look = looked(ends, 1.0, ([0], told([3])))
     assert look is not None
     assert look.silent == {1}
     ends.confirm([], 2.0)  # One broker did not know about the topic yet.
-    assert looked(ends, 1.0 + PATIENCE_S / 2, ([0], told([3]))) is None
+    assert looked(ends, 1.0 + TIMEOUT_S / 2, ([0], told([3]))) is None
 
 
 def test_lower_end_offset_is_an_error_only_if_it_persists_with_the_same_topic_id() -> None:
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(1))
     assert looked(ends, 1.0, ([0], told([5]))) is not None
     assert looked(ends, 2.0, ([0], told([4]))) is None
@@ -179,7 +179,7 @@ def test_lower_end_offset_is_an_error_only_if_it_persists_with_the_same_topic_id
 
 
 def test_stale_leader_responses_and_errors_do_not_count_as_truncation() -> None:
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(2))
     assert looked(ends, 1.0, ([0, 1], told([5, 5], epochs=[7, 7]))) is not None
     for now_s in (2.0, 4.0, 6.0):
@@ -189,12 +189,12 @@ def test_stale_leader_responses_and_errors_do_not_count_as_truncation() -> None:
     look = looked(ends, 7.0, ([0, 1], told([6, 6], epochs=[7, -1])))
     assert look is not None
     assert not look.silent
-    look = looked(ends, 7.0 + PATIENCE_S, ([0, 1], told([6, 7], epochs=[7, 6])))
+    look = looked(ends, 7.0 + TIMEOUT_S, ([0, 1], told([6, 7], epochs=[7, 6])))
     assert look is None  # A response without an epoch has not lowered the known epoch.
 
 
 def test_only_permanent_error_codes_raise() -> None:
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(2))
     for code in (3, 5, 6, 74, 78):
         assert looked(ends, 1.0, ([0, 1], told([0, -1], [0, code]))) is None
@@ -210,7 +210,7 @@ def test_samples_match_the_reference(seed: int) -> None:
     cut = chance.randrange(count + 1)
     groups = [group for group in (list(range(cut)), list(range(cut, count))) if group]
     places = [np.array(group) for group in groups]
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(count))
     known, epochs, since = [-1] * count, [-1] * count, [None] * count  # type: list[int], list[int], list[float | None]
     repeated: dict[int, Offsets] = {}
@@ -249,7 +249,7 @@ def test_samples_match_the_reference(seed: int) -> None:
                 since[place] = None
             elif since[place] is None:
                 since[place] = now_s
-        held = [start is not None and now_s - start < PATIENCE_S for start in since]
+        held = [start is not None and now_s - start < TIMEOUT_S for start in since]
         assert (look is None) == any(held)
         if look is not None:
             for place, (end, epoch) in good.items():
@@ -276,7 +276,7 @@ def sampled(ends: Ends, now_s: float, log: list[int], epoch: int) -> bool:
 @given(SEEDS)
 def test_a_new_leader_is_accepted_exactly_if_it_has_the_sampled_records(seed: int) -> None:
     """Three replicas copy the leader's log at random times, and any of them may be elected."""
-    chance, ends = random.Random(seed), Ends(patience_s=PATIENCE_S)
+    chance, ends = random.Random(seed), Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(1))
     replicas, seen = [[0], [0], [0]], []
     for epoch in range(12):
@@ -296,7 +296,7 @@ def test_a_new_leader_is_accepted_exactly_if_it_has_the_sampled_records(seed: in
 
 
 def test_records_that_a_returning_leader_never_shared_are_no_substitute() -> None:
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(1))
     assert sampled(ends, 1.0, [1] * 60, 1)
     assert sampled(ends, 2.0, [1] * 60 + [2] * 30, 2)
@@ -306,7 +306,7 @@ def test_records_that_a_returning_leader_never_shared_are_no_substitute() -> Non
 
 
 def test_a_mark_of_an_earlier_run_is_validated() -> None:
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(1), marks={sources(1)[0]: Mark(100, 0)})
     assert not sampled(ends, 1.0, [0] * 60 + [1] * 70, 1)
     ends.confirm([0], 1.0 + FALL_S)  # A topic that was recreated is another matter.
@@ -315,7 +315,7 @@ def test_a_mark_of_an_earlier_run_is_validated() -> None:
 
 
 def test_an_end_from_another_process_is_not_attributed_to_our_epoch() -> None:
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(1))
     assert sampled(ends, 1.0, [0] * 60, 0)
     ends.watch(sources(1), [90])
@@ -323,7 +323,7 @@ def test_an_end_from_another_process_is_not_attributed_to_our_epoch() -> None:
 
 
 def test_a_validation_that_fails_is_repeated_and_one_that_is_refused_is_an_error() -> None:
-    ends = Ends(patience_s=PATIENCE_S)
+    ends = Ends(timeout_s=TIMEOUT_S)
     ends.watch(sources(1), marks={sources(1)[0]: Mark(5, 0)})
     assert looked(ends, 1.0, ([0], told([6], epochs=[1]))) is None
     (doubt,) = ends.take_doubts(ONLY)
