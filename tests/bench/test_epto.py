@@ -99,7 +99,7 @@ def test_an_edge_group_relays_each_event_once_and_holds_it_for_its_own_rounds():
     assert (result.delays - result.unordered).min() == pytest.approx(7 * 125, rel=0.01)
 
 
-def test_the_formulas():
+def test_ttl_and_hole_bounds_match_known_values():
     assert [paper_ttl(100, algorithm) for algorithm in (Algorithm.GLOBAL, Algorithm.LOGICAL)] == [15, 30]
     assert hole_bound(4, 1) == pytest.approx(0.75**8)
     assert any_hole_bound(4, 1) == pytest.approx(4 * 0.75**8)

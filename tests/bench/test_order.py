@@ -72,7 +72,7 @@ def _records(broker: LocalBroker, topics: Sequence[str]) -> dict[Place, tuple[in
     return found
 
 
-def test_pairs_are_published_as_their_cases_say(broker: LocalBroker, new_topic: Callable[..., str]) -> None:
+def test_published_pairs_match_their_cases(broker: LocalBroker, new_topic: Callable[..., str]) -> None:
     topics = tuple(sorted((new_topic("pairs", partitions=2), new_topic("pairs", partitions=2))))
     cases = [
         case(gap_ms=gap, clock=clock, parent_named_first=first)

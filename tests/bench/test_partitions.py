@@ -33,7 +33,7 @@ def test_a_layout_has_its_partitions_in_few_topics_of_equal_size(size: Size) -> 
 
 
 @pytest.mark.parametrize("size", Size)
-def test_the_last_layout_is_the_largest_with_partitions_that_nobody_writes_to(size: Size) -> None:
+def test_the_last_layout_is_the_largest_with_idle_partitions(size: Size) -> None:
     *_, full, part = Plan.of(size).layouts
     assert full.load == (full.topics, full.each)
     topics, written = part.load
@@ -92,7 +92,7 @@ def test_lagging_pipeline_has_no_percentiles_and_no_ratio() -> None:
     assert data["memory"]["job"] == {"java_mb": 900.0, "heap_mb": 80.0, "python_mb": 300.0}
 
 
-def test_the_tables_and_the_page_say_who_is_behind_and_what_was_not_tried() -> None:
+def test_the_tables_and_the_page_show_lagging_and_skipped_cases() -> None:
     data = summary(RATES, found())
     shown = tables(data)
     assert all(len(row) == len(table.columns) for table in shown for row in table.rows)

@@ -40,7 +40,7 @@ def test_the_producers_share_every_event_between_them_once() -> None:
     assert sorted(event for share in shares for event in share) == list(range(100, 1_000))
 
 
-def test_a_producer_publishes_in_the_order_of_its_events_and_makes_them_at_the_rate_asked_for() -> None:
+def test_a_producer_publishes_in_order_at_the_requested_rate() -> None:
     load = Load(first=0, count=6_000, rate=500)
     for producer in range(len(CLOCKS_MS)):
         share = list(load.share(producer))
@@ -203,7 +203,7 @@ def test_nothing_within_the_wait_of_a_partition_with_more_to_read_is_released() 
     assert buffer.release(1_000) == [b"200"]
 
 
-def test_the_buffer_says_when_something_is_due() -> None:
+def test_the_buffer_returns_the_wait_until_an_event_is_due() -> None:
     buffer = MergeBuffer(100)
     assert buffer.wait_s(0, at_most_s=0.5) == 0.5
     buffer.add(_key(1), b"", now_ms=1_000)

@@ -146,7 +146,7 @@ def test_a_shard_that_owns_nothing_needs_less_than_one_that_owns_all() -> None:
 
 
 @pytest.mark.broker
-def test_reading_alone_reads_all(broker: LocalBroker, new_topic: Callable[..., str]) -> None:
+def test_isolated_reading_fails_if_events_are_missing(broker: LocalBroker, new_topic: Callable[..., str]) -> None:
     topics = [new_topic(name) for name in KAFKA_TOPICS]
     fill(broker.bootstrap_servers, topics, [f"t{number % 7}" for number in range(4_000)])
     assert reading_s(broker.bootstrap_servers, topics, events=4_000, size=1_000) > 0

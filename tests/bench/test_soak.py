@@ -29,7 +29,7 @@ def test_a_leak_grows_but_a_warm_up_a_spike_and_history_do_not():
     }
 
 
-def test_allocations_tell_a_leak_from_free_memory_that_the_allocator_keeps():
+def test_allocations_distinguish_a_leak_from_retained_free_memory():
     samples = [
         {
             "minute": minute,

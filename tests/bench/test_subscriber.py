@@ -59,6 +59,6 @@ def test_saving_each_ack_is_measured_only_in_the_api_comparison() -> None:
     assert len(Plan.of(Size.SMOKE).readers_of("faces")) == len(READERS) + len(OWN_LOOPS), "they add no smoke trials"
 
 
-def test_of_skewed_topics_the_first_has_nearly_all() -> None:
+def test_skewed_load_sends_most_events_to_the_first_topic() -> None:
     turn = _skewed(("e", "f", "g", "h"))
     assert (len(turn), turn.count("e"), set(turn)) == (32, 29, {"e", "f", "g", "h"})

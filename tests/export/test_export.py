@@ -98,7 +98,7 @@ def test_a_wider_pattern_applies_from_the_restart(shop):
 
 
 @pytest.mark.long
-def test_an_old_event_raises_only_a_retention_that_nobody_has_set(shop, caplog):
+def test_an_old_event_extends_only_a_default_retention(shop, caplog):
     out, day_ms = f"{shop.domain}.out", 86_400_000
     shop.create(archive := f"{shop.domain}-archive", retention_ms="-1")
     shop.sequencer.add(archive)

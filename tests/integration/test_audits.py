@@ -99,7 +99,7 @@ def test_nothing_is_found_in_honest_tables(on_spark: Engine) -> None:
     assert all(result.rows_examined for result in results)
 
 
-def test_nothing_is_found_where_order_is_promised_for_pairs_only(engine: Engine) -> None:
+def test_pairwise_order_violates_no_audit(engine: Engine) -> None:
     """With m = 2, subscribers may deviate from the order of g for topics that no one else shares."""
     world = honest_world(history(12), m=2, seed=2)
     steps = [(a, b) for name in "rstuv" for a, b in pairwise(received_by(world, name)) if a["g"] > b["g"]]
@@ -234,7 +234,7 @@ def test_disagreeing_pairs_match_the_reference(engine: Engine) -> None:
     assert 20 < len(expected) < 600
 
 
-def test_slices_of_a_topic_and_of_its_successor_in_one_batch_are_told_apart(engine: Engine) -> None:
+def test_slices_of_a_topic_and_its_successor_in_one_batch_are_distinguished(engine: Engine) -> None:
     """Both topics start at offset 0, the old one in the first slice and the new one in the last."""
     world = honest_world([change("r", "ab"), *events("abab"), ANEW, *events("abab")], batch_size=10)
     parts = {(part[2], part[4]): part[0] for part in world.find("cuts", cut=1)["taken"] if part[1] == "all"}
@@ -266,7 +266,7 @@ def test_a_batch_of_events_that_name_no_topic_takes_no_position(engine: Engine, 
     assert [row["fault"].startswith("ends at g") for row in rows(result)] == [True] * len(last)
 
 
-def test_of_several_cuts_of_a_number_the_last_counts(engine: Engine, world: World) -> None:
+def test_the_last_version_of_a_cut_is_audited(engine: Engine, world: World) -> None:
     never_ran = world.find("cuts", cut=5)
     for row in world["cuts"]:
         row["cuts_offset"] *= 2

@@ -138,7 +138,7 @@ def test_a_subscriber_skips_what_a_plain_consumer_skips(cleaned, client) -> None
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_a_reader_does_too(cleaned, client) -> None:
+def test_a_reader_skips_and_counts_compacted_events(cleaned, client) -> None:
     with to.Reader(cleaned.topics, until="now", client=client, **cleaned.where) as reader:
         assert seen(reader) == seen(cleaned.after)
         assert reader.compacted == len(cleaned.before) - len(cleaned.after)

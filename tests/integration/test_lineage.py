@@ -187,7 +187,7 @@ def assert_complete_in_spark(kafka: KafkaWorld, spark: SparkSession) -> None:
         assert_df_equality(found, wanted, ignore_nullable=True, ignore_metadata=True)
 
 
-def test_the_tables_hold_what_the_log_says(make_world: MakeWorld, spark: SparkSession) -> None:
+def test_the_tables_match_the_log(make_world: MakeWorld, spark: SparkSession) -> None:
     kafka = make_world()
     kafka.push()
     lineage = kafka.run(spark, payload=True)
@@ -481,7 +481,7 @@ def test_suspended_jvm_is_logged_and_tolerated_until_the_timeout(make_world: Mak
     assert_complete(kafka)
 
 
-def test_of_two_drivers_without_a_lock_one_stops(spark: SparkSession, tmp_path: Path) -> None:
+def test_one_of_two_drivers_without_a_lock_stops(spark: SparkSession, tmp_path: Path) -> None:
     one, other = (LineageTables(spark, str(tmp_path / "tables"), "d") for _ in range(2))
     one.open()
     other.open()
@@ -510,7 +510,7 @@ def test_a_location_with_files_but_no_table_is_refused(spark, tmp_path, found, e
         LineageTables(spark, str(tmp_path), "d").open()
 
 
-def test_of_two_drivers_that_make_a_table_at_once_one_stops(spark: SparkSession, tmp_path: Path) -> None:
+def test_one_of_two_drivers_racing_to_create_a_table_stops(spark: SparkSession, tmp_path: Path) -> None:
     """Repeat until the two really race for the first table. A late driver finds the table and has no conflict."""
     together = threading.Barrier(2, timeout=60)
 

@@ -467,7 +467,9 @@ def test_little_buffers_deliver_everything(
     assert [event.g for event in events] == sorted(event.g for event in events)
 
 
-def test_says_when_no_sequencer_runs(broker: LocalBroker, unique_name: Callable[[str], str]) -> None:
+def test_start_without_a_sequencer_raises_sequencer_unavailable(
+    broker: LocalBroker, unique_name: Callable[[str], str]
+) -> None:
     with pytest.raises(SequencerUnavailable, match="totalorder sequence"):
         Subscriber(
             ["t"],

@@ -242,7 +242,7 @@ def test_the_present_topic_is_read_while_the_former_one_of_its_name_still_is(
     assert {record.at for record in found} <= {present, former}
 
 
-def test_a_topic_read_by_its_id_is_gone_when_it_is_deleted(
+def test_deletion_of_a_topic_read_by_id_is_reported(
     transport: KafkaTransport, producer: KafkaProducer, kafka_admin: KafkaAdminClient, new_topic: NewTopic
 ) -> None:
     topic, other = new_topic("orders", partitions=2), new_topic("other")

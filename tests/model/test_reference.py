@@ -92,7 +92,7 @@ def test_counts_are_consistent(items: list[Item], min_subscriptions: int) -> Non
             assert topic in reference_group(items, len(items), other, min_subscriptions)
 
 
-def test_a_stamp_written_out() -> None:
+def test_reference_stamps_match_a_worked_example() -> None:
     items: list[Item] = [change("r", "TX"), *events("TX"), change("s", "TXZ"), *events("ZT")]
     items += [change("r"), *events("TT")]
     one, two = ([(s.g, s.topic, s.n, s.entries) for s in reference_stamps(items, m)] for m in (1, 2))
@@ -190,7 +190,7 @@ def test_swapping_topics_needs_opening_entries(swap: list[Change]) -> None:
     assert delivered_when_arriving(items, "s", [of_x, of_t], opening=True) == [of_t, of_x]
 
 
-def test_the_base_mode_promises_pairs_only() -> None:
+def test_the_base_mode_guarantees_only_pairwise_order() -> None:
     """With min_subscriptions = 2, g may decrease and three subscribers may form a cycle. With 1, neither happens."""
     items: list[Item] = [change("r", "TX"), change("s", "XY"), change("t", "TY"), *events("TXY")]
     of_t, of_x, of_y = 4, 5, 6

@@ -27,7 +27,7 @@ from totalorder.monitoring.server import MAX_CONNECTIONS, registry_of, serving
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_three_paths():
+def test_health_readiness_and_metrics_endpoints_reflect_the_job():
     metrics, job = sequencer_metrics()
     with serving(metrics, 0) as port:
         assert get(port, "/readyz") == (200, "ok\n")
@@ -44,7 +44,7 @@ def test_the_three_paths():
     assert {name: found[f"totalorder_sequencer_{name}"] for name in expected} == expected
 
 
-def test_it_listens_on_loopback_unless_told_otherwise():
+def test_the_server_listens_on_loopback_by_default():
     with serving(sequencer_metrics()[0], 0) as port, socket.create_server(("127.0.0.2", port)):
         assert get(port, "/healthz")[0] == 200
 

@@ -128,7 +128,7 @@ def test_events_more_than_one_offset_sample_apart_keep_their_order(seed: int, co
             assert later.at_us + period_us + duration_us >= earlier.at_us, (period_us, duration_us)
 
 
-def test_closer_than_that_the_clocks_or_a_look_under_way_may_put_the_later_one_first() -> None:
+def test_events_closer_than_the_bound_may_be_reordered() -> None:
     """One sample just misses the parent. The next one includes it and, at its very end, also the child."""
     first, second = SOURCES[1], SOURCES[3]
     looks = [Look(dict.fromkeys(SOURCES, 5)), Look(dict.fromkeys(SOURCES, 15) | {second: 19})]

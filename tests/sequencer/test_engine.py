@@ -257,7 +257,7 @@ def test_an_offset_that_comes_back_stops_the_job() -> None:
         run([[Row("all", 0, 1, 1, "T")], [Row("all", 0, 1, 1, "T")]], configs())
 
 
-def test_a_new_partition_begins_where_the_domain_recorded_it() -> None:
+def test_a_new_partition_starts_at_the_recorded_offset() -> None:
     """A grant that precedes the partition's first event, in the same batch, reports the recorded start offset."""
     state = initial_state(configs()[0])
     starts = {bare("all", 0): 5, bare("all", 1): 9}

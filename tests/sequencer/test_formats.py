@@ -463,7 +463,7 @@ def test_columns_are_those_of_the_page(columns: list[list[int]]) -> None:
 
 
 @given(value=st.recursive(st.one_of(st.text(), st.integers(), st.booleans(), st.none()), st.lists, max_leaves=9))
-def test_json_is_spelt_as_the_page_says(value: Any) -> None:
+def test_json_is_encoded_as_documented(value: Any) -> None:
     """Uses the JSON library that the program writes with."""
     assert written(value) == json.dumps(value, separators=(",", ":"))
     assert written(value, is_spaced=True) == json.dumps(value)

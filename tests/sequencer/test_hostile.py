@@ -67,7 +67,7 @@ def test_known_bad_inputs_are_refused(name: str, changed: dict[str, object]) -> 
 
 
 @pytest.mark.parametrize("name", ["batch", "g", "control_g", "rekey", "owed", "digests"])
-def test_state_of_other_types_is_refused_whatever_its_checksum_says(name: str) -> None:
+def test_state_with_wrong_types_is_refused_despite_a_valid_checksum(name: str) -> None:
     target = BY_NAME["hot state: header"]
     sample = json.loads(target.samples[0])
     for odd in ("x", -1, [-1], [["x", "y"]], None, 1.5, 1 << 64):

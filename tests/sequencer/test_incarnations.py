@@ -219,7 +219,7 @@ def test_a_grant_leaves_retired_topics_out() -> None:
     assert grant.next_offsets == {src("a", 0, "2"): 1}
 
 
-def test_lost_range_begins_at_the_recorded_start_offset() -> None:
+def test_lost_range_starts_at_the_recorded_offset() -> None:
     state = initial_state(configs(partitions=1)[0])
     starts = {src("a", 0, "1"): 3, src("a", 1, "1"): 4, src("b", 0, "1"): 9}
     value = encode_request(retire(OLD, p0=5, p1=4, p2=2))

@@ -134,7 +134,7 @@ def with_two_exchanged(stamps: Sequence[StampedBatch]) -> list[StampedBatch] | N
     return None
 
 
-def test_what_does_not_belong_together_is_a_contradiction() -> None:
+def test_stamps_that_do_not_match_the_cut_are_a_contradiction() -> None:
     batch = next(one for one in story(1) if any(len(stamped.rows) for stamped in one.stamps))
     ranks = ranked({}, batch.stamps[0])
     records = batch.records
@@ -150,7 +150,7 @@ def test_what_does_not_belong_together_is_a_contradiction() -> None:
         misplaced(batch.cut, none, batch.stamps, ranks)
 
 
-def test_slices_of_records_are_those_of_a_dumb_twin() -> None:
+def test_slices_of_records_match_a_linear_search() -> None:
     for batch in story(3, batches=30):
         cut = batch.cut
         for at, source in enumerate(cut.sources):

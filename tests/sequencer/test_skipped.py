@@ -78,7 +78,7 @@ def test_stamped_offsets_are_not_reported_as_lost() -> None:
     assert told.lost == {0: (4, 6)}
 
 
-def test_skipped_range_begins_at_the_recorded_start_offset() -> None:
+def test_skipped_range_starts_at_the_recorded_offset() -> None:
     state = initial_state(configs(partitions=1)[0])
     _, done = step(state, Batch.of(BATCH_MS, [asked(0, skip(0, 9), 1)]), {src("k"): 5})
     (told,) = done.answers

@@ -64,7 +64,7 @@ def is_known_to_have_all(lost: History, mark: SnapshotMark) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_what_was_lost_is_recovered_or_refused_wherever_stamps_were_trimmed(seed: int) -> None:
+def test_recovery_from_trimmed_stamps_is_exact_or_refused(seed: int) -> None:
     lost = trimmed(seed)
     for mark in lost.marks:
         if not is_known_to_have_all(lost, mark):
@@ -388,7 +388,7 @@ def test_other_settings_are_named(lost: History, name: str) -> None:
         lost.recovery(replace(lost.config, **{name: given[name]}), behind=lost.marks[-1])
 
 
-def test_former_control_keys_are_asked_for() -> None:
+def test_recovery_requires_former_control_keys() -> None:
     rng = random.Random(4)
     lost = History(rng, config_of(rng), signatures=Signatures(keys=("k" * 32, "l" * 32), domain="d"))
     lost.run_and_tell(12)

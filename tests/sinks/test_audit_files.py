@@ -11,7 +11,7 @@ PAGE = Path(__file__).resolve().parents[2] / "docs/operations/audits.md"
 
 
 @pytest.mark.parametrize("audit", audits(), ids=lambda audit: audit.name)
-def test_every_file_says_what_it_is_and_how_it_works(audit: Audit) -> None:
+def test_every_audit_file_has_a_title_and_an_explanation(audit: Audit) -> None:
     assert audit.title != audit.name
     assert audit.how
     assert audit.sql.startswith(("WITH", "SELECT"))
@@ -33,7 +33,7 @@ def test_the_head_goes_over_lines_and_parameters_are_found() -> None:
     assert not audit.sql.endswith(";")
 
 
-def test_a_file_needs_no_head(tmp_path: Path) -> None:
+def test_an_audit_without_a_header_uses_its_file_name_as_title(tmp_path: Path) -> None:
     path = tmp_path / "mine.sql"
     path.write_text("SELECT 1")
     assert read_audit(path).title == "mine"

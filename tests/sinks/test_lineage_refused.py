@@ -46,7 +46,7 @@ class Unreachable:
         raise ConnectionRefusedError(111, "Connection refused")
 
 
-def test_what_fails_at_the_end_does_not_hide_the_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_shutdown_error_does_not_hide_the_original_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("totalorder.sinks.runner.TopicAdmin", Unreachable)
     job = Lineage(LineageSettings(tables=str(tmp_path), domain="nowhere"))
     with capture_logs() as said, pytest.raises(PreflightFailed, match=r"has no topic nowhere\.cuts, nowhere\.grants"):
@@ -56,7 +56,9 @@ def test_what_fails_at_the_end_does_not_hide_the_cause(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("name", ["file", "nothing"])
-def test_a_compaction_of_no_directory(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_without_a_tables_directory_is_refused(
+    tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "file").write_text("mine")
     monkeypatch.setattr("totalorder.sinks.runner.configure_logging", lambda _: None)
     with capture_logs() as said, pytest.raises(SettingsError, match="Lineage table not found"):

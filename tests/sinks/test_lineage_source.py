@@ -67,7 +67,7 @@ def test_trimmed_start_of_a_newly_added_partition_is_an_error() -> None:
     assert starts("d", empty, trimmed)["d.stamps"] == {0: 3, 1: 3}
 
 
-def test_receipts_that_are_gone_are_named() -> None:
+def test_deleted_receipts_are_reported() -> None:
     found = all_topics(facts(0, 9)) | {"d.receipts": facts(7, 9)}
     with pytest.raises(
         EventsLost, match=r"Receipts are missing: Kafka has deleted d\.receipts\[0\] from offset 5 to 7"
@@ -76,7 +76,7 @@ def test_receipts_that_are_gone_are_named() -> None:
     assert starts("d", marks(0), found)["d.receipts"] == {0: 7, 1: 7}
 
 
-def test_a_topic_that_is_shorter_than_the_tables_say_was_created_anew() -> None:
+def test_a_topic_that_ends_before_the_stored_offset_is_refused() -> None:
     with pytest.raises(StateError, match=r"d\.grants\[0\] up to offset 5, but it ends at 4"):
         starts("d", marks(5), all_topics(facts(0, 9)) | {"d.grants": facts(0, 4)})
 

@@ -9,7 +9,7 @@ from totalorder.sinks.schema import TABLES, Table, markdown
 PAGE = Path(__file__).resolve().parents[2] / "docs/reference/lineage-schema.md"
 
 
-def test_the_page_is_what_the_code_says() -> None:
+def test_the_schema_page_is_current() -> None:
     assert PAGE.read_text(encoding="utf-8") == markdown(), "Run `make reference`"
 
 

@@ -148,7 +148,7 @@ def test_many_deliveries_are_written_in_several_appends_and_a_crash_between_them
 
 
 @pytest.mark.parametrize("most_bytes", [1, 500, 2_000])
-def test_what_is_written_at_once_is_bounded_by_its_bytes(monkeypatch: pytest.MonkeyPatch, most_bytes: int) -> None:
+def test_each_write_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch, most_bytes: int) -> None:
     """Uses a large and a small batch, changes that affect several groups, and many receipts."""
     world = DomainWorld()
     world.batch(Change("r", frozenset("abc")), *[("abc"[at % 3], b"1") for at in range(300)])
@@ -425,7 +425,7 @@ def test_another_cut_at_the_same_place_is_a_contradiction() -> None:
         run_once(world, tables)
 
 
-def test_a_lineage_that_begins_late_begins_at_a_key_cut() -> None:
+def test_a_late_lineage_job_starts_at_a_key_cut() -> None:
     world, tables = busy_world(), MemoryTables()
     del world.logs["cuts"][0]
     run_once(world, tables)
@@ -480,7 +480,7 @@ def test_a_missing_batch_is_named() -> None:
     assert not len(tables.tables["batches"])
 
 
-def test_a_lineage_that_begins_late_begins_at_the_first_whole_batch() -> None:
+def test_a_late_lineage_job_starts_at_the_first_complete_batch() -> None:
     world, tables = busy_world(), MemoryTables()
     world.logs["stamps"] = [record for record in world.logs["stamps"] if record.offset >= 2]
     run_once(world, tables)
@@ -537,7 +537,7 @@ def test_foreign_record_on_grants_stops_the_job() -> None:
 # --- event records ----------------------------------------------------------------------------------------------------
 
 
-def test_events_that_are_gone_leave_nulls() -> None:
+def test_deleted_events_leave_nulls() -> None:
     world, tables = busy_world(), MemoryTables()
     world.events["a"] = []
     written = run_once(world, tables)
@@ -561,7 +561,7 @@ def test_groups_are_intervals_of_the_order() -> None:
     }
 
 
-def test_groups_need_as_many_subscriptions_as_the_domain_says() -> None:
+def test_groups_respect_min_subscriptions() -> None:
     world, tables = DomainWorld(min_subscriptions=2), MemoryTables()
     world.batch(Change("r", frozenset("ab")), Change("s", frozenset("abc")), Change("r", frozenset("c")))
     run_once(world, tables)

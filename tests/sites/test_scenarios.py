@@ -449,7 +449,7 @@ def test_a_recreated_domain_is_refused(shop):
         ({"federation": None}, "Missing argument: domain"),
     ],
 )
-def test_what_is_not_supported_is_refused_by_name(shop, settings, message):
+def test_unsupported_settings_are_refused_by_name(shop, settings, message):
     with pytest.raises(to.SettingsError, match=message):
         shop.subscriber(**settings)
 

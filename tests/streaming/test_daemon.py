@@ -26,7 +26,7 @@ def test_a_worker_that_java_dismisses_ends_quietly(monkeypatch: pytest.MonkeyPat
     assert daemon.worker(sock, True) == 1
 
 
-def test_what_else_a_worker_does_passes_through(monkeypatch: pytest.MonkeyPatch, sock: socket.socket) -> None:
+def test_other_worker_results_and_errors_propagate(monkeypatch: pytest.MonkeyPatch, sock: socket.socket) -> None:
     def failing(*_: object) -> int:
         raise RuntimeError("lost")
 

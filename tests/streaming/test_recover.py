@@ -560,7 +560,7 @@ def test_start_offsets_come_from_the_first_cut(begun: Job, kafka_admin: KafkaAdm
     assert_recovered(begun, begun.states, begun.cuts[-1], report)
 
 
-def test_without_its_first_cut_nobody_knows_where_the_domain_began(job: Job, kafka_admin: KafkaAdminClient) -> None:
+def test_recovery_without_the_first_cut_is_refused(job: Job, kafka_admin: KafkaAdminClient) -> None:
     job._encoder = CutEncoder()  # A new process starts with a key cut.
     job.run("ab")
     kafka_admin.delete_records({TopicPartition(job.names.cuts, 0): 2})
@@ -604,7 +604,7 @@ def test_a_directory_that_holds_a_checkpoint_and_other_settings_are_refused(job:
 @pytest.mark.spark
 @pytest.mark.timeout(900)
 @pytest.mark.long
-def test_a_checkpoint_behind_a_uri_is_made_by_spark(job: Job, tmp_path: Path) -> None:
+def test_a_checkpoint_at_a_uri_is_written_through_spark(job: Job, tmp_path: Path) -> None:
     def recovering(uri: str) -> subprocess.CompletedProcess[str]:
         settings = job.settings
         command = [str(Path(sys.executable).with_name("totalorder")), "recover", "--checkpoint-dir", uri]
@@ -696,7 +696,7 @@ def test_a_reshard_that_is_refused_or_only_checked_leaves_the_old_checkpoint_its
         ),
     ],
 )
-def test_nothing_is_split_unless_reshard_is_told_to(
+def test_splitting_requires_an_explicit_reshard(
     job: Job, capsys: pytest.CaptureFixture[str], words: str, code: int, said: str
 ) -> None:
     settings = job.settings

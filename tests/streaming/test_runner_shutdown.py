@@ -53,7 +53,7 @@ def test_a_start_that_fails_is_explained_before_java_is_ended(sequencer: Sequenc
     assert sequencer.wait(0) is True
 
 
-def test_a_start_that_fails_after_a_stop_was_asked_for_is_a_stop(sequencer: Sequencer) -> None:
+def test_a_start_failure_after_a_stop_request_counts_as_a_stop(sequencer: Sequencer) -> None:
     sequencer.request_stop()
     with capture_logs() as logs:
         sequencer.start()

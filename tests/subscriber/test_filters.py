@@ -72,7 +72,7 @@ def test_a_filter_and_its_canonical_text_agree_with_sqlite(text, amount, region)
         ("_headers.\"a-b\" = 'last'", {"headers": [("a-b", b"first"), ("a-b", b"last")]}),
     ],
 )
-def test_fields(text, event):
+def test_field_conditions_match_and_their_negations_do_not(text, event):
     assert matches(text, **event)
     assert matches(Filter.parse(text).text, **event)
     assert not matches(f"NOT ({text})", **event)

@@ -95,7 +95,7 @@ def test_errors_name_a_later_version_and_the_right_parser():
         (at("b", 9, (0,)), ORIGIN.at(10)),
     ],
 )
-def test_order_that_is_certain(first, second):
+def test_comparison_operators_agree_on_ordered_positions(first, second):
     assert (first < second, first <= second, second > first, second >= first, first != second) == (True,) * 5
     assert (second < first, second <= first, first > second, first >= second) == (False,) * 4
 

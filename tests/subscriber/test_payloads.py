@@ -46,7 +46,7 @@ def test_untyped_json() -> None:
             payload(value, payloads.json)
 
 
-def test_json_of_a_type() -> None:
+def test_typed_json_is_decoded_and_validated() -> None:
     read = payloads.msgspec(Order)
     assert payload(b'{"amount": 7}', read) == Order(7)
     for value, message in ((b'{"amount": "7"}', "Expected `int`"), (None, "got `null`"), (b"{", "truncated")):

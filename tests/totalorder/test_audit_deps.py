@@ -32,7 +32,9 @@ def audit_deps() -> ModuleType:
         ([SKIPPED, SKIPPED], 2, "nothing was audited"),
     ],
 )
-def test_verdicts(audit_deps: ModuleType, packages: list[object], code: int, says: str) -> None:
+def test_audit_output_determines_the_exit_code_and_message(
+    audit_deps: ModuleType, packages: list[object], code: int, says: str
+) -> None:
     found, words = audit_deps.verdict(json.dumps({"dependencies": packages, "fixes": []}))
     assert found == code
     assert says in words

@@ -79,7 +79,7 @@ time.sleep(600)
 
 @pytest.mark.long
 @pytest.mark.parametrize("sent", [signal.SIGINT, signal.SIGHUP])
-def test_command_says_its_address_and_stops_on_a_signal_in_the_background_too(sent: signal.Signals) -> None:
+def test_background_command_prints_its_address_and_stops_on_a_signal(sent: signal.Signals) -> None:
     """A shell starts background jobs with SIGINT ignored, and the process inherits that."""
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # Under nohup, the child would ignore the signal too.
     shell = 'trap "" INT; exec "$0" -m totalorder.cli broker --port 0 --json'

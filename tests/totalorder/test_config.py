@@ -35,7 +35,7 @@ def test_tables_are_merged(config: Path) -> None:
     assert settings.kafka == {"security.protocol": "SSL", "retries": "9"} or settings.kafka["retries"] == "9"
 
 
-def test_topics_from_one_text(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_topics_variable_is_split_at_commas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOTALORDER_TOPICS", "a, b")
     assert load_settings(None, {"checkpoint_dir": "x"}).topics == ("a", "b")
 
@@ -79,7 +79,7 @@ def test_topics_from_one_text(monkeypatch: pytest.MonkeyPatch) -> None:
         ({**GIVEN, "topic_settings": {"replication_factor": 0}}, "replication_factor"),
     ],
 )
-def test_a_fault_is_named(values: dict[str, object], says: str) -> None:
+def test_invalid_settings_give_a_one_line_error(values: dict[str, object], says: str) -> None:
     with pytest.raises(SettingsError) as caught:
         make_settings(**values)
     assert says in str(caught.value)
@@ -93,7 +93,7 @@ def test_every_fault_at_once() -> None:
     assert "keyframe_every" in str(caught.value)
 
 
-def test_everything_missing_at_once() -> None:
+def test_all_missing_settings_are_reported_together() -> None:
     with pytest.raises(SettingsError) as caught:
         make_settings(shards=0)
     for said in ("checkpoint_dir is missing", "topics (or else topic_pattern) is missing", "shards"):
@@ -148,7 +148,7 @@ def test_a_file_that_is_no_toml(tmp_path: Path, text: str) -> None:
         load_settings(path)
 
 
-def test_a_file_that_is_absent(tmp_path: Path) -> None:
+def test_a_missing_settings_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="cannot be read"):
         load_settings(tmp_path / "none.toml")
 

@@ -77,6 +77,6 @@ def test_no_step_takes_what_the_build_does_not_see() -> None:
     assert not set(copied) & set(IGNORED)
 
 
-def test_what_git_ignores_is_not_sent_to_the_build() -> None:
+def test_the_build_context_excludes_files_that_git_ignores() -> None:
     ignored = {line.rstrip("/") for line in (ROOT / ".gitignore").read_text().split()}
     assert ignored <= {pattern.removeprefix("**/") for pattern in IGNORED}

@@ -86,7 +86,7 @@ def test_missing_file_is_fetched_alone(folder: Path, tmp_path: Path, monkeypatch
     assert asked == [("org.example", "good", "1.0")]
 
 
-def test_ivy_that_fails_is_an_error_with_its_last_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_ivy_failure_includes_its_last_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     java = tmp_path / "java" / "bin" / "java"
     java.parent.mkdir(parents=True)
     java.write_text("#!/bin/sh\necho 'Server access error: no route'\nexit 1\n")

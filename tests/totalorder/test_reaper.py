@@ -80,7 +80,7 @@ def test_end_of_pipe_kills_and_removes_the_folder(start: Start, tmp_path: Path) 
     assert not folder.exists()
 
 
-def test_an_order_leaves_the_folder(start: Start, tmp_path: Path) -> None:
+def test_kill_order_keeps_the_folder(start: Start, tmp_path: Path) -> None:
     folder = tmp_path / "data"
     folder.mkdir()
     guard = start(SLEEPER, remove=str(folder))

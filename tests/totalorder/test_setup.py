@@ -73,7 +73,7 @@ def test_the_first_package_that_there_is_is_installed(
     assert [line.split()[-1] for line in asked] == ["-q", "openjdk-17-jre-headless", "openjdk-21-jre-headless"]
 
 
-def test_without_java_and_apt_it_says_what_to_install(setup: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_setup_without_java_and_apt_prints_an_install_hint(setup: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     from totalorder import java
     from totalorder.errors import EnvironmentProblem
 

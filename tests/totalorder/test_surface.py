@@ -18,7 +18,7 @@ def breaks():
     return SCRIPT["breaks"](RECORDED, SCRIPT["current"]())
 
 
-def test_nothing_that_was_recorded_is_gone_or_has_changed():
+def test_no_recorded_interface_is_removed_or_changed():
     assert breaks() == []
 
 

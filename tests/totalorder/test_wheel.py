@@ -28,7 +28,7 @@ def test_the_wheel_holds_settings_and_jobs(base: FreshPython) -> None:
 
 
 @pytest.mark.parametrize("job", ["streaming/job.py", "sinks/job.py"])
-def test_readme_says_how_an_installed_job_is_submitted(base: FreshPython, tmp_path: Path, job: str) -> None:
+def test_documented_submit_steps_work_for_an_installed_job(base: FreshPython, tmp_path: Path, job: str) -> None:
     page = ROOT / "docs/operations/deployment.md"
     lines = [line.strip() for line in page.read_text(encoding="utf-8").splitlines()]
     begin = next(number for number, line in enumerate(lines) if line.startswith("T=$("))
@@ -55,7 +55,7 @@ def test_readme_says_how_an_installed_job_is_submitted(base: FreshPython, tmp_pa
         *(("bench", ["bench", name, "--smoke"]) for name in ("kernel", "growth", "peers")),
     ],
 )
-def test_a_command_without_its_extra_names_it_and_begins_nothing(
+def test_a_command_without_its_extra_fails_early_with_an_install_hint(
     base: FreshPython, extra: str, words: list[str]
 ) -> None:
     said = base.run("totalorder", *words, code=2 if words[0] in ("audit", "sql") else 1)
@@ -71,6 +71,6 @@ def test_fetching_jars_without_ivy_is_a_message(base: FreshPython) -> None:
 
 
 @pytest.mark.parametrize("words", [["topics"], ["publish", "a"], ["subscribe", "a", "--id", "b"], ["inspect"]])
-def test_the_others_need_no_extra(base: FreshPython, words: list[str]) -> None:
+def test_base_commands_need_no_extra(base: FreshPython, words: list[str]) -> None:
     """They get as far as creating a client, which rejects the setting."""
     assert "Unknown Kafka client setting: kafka.akcs" in base.run("totalorder", *words, "--kafka", "akcs=1", code=2)

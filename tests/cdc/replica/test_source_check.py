@@ -96,7 +96,7 @@ def test_another_database_and_a_slot_of_another_plugin_are_refused(postgres, sql
         assert not problems(url, {"database.dbname": SOURCE, "slot.name": "free"})
 
 
-def test_what_the_connector_leaves_out_is_not_checked_unless_it_is_a_key(sql, url):
+def test_excluded_tables_and_columns_are_not_checked_except_keys(sql, url):
     sql(TABLE + "ALTER TABLE t ADD p point; CREATE TABLE keyless (n int)")
     assert len(problems(url, {})) == 2
     assert not problems(url, {"table.include.list": "public.t", "column.exclude.list": r".*\.p"})
@@ -160,7 +160,7 @@ def test_tables_whose_topics_collide_are_named(sql, check):
     assert not check()
 
 
-def test_what_the_target_lacks_is_named_until_it_is_excluded(sql, check, new_target):
+def test_missing_target_tables_and_columns_are_reported_until_excluded(sql, check, new_target):
     sql(TABLE + "ALTER TABLE t ADD extra int; CREATE TABLE other (id int PRIMARY KEY)")
     target = new_target(TABLE)
     advice = [word for problem in check("--to", target) for word in problem.split()[-2:]]

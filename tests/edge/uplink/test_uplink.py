@@ -65,7 +65,7 @@ def test_bad_arguments_are_refused_at_once(arguments, message):
 
 
 @pytest.mark.slow
-def test_a_member_that_cannot_reach_kafka_is_no_candidate_and_says_why():
+def test_a_member_that_cannot_reach_kafka_reports_the_error():
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"

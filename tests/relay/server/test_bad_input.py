@@ -175,7 +175,7 @@ def test_invalid_settings(settings, message):
         RelaySettings(**settings)
 
 
-def test_addresses(start_relay):
+def test_listen_addresses_are_parsed_and_validated(start_relay):
     assert [parse_address("--listen", text) for text in ("9000", "[::1]:1", "relay")] == [
         ("127.0.0.1", 9000),
         ("::1", 1),

@@ -57,7 +57,7 @@ def test_a_leaf_moves_to_another_upstream_without_disturbing_its_clients(order, 
         assert [event.g for event in events + take(reader, 4)] == [1, 2, 5, 6, 9, 10, 13, 14]
 
 
-def test_a_leaf_does_not_start_if_its_token_hides_events_that_it_would_promise(tmp_path, start_relay, start_leaf):
+def test_a_leaf_does_not_start_if_its_token_is_narrower_than_its_filter(tmp_path, start_relay, start_leaf):
     key, jwks, token = tmp_path / "key.pem", tmp_path / "keys.json", tmp_path / "token"
     generate_keys(key, jwks)
     token.write_text(sign_token(key, {"read": ["*"], "where": "amount > 5"}, ttl_s=600) + "\n")

@@ -96,7 +96,7 @@ def test_replays_from_a_slow_feed_do_not_displace_each_other_for_ever(order, sta
         assert [take(reader, 1)[0].g for reader in (first, second)] == [1, 2]
 
 
-def test_a_slow_client_delays_nobody_and_later_gets_everything(order, start_relay):
+def test_a_slow_client_catches_up_without_delaying_others(order, start_relay):
     relay = start_relay(history_mb=1)
     with relay.raw(REQUEST, receive_buffer=65_536) as slow, RelayReader(["orders"], relays=relay.url) as fast:
         for _ in range(15):

@@ -103,7 +103,7 @@ def test_requests_round_trip() -> None:
         (value(stamps_ends=[1]), "stamps_ends is not"),
     ],
 )
-def test_what_is_not_a_request_is_refused_with_its_reason(bad: bytes, reason: str) -> None:
+def test_a_malformed_request_is_refused_with_a_reason(bad: bytes, reason: str) -> None:
     with pytest.raises(BadRequest) as caught:
         parse_request(bad)
     assert reason in caught.value.reason
@@ -341,7 +341,7 @@ def test_only_a_grant_or_an_end_may_replace_a_grant_in_a_compacted_topic() -> No
     "bad",
     [b"", b"{}", b"[]", b"null", b'{"v":1,"kind":"grant"}', b'{"v":1,"kind":"ended","g":1}', b'{"v":7,"kind":"grant"}'],
 )
-def test_what_is_not_an_answer_is_refused(bad: bytes) -> None:
+def test_a_malformed_response_is_refused(bad: bytes) -> None:
     with pytest.raises(WireError):
         decode_answer(bad)
 
@@ -359,7 +359,7 @@ def test_an_answer_on_a_topic_with_a_field_of_another_kind_is_refused(field: str
 @pytest.mark.parametrize(
     "odd", [{"k": 5}, [["k", 0, 5]], [["k", "i", 0]], [["k", "i", 0, -1]], [["k", 7, 0, 5]], [["k", "i", "0", 5]]]
 )
-def test_a_grant_that_begins_at_no_event_partition_is_refused(odd: object) -> None:
+def test_a_grant_with_invalid_next_offsets_is_refused(odd: object) -> None:
     record = json.loads(encode_answer(ANSWERS[0]))
     with pytest.raises(WireError):
         decode_answer(json.dumps(record | {"next_offsets": odd}).encode())

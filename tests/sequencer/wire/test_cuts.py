@@ -432,7 +432,7 @@ def _changed(value: bytes, changes: list[tuple[int, int]]) -> bytes:
     return bytes(raw)
 
 
-def test_limits() -> None:
+def test_a_cut_with_too_many_slices_is_refused() -> None:
     encoder = CutEncoder()
     encoder.encode(cut(1, [0], [MAX_CUT_SLICES - 1], [[(0, 1)]] * (MAX_CUT_SLICES - 1)))
     with pytest.raises(LimitExceeded, match=f"has {MAX_CUT_SLICES + 1} slices, and the limit is {MAX_CUT_SLICES}"):

@@ -57,7 +57,7 @@ def test_other_signatures_are_refused(request_: Request) -> None:
             parse_request(value, SIGNATURES)
 
 
-def test_a_pair_retires_no_topic() -> None:
+def test_a_key_pair_cannot_sign_a_retire_request() -> None:
     with pytest.raises(Unsigned, match="the domain's control key"):
         parse_request(signed(Retire(id=OWN.id, nonce="n", topic="k", topic_id="uuid", seen={})), SIGNATURES)
     assert key_in(replace(OWN, id=RETIRE).public.line) is None
@@ -100,7 +100,7 @@ def test_a_line_that_is_nearly_a_public_key_is_refused_by_its_number(line: str) 
         Signatures(keys=(KEY, line), domain="d")
 
 
-def test_the_examples_of_the_page_are_signed_as_it_says() -> None:
+def test_signatures_match_the_documented_examples() -> None:
     """The documented signatures come from openssl, and the key pair from RFC 8032, section 7.1."""
     page = (Path(__file__).parents[3] / "docs" / "reference" / "formats.md").read_text(encoding="utf-8")
     example = dict(re.findall(r"^    (content|control key|HMAC|secret key|public key|Ed25519) +(\S+)$", page, re.M))

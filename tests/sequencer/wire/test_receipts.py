@@ -113,7 +113,7 @@ def test_only_a_loss_may_lack_a_sequence_number() -> None:
 
 
 @given(receipts=journals(), limit=st.integers(1, 2_000))
-def test_each_record_stands_by_itself(receipts: Receipts, limit: int) -> None:
+def test_each_receipts_record_decodes_independently(receipts: Receipts, limit: int) -> None:
     records = encode_receipts(receipts, max_part_bytes=limit)
     parts = [decode_receipts(record.value, dict(record.headers)) for record in records]
     assert all(len(record.value) <= limit or len(part) == 1 for record, part in zip(records, parts, strict=True))

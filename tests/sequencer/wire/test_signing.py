@@ -92,7 +92,7 @@ def test_each_part_of_a_request_is_signed() -> None:
         parse_request(json.dumps(ended).encode(), SIGNATURES)
 
 
-def test_a_tenant_with_the_key_of_its_id_signs_for_nobody_else_and_retires_nothing() -> None:
+def test_a_tenant_key_cannot_sign_for_other_ids_or_retire_topics() -> None:
     own_key = key_of(KEY, domain="d", signer="tenant")
     for request in REQUESTS:
         with pytest.raises(SettingsError, match="belongs to id 'tenant', but this request needs"):
@@ -148,7 +148,7 @@ def asked(state: State, *values: bytes, keys: Signatures | None = SIGNATURES) ->
     return after, list(effects.answers), effects.unsigned
 
 
-def test_nobody_ends_the_subscription_of_another() -> None:
+def test_a_forged_unsubscribe_changes_no_subscription() -> None:
     (config,) = configs()
     assert config.domain == "d"
     state, (grant,), unsigned = asked(initial_state(config), encode_request(SUBSCRIBE, signer(SUBSCRIBE)))

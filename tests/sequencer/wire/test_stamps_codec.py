@@ -542,7 +542,7 @@ def test_the_columns_of_event_partitions_may_hold_anything_and_are_refused() -> 
                 reader().add(value_of(json.dumps(directory), odd), dict(record.headers))
 
 
-def test_a_digest_tells_rows_from_entries() -> None:
+def test_a_digest_depends_on_column_boundaries() -> None:
     """The columns are hashed in sequence, so their boundaries must affect the digest too."""
     empty = StampRows.empty()
     ones = np.ones(2, dtype=np.int64)

@@ -135,7 +135,7 @@ def planned(offset: int, topic: int = 1) -> str:
     return json.dumps(BatchEnd(cut=3, order=0, ends={0: (2,), topic: (offset, 7)}).encode())
 
 
-def test_store_and_facts(store: FileStore, tmp_path: Path) -> None:
+def test_checkpoint_facts_reflect_the_stored_files(store: FileStore, tmp_path: Path) -> None:
     assert store.read("domain.json") is None
     assert store.names("query/commits") == []
     facts = read_checkpoint(store, "here")

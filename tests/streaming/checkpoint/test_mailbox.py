@@ -5,7 +5,7 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 
 
-def test_records_and_the_first_trigger() -> None:
+def test_the_mailbox_passes_state_between_driver_and_source() -> None:
     driver = SourceMailbox.make()
     source = SourceMailbox(str(driver.folder))
     try:

@@ -104,7 +104,7 @@ def test_the_order_in_which_a_log_has_the_topics_does_not_matter() -> None:
     assert BatchEnd.decode({**content, "ends": dict(reversed(content["ends"].items()))}, "it").places == end.places
 
 
-def test_many_looks_of_few_partitions_keep_their_order() -> None:
+def test_many_samples_of_few_partitions_keep_their_order() -> None:
     looks = [[(k % 3, 1)] for k in range(300)]
     end = BatchEnd(cut=1, order=-1, ends={0: (300,) * 3}, looks=SampleColumns.of(looks))
     begin = BatchEnd(cut=0, order=-1, ends={0: (0,) * 3})

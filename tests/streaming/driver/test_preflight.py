@@ -116,7 +116,7 @@ def test_stamps_kept_for_ever_are_never_outlived_by_compaction() -> None:
 
 
 @pytest.mark.parametrize("starting", ["earliest", "latest"])
-def test_starts_become_concrete(starting: str) -> None:
+def test_starting_offsets_are_resolved_in_the_domain_record(starting: str) -> None:
     given = settings(starting_offsets=starting)
     first = preflight.first_topics(given, Facts(topics=events(), checkpoint=NEW, written=NOTHING, claim=None))
     record = DomainRecord.begin(given, topics=first, own_ids={})
@@ -124,7 +124,7 @@ def test_starts_become_concrete(starting: str) -> None:
     assert record.topic_ids == {"a": "id-a", "b": "id-b"}
 
 
-def test_all_problems_at_once() -> None:
+def test_all_problems_are_reported_together() -> None:
     said = problems(settings(), {})
     assert "2 problems" in said
     assert "Topic does not exist: a" in said
@@ -180,12 +180,12 @@ def test_a_lost_checkpoint_never_restarts_the_clocks() -> None:
     )
 
 
-def test_a_checkpoint_of_something_else() -> None:
+def test_a_checkpoint_without_a_domain_record_is_refused() -> None:
     given = settings()
     assert "no domain.json" in problems(given, events(), replace(NEW, planned=4))
 
 
-def test_a_checkpoint_of_another_domain() -> None:
+def test_a_checkpoint_of_another_domain_is_refused() -> None:
     other = settings(domain="e")
     said = problems(settings(), {**own(settings()), **events()}, begun(other))
     assert "domain is 'd', but the checkpoint has 'e'" in said

@@ -158,7 +158,7 @@ def test_frames_cut_and_permuted_give_identical_content(data: st.DataObject) -> 
     assert contents(run(processor(Handle()), pieces)) == expected
 
 
-def test_what_comes_out_over_several_batches_is_what_the_engine_gives() -> None:
+def test_output_over_several_batches_matches_the_engine() -> None:
     state, made = initial_state(config()), processor(Handle())
     for number, topics in enumerate([(), ("t0", "t3"), (), ("t0", "t1")]):
         rows = events(25, first=25 * number)
@@ -215,7 +215,7 @@ def test_a_recovered_checkpoint_goes_on_with_the_states_that_its_first_batch_bri
             run(processor(Handle(), recovered=True, shards=2), [seed_frame(states[1 - shard :][:1])], 10 + shard)
 
 
-def test_a_recovered_checkpoint_never_begins_without_a_state_or_with_anothers() -> None:
+def test_a_recovered_checkpoint_refuses_missing_or_foreign_state() -> None:
     with pytest.raises(WorkerFailure, match="state is missing"):
         run(processor(Handle(), recovered=True), [frame(events(3))])
     other = initial_state(config(identity="another"))
@@ -387,7 +387,7 @@ def test_stamps_that_do_not_continue_the_state_are_an_error() -> None:
         run(processor(handle, tails=foreign), [frame(events(3, first=3))])
 
 
-def test_what_stamps_held_at_the_start_counts_for_no_later_batch() -> None:
+def test_initial_stamp_tails_do_not_affect_later_batches() -> None:
     handle = Handle()
     tails = tails_of(run(processor(handle), [frame(events(3))]))
     made = processor(handle, tails=tails)

@@ -136,7 +136,7 @@ def test_topic_change_is_accepted_once_all_brokers_keep_reporting_it(
     assert handover.take_topics_changed() != stops
 
 
-def test_a_topic_that_was_thought_to_be_gone_comes_again(
+def test_a_topic_presumed_deleted_is_planned_again_when_it_reappears(
     cutter: SourceCoordinator, brokers: FakeBrokers, handover: SourceMailbox
 ) -> None:
     """None of the topic's records are dropped until the domain record marks it as deleted."""

@@ -251,7 +251,7 @@ def test_a_backlog_comes_in_the_order_of_running_timestamps(seed: int, limit: in
         before += batch
 
 
-def test_what_is_left_of_a_slice_is_finished_before_the_next_slice_begins() -> None:
+def test_a_partial_slice_is_finished_before_the_next_starts() -> None:
     story = Story(1, limit=10)
     story.log.records = {place: [NOW_MS - 5 + o for o in range(8)] for place in story.log.records}
     story.look()

@@ -32,7 +32,9 @@ def reader(request: pytest.FixtureRequest, broker: LocalBroker) -> Iterator[Rang
     made.close()
 
 
-def test_what_is_read_ahead_keeps_its_names(reader: RangeReader, broker: LocalBroker, new_topic: NewTopic) -> None:
+def test_prefetched_records_keep_their_topic_names(
+    reader: RangeReader, broker: LocalBroker, new_topic: NewTopic
+) -> None:
     """Each plan numbers the names afresh, and prefetched records have the numbers of the previous plan."""
     topic, count, step = new_topic("keys"), 6_000, 500
     producer: Any = Producer({"bootstrap.servers": broker.bootstrap_servers})

@@ -120,7 +120,7 @@ def test_an_end_beyond_the_partition_waits_for_it_and_then_stops_the_job(running
         wait_until(lambda: job.end_after(end, 1000, 0.1) is not end, "the job stops")
 
 
-def test_what_a_trimmed_log_has_lost_is_stamped_as_one_backlog(running, send, kafka_admin):
+def test_events_of_trimmed_slices_are_stamped_as_one_backlog(running, send, kafka_admin):
     driver, job, begin = running
     a, b = driver.settings.topics
     for topic in (b, a):
@@ -132,7 +132,7 @@ def test_what_a_trimmed_log_has_lost_is_stamped_as_one_backlog(running, send, ka
     assert [advances for _, advances in found] == [[(1, 1), (2, 1)]]
 
 
-def test_a_deleted_log_stops_the_job_and_its_next_start_begins_another(running, send, kafka_admin):
+def test_a_deleted_log_stops_the_job_and_is_recreated_on_restart(running, send, kafka_admin):
     driver, job, begin = running
     a, slices = driver.settings.topics[0], driver.settings.own_topics.slices
     with standing_by(driver.settings) as standby:
@@ -151,6 +151,6 @@ def test_a_deleted_log_stops_the_job_and_its_next_start_begins_another(running, 
         wait_until(lambda: standby.writer is not None and 2 in standby.writer.ends().values(), "its sample")
 
 
-def test_a_standby_for_an_unknown_domain_says_what_to_do(broker, unique_name):
+def test_a_standby_for_an_unknown_domain_fails_with_a_remedy(broker, unique_name):
     with pytest.raises(StateError, match=r"Domain has no slice log.*totalorder sequence"):
         StandbySampler(unique_name("none"), broker.bootstrap_servers, {}).run()

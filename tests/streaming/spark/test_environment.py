@@ -199,7 +199,7 @@ print("stopped", SparkContext._gateway)
 
 @pytest.mark.spark
 @pytest.mark.long
-def test_a_session_starts_in_any_environment_and_a_java_that_is_gone_can_be_stopped(tmp_path: Path) -> None:
+def test_a_session_ignores_conflicting_variables_and_stops_after_the_jvm_died(tmp_path: Path) -> None:
     conf = tmp_path / "conf"
     conf.mkdir()
     (conf / "spark-defaults.conf").write_text("spark.driver.extraJavaOptions -XX:NoSuchOption\n")
@@ -217,7 +217,7 @@ def test_a_session_starts_in_any_environment_and_a_java_that_is_gone_can_be_stop
 
 
 @pytest.mark.spark
-def test_a_java_that_does_not_start_is_told_in_its_own_words() -> None:
+def test_a_jvm_start_failure_includes_the_jvm_output() -> None:
     found = subprocess.run(
         [sys.executable, "-c", IN_A_SESSION, "-javaagent:/nonexistent.jar"], capture_output=True, text=True, timeout=300
     )

@@ -17,7 +17,7 @@ structlog.get_logger().warning("samples are far apart", longest_ms=7, why="grÃ¶Ã
 """
 
 
-def test_a_line_comes_through() -> None:
+def test_a_subprocess_log_line_is_forwarded_with_its_fields() -> None:
     said = subprocess.run([sys.executable, "-c", SAYS], capture_output=True, text=True, check=True, timeout=60)
     assert said.stdout == ""
     with capture_logs() as logs:

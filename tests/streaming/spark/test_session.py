@@ -53,13 +53,13 @@ def test_java_options_of_the_user_replace_ours_and_leave_the_log() -> None:
     assert options[0].startswith("-Dlog4j2.configurationFile=")
 
 
-def test_spark_submit_has_the_last_word_on_java(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spark_submit_settings_are_not_overridden(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYSPARK_GATEWAY_PORT", "1")
     monkeypatch.setattr(submitted, "option", {"spark.ui.enabled": "true"}.get)
     assert not {OPTIONS, "spark.ui.enabled"} & static_conf(settings()).keys()
 
 
-def test_of_a_query_that_is_stopped_amid_a_batch_only_what_else_failed_is_shown() -> None:
+def test_cancellation_errors_of_a_stopped_query_are_not_logged() -> None:
     stopped = (
         "12:00:00 spark ERROR Utils: Aborting task",
         "org.apache.spark.TaskKilledException: Stage cancelled: [SPARK_JOB_CANCELLED] Job 7: Query [] was stopped",

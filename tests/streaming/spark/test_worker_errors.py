@@ -30,7 +30,7 @@ SPARK = "[STREAM_FAILED] Query [id = x] terminated with exception: Job aborted\n
 
 
 @pytest.mark.parametrize("kind", [Error, StateError, LimitExceeded, Defect])
-def test_an_error_comes_through_whole(kind: type[Error]) -> None:
+def test_a_worker_error_keeps_its_type_message_and_remedy(kind: type[Error]) -> None:
     sent = kind('topic "ä"\nof two lines {x}', remedy="do this")
     found = error_from(SPARK.format(f"totalorder.streaming.spark.worker_errors.WorkerFailure: {WorkerFailure(sent)}"))
     assert type(found) is kind
@@ -87,7 +87,7 @@ def test_an_empty_message() -> None:
     assert "no reason given" in str(error_from(""))
 
 
-def test_a_java_without_memory_says_what_helps() -> None:
+def test_a_jvm_out_of_memory_error_names_the_memory_setting() -> None:
     assert "spark.driver.memory" in str(error_from(SPARK.format("java.lang.OutOfMemoryError: Java heap space")))
 
 
@@ -190,7 +190,7 @@ def test_other_source_failures_are_not_transient(trace: str) -> None:
     assert not is_transient_failure(text)
 
 
-def test_a_failure_without_a_cause_is_what_it_says() -> None:
+def test_a_failure_without_a_cause_keeps_its_message() -> None:
     assert failure_message(ValueError("x")) == "x"
 
 

@@ -266,7 +266,7 @@ def test_a_notice_of_loss_goes_to_the_handler(api: HandlerApi) -> None:
     assert seen == [Event, Lost]
 
 
-def test_a_coroutine_that_nobody_awaits_is_not_acknowledged() -> None:
+def test_an_async_handler_is_refused_without_acknowledging_the_event() -> None:
     sim = sim_with(1)
 
     async def handler(event: Event) -> None:

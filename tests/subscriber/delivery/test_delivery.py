@@ -35,7 +35,7 @@ from totalorder.subscriber.delivery.machine import DeliveryMachine
 AB = ("a", "b")
 
 
-def test_begins_at_its_grant() -> None:
+def test_reading_starts_at_the_offsets_of_the_grant() -> None:
     feed = Feed()
     assert feed.machine.start() == []
     effects = feed.answer(grant(AB, g=5, clock={"a": 2, "b": 0}, next_offsets={src("a"): 7}))

@@ -52,7 +52,7 @@ def test_subscription_end_is_exact_if_it_directly_follows_the_current_topic_set(
     assert switch.clock == {topic_id(name): 3 for name in clock if name in "ab"}
 
 
-def test_only_a_grant_says_where_to_read() -> None:
+def test_only_a_grant_provides_next_offsets() -> None:
     told = grant(["a"], g=9, clock={"a": 0}, next_offsets={src("a"): 4})
     assert switch_of(told, generation=0, topics={}).next_offsets == {src("a"): 4}
     assert switch_of(ended("expired", generation=1, g=9, clock={}), generation=1, topics={}).next_offsets == {}

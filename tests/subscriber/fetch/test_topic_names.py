@@ -39,7 +39,7 @@ def test_key_and_header_name_a_topic_by_the_same_rules(raw: bytes | None, topic:
     assert topic_of(record(key=raw), "topic") == "kafka-topic"
 
 
-def test_of_several_headers_the_last_counts_and_absent_is_none() -> None:
+def test_topic_comes_from_the_last_header_or_is_none() -> None:
     headers: Headers = (("t", b"one"), ("t", b"two"), ("T", b"three"))
     assert topic_of(record(headers=headers), "header:t") == "two"
     assert topic_of(record(headers=(*headers, ("t", None))), "header:t") is None

@@ -120,7 +120,7 @@ def test_a_partition_that_ends_with_a_transaction_marker_catches_up(sim):
     assert tagged(drain(subscriber)) == [("4", None)]
 
 
-def test_a_takeover_is_not_passed(sim):
+def test_no_event_is_delivered_after_a_takeover(sim):
     subscriber = sim.live(max_wait_ms=200)
     sim.unavailable.add(("d.control", 0))
     sim.subscriber("ab")

@@ -178,7 +178,7 @@ def test_batches_that_the_search_missed_are_reread_from_the_log_start_or_lost() 
         ([("b", 1, 9, 0)], "batch 1 covers g after 0 through 3, but has a stamp outside"),
     ],
 )
-def test_stamps_that_contradict_each_other_reach_nobody(second: list[Row], why: str) -> None:
+def test_conflicting_stamps_raise_contradiction(second: list[Row], why: str) -> None:
     feed = Feed()
     feed.stamps(1, 0, ("a", 1, 1, 0), g=3)
     with pytest.raises(Contradiction, match=why):

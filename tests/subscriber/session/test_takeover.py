@@ -734,7 +734,7 @@ def test_waiting_for_events_is_not_a_suspension(monkeypatch: pytest.MonkeyPatch)
     assert summary(take(first, 1)) == [("a1", None)]
 
 
-def test_renewals_of_former_processes_fence_nobody() -> None:
+def test_renewals_of_former_processes_do_not_fence() -> None:
     sim = Simulation()
     first = sim.subscriber("a", lease_s=15)
     publish(sim, 1)

@@ -42,7 +42,7 @@ def test_a_heartbeat_corrects_a_view_that_began_at_a_lost_claim():
     assert (view.active, view.claim(SILENCE_S + 1)) == (A, None)
 
 
-def test_the_format():
+def test_notice_encoding_is_stable():
     notice = Notice(kind="heartbeat", term=3, candidate=Candidate.of("n", ["b", "a"], None))
     value = b'{"description":"topics a, b","digest":"%s","kind":"heartbeat","nonce":"n","term":3,"v":1}'
     assert encode_notice(notice) == value % notice.candidate.digest.encode()

@@ -31,7 +31,7 @@ main(["bench", "kernel"])
 """
 
 
-def test_a_broken_claim_is_named_behind_the_figures(
+def test_a_broken_claim_is_reported_after_the_figures(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def run(_: Request) -> Outcome:
@@ -48,7 +48,7 @@ def test_a_broken_claim_is_named_behind_the_figures(
 
 
 @pytest.mark.parametrize("place", ["file", "file/below"])
-def test_where_results_cannot_go_is_told_before_the_work(
+def test_an_unusable_output_directory_is_refused_before_the_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, place: str
 ) -> None:
     monkeypatch.setattr(figures, "run", lambda _: pytest.fail("it was run"))

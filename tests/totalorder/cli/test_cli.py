@@ -54,7 +54,7 @@ app.main(sys.argv[1:])
 
 
 @pytest.mark.parametrize("kind", ["print", "flush", "rich", "echo"])
-def test_whoever_has_read_enough_ends_it_without_a_word(kind: str) -> None:
+def test_a_closed_pipe_exits_silently_with_141(kind: str) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", PRINTING, kind], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as printing:
@@ -66,7 +66,7 @@ def test_whoever_has_read_enough_ends_it_without_a_word(kind: str) -> None:
         assert printing.wait(120) == 141
 
 
-def test_a_short_output_that_nobody_reads_ends_like_a_long_one() -> None:
+def test_short_output_to_a_closed_pipe_exits_silently_with_141() -> None:
     command = [sys.executable, "-m", "totalorder.cli", "--version"]
     reads, writes = os.pipe()
     os.close(reads)
@@ -79,7 +79,7 @@ def test_a_short_output_that_nobody_reads_ends_like_a_long_one() -> None:
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="the system has no /dev/full")
 @pytest.mark.parametrize("words", [["--version"], ["bench", "kernel", "--help"]])
-def test_a_full_disk_is_told_in_words(words: list[str]) -> None:
+def test_a_full_disk_prints_a_one_line_error(words: list[str]) -> None:
     command = [sys.executable, "-m", "totalorder.cli", *words]
     with Path("/dev/full").open("w") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, timeout=120, check=False)
@@ -196,7 +196,7 @@ def test_sigint_ends_a_command_that_began_with_it_ignored(words: list[str]) -> N
 @pytest.mark.parametrize(
     "amid", ["typer", "totalorder.cli.admin.topics", "totalorder.kafka.kafka_python.clients", "kafka.errors"]
 )
-def test_sigint_amid_imports_ends_without_a_word(amid: str) -> None:
+def test_sigint_during_imports_exits_silently_with_130(amid: str) -> None:
     """Covers the first tenths of a second of every command. The signal arrives during a module lookup."""
     code = (
         "import signal, sys\n"
@@ -250,7 +250,7 @@ def test_publish_lines_and_list_topics(broker: LocalBroker, unique_name: Callabl
 
 
 @pytest.mark.broker
-def test_publish_at_a_terminal_says_how_to_end(broker: LocalBroker, new_topic: Callable[[str], str]) -> None:
+def test_publish_at_a_terminal_prints_a_ctrl_d_hint(broker: LocalBroker, new_topic: Callable[[str], str]) -> None:
     ours, terminal = os.openpty()
     topic = new_topic("typed")
     command = [sys.executable, "-m", "totalorder.cli", "publish", topic, "-b", broker.bootstrap_servers]
@@ -270,7 +270,7 @@ def test_publish_at_a_terminal_says_how_to_end(broker: LocalBroker, new_topic: C
 
 
 @pytest.mark.broker
-def test_created_topics_are_told(broker: LocalBroker, unique_name: Callable[[str], str]) -> None:
+def test_created_topics_are_marked_in_json(broker: LocalBroker, unique_name: Callable[[str], str]) -> None:
     one, two = unique_name("one"), unique_name("two")
     words = ["topics", "--create", two, "--create", f"{one}:3", "-b", broker.bootstrap_servers]
     created = run(*words, "--json")
@@ -279,7 +279,7 @@ def test_created_topics_are_told(broker: LocalBroker, unique_name: Callable[[str
 
 
 @pytest.mark.broker
-def test_topics_end_where_an_open_transaction_begins(broker: LocalBroker, new_topic: Callable[[str], str]) -> None:
+def test_listed_end_offsets_exclude_open_transactions(broker: LocalBroker, new_topic: Callable[[str], str]) -> None:
     from totalorder.kafka.kafka_python import clients as kafka_clients
 
     topic, servers = new_topic("undecided"), broker.bootstrap_servers
@@ -344,7 +344,7 @@ def test_refused_line_is_named(
         (["topics", "--create", "bad name"], "Topic name is invalid"),
     ],
 )
-def test_what_the_broker_cannot_do(broker: LocalBroker, words: list[str], message: str) -> None:
+def test_a_failed_broker_operation_prints_a_one_line_error(broker: LocalBroker, words: list[str], message: str) -> None:
     done = run(*words, "-b", broker.bootstrap_servers)
     assert done.returncode == 1
     assert message in done.stderr
@@ -390,7 +390,7 @@ def read_all(broker: LocalBroker, topic: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_tells_a_misspelt_variable(
+def test_every_command_reports_a_misspelt_variable(
     name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Otherwise the command would silently use the default domain or brokers."""

@@ -68,13 +68,13 @@ def every(batches: range, partitions: range = range(PARTITIONS)) -> list[tuple[i
     return [(batch, partition) for batch in batches for partition in partitions]
 
 
-def test_all_partitions_by_batch(run: Run) -> None:
+def test_all_partitions_are_listed_in_batch_order(run: Run) -> None:
     assert lines_of(run) == every(range(1, BATCHES + 1))
     topics = {stamp["topic"] for line in run("--json")[1].splitlines() for stamp in json.loads(line)["stamps"]}
     assert topics == set(TOPICS)
 
 
-def test_the_oldest_or_the_newest(run: Run, kafka: SimKafka) -> None:
+def test_max_selects_the_oldest_and_last_the_newest(run: Run, kafka: SimKafka) -> None:
     assert lines_of(run, "--max", "2") == every(range(1, 3))
     assert lines_of(run, "--last", "2") == every(range(BATCHES - 1, BATCHES + 1))
     assert lines_of(run, "--last", "100") == every(range(1, BATCHES + 1))
@@ -106,7 +106,7 @@ def test_max_counts_batches(run: Run) -> None:
     assert lines_of(run, "--max", "2") == every(range(1, 3))
 
 
-def test_what_retention_left_of_one_partition_does_not_hold_back_the_others(run: Run, kafka: SimKafka) -> None:
+def test_a_trimmed_partition_does_not_hide_the_others(run: Run, kafka: SimKafka) -> None:
     kafka.trim(Partition(STAMPS, 1), 3)
     assert lines_of(run) == [place for place in every(range(1, BATCHES + 1)) if place[1] != 1 or place[0] > 3]
     kafka.trim(Partition(STAMPS, 1), BATCHES)
@@ -149,13 +149,13 @@ def test_a_person_sees_stamps_and_no_digests(run: Run, kafka: SimKafka) -> None:
     assert all("digest" in json.loads(line) for line in run("--json")[1].splitlines())
 
 
-def test_nothing_there_is_said(run: Run, kafka: SimKafka) -> None:
+def test_an_empty_stamps_topic_is_reported(run: Run, kafka: SimKafka) -> None:
     for number in range(PARTITIONS):
         kafka.trim(Partition(STAMPS, number), BATCHES)
     assert run() == (0, "No complete batch was found.\n", "")
 
 
-def test_a_batch_tells_where_it_went_on_and_of_two_topics_of_a_name_their_ids(run: Run, kafka: SimKafka) -> None:
+def test_a_batch_shows_advanced_offsets_and_the_ids_of_recreated_topics(run: Run, kafka: SimKafka) -> None:
     for number in range(PARTITIONS):
         kafka.trim(Partition(STAMPS, number), BATCHES)
     state = initial_state(EngineConfig(domain=DOMAIN, identity="test", stamps_partitions=PARTITIONS))
@@ -178,7 +178,7 @@ def test_a_batch_tells_where_it_went_on_and_of_two_topics_of_a_name_their_ids(ru
     assert places == [("i", 6), ("i", 7), ("j", 0)]
 
 
-def test_what_was_retired_and_lost_is_told(run: Run, kafka: SimKafka) -> None:
+def test_retired_topics_and_lost_ranges_are_printed(run: Run, kafka: SimKafka) -> None:
     kafka.create("shop.grants", 1)
     stem = {"id": "job", "nonce": "n", "offset": 0, "topic_id": "i", "batch": 1, "incarnation": 1}
     losses: list[dict[int, tuple[int, int]]] = [

@@ -70,7 +70,7 @@ def places(run: Run) -> list[str]:
     return [json.loads(line)["at"] for line in out.splitlines()]
 
 
-def test_list_shows_what_lies_there(kafka: SimKafka, run: Run) -> None:
+def test_list_shows_each_parked_event_once(kafka: SimKafka, run: Run) -> None:
     park(kafka, 4)
     park(kafka, 7, at=1, value=None, headers=(("h", b"\xff"),))
     park(kafka, 4, error="ValueError: \x1b[31mstill\nno")  # Parked again after a crash, but listed once.
@@ -106,7 +106,7 @@ def test_replay_publishes_a_new_event_and_takes_the_parked_one_back(kafka: SimKa
     assert places(run) == []
 
 
-def test_what_kafka_python_cannot_write_is_written_by_the_other_client(kafka: SimKafka, run: Run) -> None:
+def test_replaying_a_null_header_requires_the_confluent_client(kafka: SimKafka, run: Run) -> None:
     headers: Headers = (("h", None),)
     park(kafka, 0, headers=headers)
     code, out, err = run("replay", PARKING, "--all")
@@ -119,7 +119,7 @@ def test_what_kafka_python_cannot_write_is_written_by_the_other_client(kafka: Si
     assert places(run) == []
 
 
-def test_drop_gives_up(kafka: SimKafka, run: Run) -> None:
+def test_drop_removes_events_without_republishing_them(kafka: SimKafka, run: Run) -> None:
     for offset in range(3):
         park(kafka, offset)
     code, out, _ = run("drop", PARKING, "0@1")
@@ -134,7 +134,7 @@ def test_drop_gives_up(kafka: SimKafka, run: Run) -> None:
     assert len(places(run)) == 1
 
 
-def test_what_is_none_of_ours_is_told_and_passed_over(kafka: SimKafka, run: Run) -> None:
+def test_foreign_records_are_reported_and_skipped(kafka: SimKafka, run: Run) -> None:
     at = Partition(PARKING, 0)
     park(kafka, 1)
     key = kafka.ever(at)[0].key
@@ -153,7 +153,7 @@ def test_what_is_none_of_ours_is_told_and_passed_over(kafka: SimKafka, run: Run)
 
 @pytest.mark.parametrize("policy", ["compact", "compact,delete", ""])
 @pytest.mark.parametrize(("count", "told"), [(2_500, 10), (3, 3)])
-def test_a_topic_of_other_records_is_told_in_a_few_lines(
+def test_warnings_about_foreign_records_are_limited(
     kafka: SimKafka, run: Run, policy: str, count: int, told: int
 ) -> None:
     kafka.policies["orders"] = policy
@@ -191,7 +191,9 @@ def test_a_topic_of_events_is_known_without_reading_it(kafka: SimKafka, run: Run
         (("replay", PARKING, "0@0", "0@9", "nonsense"), 1, "nothing is parked at 0@9, nonsense of billing.parked"),
     ],
 )
-def test_mistakes_are_told(kafka: SimKafka, run: Run, words: tuple[str, ...], code: int, said: str) -> None:
+def test_invalid_arguments_are_reported_and_change_nothing(
+    kafka: SimKafka, run: Run, words: tuple[str, ...], code: int, said: str
+) -> None:
     park(kafka, 0)
     found, out, err = run(*words)
     assert (found, out) == (code, "")
@@ -203,7 +205,7 @@ def test_mistakes_are_told(kafka: SimKafka, run: Run, words: tuple[str, ...], co
 @pytest.mark.parametrize(
     ("topic", "said"), [("shop.control", "is an internal topic of a domain"), ("gone", "there is no topic gone")]
 )
-def test_what_cannot_be_published_stays(kafka: SimKafka, run: Run, topic: str, said: str) -> None:
+def test_an_event_that_cannot_be_replayed_stays_parked(kafka: SimKafka, run: Run, topic: str, said: str) -> None:
     """A writer to the dead-letter topic must not be able to make the operator write to an internal topic."""
     kafka.create("shop.control", 1)
     park(kafka, 0, kafka_topic=topic)

@@ -41,7 +41,9 @@ def begun(domain: str, kafka_admin: KafkaAdminClient) -> str:
     return domain
 
 
-def test_what_cannot_be_retired(broker: LocalBroker, domain: str, new_topic: NewTopic) -> None:
+def test_internal_topics_missing_topics_and_unknown_domains_are_refused(
+    broker: LocalBroker, domain: str, new_topic: NewTopic
+) -> None:
     assert isinstance(retire(f"{domain}.stamps", domain, broker).exception, SettingsError)
     absent = retire("not-there", domain, broker).exception
     assert isinstance(absent, Error)
@@ -50,7 +52,7 @@ def test_what_cannot_be_retired(broker: LocalBroker, domain: str, new_topic: New
     assert f"There is no topic {domain}.control. Check --domain" in str(nowhere)
 
 
-def test_a_request_that_nobody_answers_stays(broker: LocalBroker, begun: str, new_topic: NewTopic) -> None:
+def test_an_unanswered_request_stays_on_the_control_topic(broker: LocalBroker, begun: str, new_topic: NewTopic) -> None:
     topic = new_topic("a")
     failed = retire(topic, begun, broker, "--wait-s", "0.5").exception
     assert f"No answer from the sequencer of domain '{begun}' within 0.5 s. The request stays" in str(failed)
@@ -74,7 +76,7 @@ def test_a_request_is_signed_by_who_has_the_domain_s_key(
 
 
 @pytest.mark.parametrize("refused", [False, True])
-def test_the_answer_is_told(
+def test_the_sequencer_response_is_reported(
     broker: LocalBroker, begun: str, new_topic: NewTopic, monkeypatch: pytest.MonkeyPatch, refused: bool
 ) -> None:
     topic, stem = new_topic("a"), {"g": 7, "offset": 0, "batch": 3, "incarnation": 1}

@@ -15,7 +15,7 @@ LOG = logging.getLogger("totalorder.subscriber")
 
 
 @pytest.mark.parametrize("as_json", [False, True])
-def test_waits_are_said_on_stderr_while_events_are_printed_and_what_ends_it_is_not_said_twice(
+def test_warnings_go_to_stderr_and_the_final_error_is_not_repeated(
     as_json: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     level = LOG.level
@@ -34,9 +34,7 @@ def test_waits_are_said_on_stderr_while_events_are_printed_and_what_ends_it_is_n
 
 
 @pytest.mark.parametrize(("kind", "code"), [(Error, 1), (SettingsError, 2)])
-def test_what_ends_it_is_json_too_for_a_program(
-    kind: type[Error], code: int, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_final_error_is_json_in_json_mode(kind: type[Error], code: int, capsys: pytest.CaptureFixture[str]) -> None:
     error = kind("it went wrong", remedy="Fix it")
     with pytest.raises(typer.Exit) as ended, printing_warnings(as_json=True):
         raise error

@@ -114,7 +114,7 @@ def test_a_larger_request_size_raises_the_limit(publish):
 @pytest.mark.parametrize(
     ("given", "ms"), [("1798121721827", 827), ("1798121721", 0), ("1798121721.827", 827), (" 2026-12-24t14:15:21z", 0)]
 )
-def test_times(given, ms):
+def test_start_times_are_parsed(given, ms):
     assert place_of("--start", given, "now") == datetime(2026, 12, 24, 14, 15, 21, ms * 1000, UTC)
 
 

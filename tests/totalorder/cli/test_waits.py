@@ -69,7 +69,7 @@ def subscribing(monkeypatch: pytest.MonkeyPatch, during: Callable[[], object], p
 SUBSCRIBE = ("subscribe", "--id", "s", "--domain", "shop", "-b", "b:1")
 
 
-def test_subscribe_says_what_it_waits_for(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
+def test_subscribe_prints_a_wait_notice(monkeypatch: pytest.MonkeyPatch, run: Run) -> None:
     monkeypatch.setattr(wait_notice, "LONG_S", 0.01)
     subscribing(monkeypatch, lambda: wait_until(lambda: said() == WAITS, "the wait notice appears"))
     assert run(*SUBSCRIBE, "orders") == ("", WAITS + GRANTED)
@@ -99,7 +99,7 @@ def test_only_end_ends_the_subscription(
     ("flags", "says"),
     [((), "subscribed at g 7, resuming after g 3\n"), (("--json",), '{"subscribed_at_g": 7, "after_g": 3}\n')],
 )
-def test_subscribe_says_where_it_was_granted(
+def test_subscribe_prints_the_granted_position(
     monkeypatch: pytest.MonkeyPatch, run: Run, flags: tuple[str, ...], says: str
 ) -> None:
     subscribing(monkeypatch, lambda: None, position_g=3)
@@ -130,7 +130,7 @@ def reading(monkeypatch: pytest.MonkeyPatch, on_poll: Callable[[], object] = lam
 
 
 @pytest.mark.parametrize(("flags", "form"), [((), "{}\n"), (("--json",), '{{"level": "info", "said": "{}"}}\n')])
-def test_read_says_once_what_end_it_waits_for(
+def test_read_prints_one_wait_notice_with_the_end_position(
     monkeypatch: pytest.MonkeyPatch, run: Run, flags: tuple[str, ...], form: str
 ) -> None:
     monkeypatch.setattr(wait_notice, "LONG_S", 0.01)
@@ -147,7 +147,7 @@ def test_read_says_once_what_end_it_waits_for(
 
 
 @pytest.mark.parametrize(("flags", "code"), [(("--follow",), 0), (("--until", PLACE), 1), ((), 1)])
-def test_read_ends_where_nothing_comes_for_as_long_as_is_said(
+def test_read_stops_after_the_idle_timeout(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...], code: int
 ) -> None:
     """It stops as `subscribe` does, but fails if it had an end position to reach."""
@@ -181,7 +181,7 @@ def test_read_does_not_follow_to_an_end(
 
 
 @pytest.mark.parametrize(("flags", "expected"), [((), "starting Kafka…\n"), (("--json",), "")])
-def test_broker_says_that_it_starts(
+def test_broker_prints_a_start_notice(
     monkeypatch: pytest.MonkeyPatch, run: Run, tmp_path: Path, flags: tuple[str, ...], expected: str
 ) -> None:
     class AtOnce(threading.Timer):

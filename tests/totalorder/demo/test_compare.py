@@ -78,7 +78,7 @@ def test_one_swap_of_neighbours_is_one_disagreement() -> None:
 
 
 @given(st.sets(st.integers(0, 20)), st.lists(st.tuples(st.integers(0, 25), st.booleans()), max_size=40))
-def test_account_equals_counting(expected: set[int], deliveries: list[tuple[int, bool]]) -> None:
+def test_account_matches_a_direct_count(expected: set[int], deliveries: list[tuple[int, bool]]) -> None:
     delivered = [event for event, _ in deliveries]
     flagged = np.array([flag for _, flag in deliveries], dtype=np.bool_)
     found = account(_array(sorted(expected)), _array(delivered), flagged)

@@ -18,7 +18,7 @@ def said(*results: Result, not_judged: tuple[str, ...] = ()) -> Proof:
     return Proof.of(json.loads(json.dumps({"events": 3, "deliveries": 5, "audits": audits})))
 
 
-def test_results_arrive_as_they_were() -> None:
+def test_audit_results_round_trip() -> None:
     (told,) = said(HOLDS).audits
     assert told == Audited(title="A title", verdict="holds", rows_examined=7, seconds=0.12, rows=())
     assert said(HOLDS).violated == ()

@@ -14,7 +14,7 @@ RETRIABLE = [kind for _, kind in inspect.getmembers(kafka, inspect.isclass) if i
 
 
 @pytest.mark.parametrize("kind", RETRIABLE)
-def test_what_is_retriable_is_an_outage(kind: type[KafkaError]) -> None:
+def test_retriable_errors_become_broker_unavailable(kind: type[KafkaError]) -> None:
     with pytest.raises(BrokerUnavailable, match="h:1") as caught, kafka_errors("h:1"):
         raise kind
     assert "refused" not in str(caught.value)

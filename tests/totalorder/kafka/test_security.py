@@ -102,7 +102,7 @@ def test_a_login_where_none_is_taken(secure: SecureBroker) -> None:
     assert "does not use SASL on this listener, but kafka.security.protocol=SASL_PLAINTEXT" in said
 
 
-def test_certificates_that_do_not_fit(secure: SecureBroker) -> None:
+def test_untrusted_or_invalid_certificates_are_refused(secure: SecureBroker) -> None:
     assert "TLS with the Kafka broker" in refusal(secure.tls, {"security.protocol": "SSL"})
     assert "self-signed certificate" in refusal(secure.both, login(protocol="SASL_SSL"))
     no_certificate = {"security.protocol": "SSL", "ssl.ca.location": __file__}

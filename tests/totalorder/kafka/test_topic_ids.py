@@ -104,7 +104,7 @@ def test_a_topic_that_comes_after_another_of_its_name_starts_afresh(asked: Asked
     assert asked.reader.next == {PLACE: 5}
 
 
-def test_a_former_topic_that_is_asked_for_later_does_not_take_the_place_of_the_present(asked: Asked) -> None:
+def test_reading_a_former_topic_id_does_not_replace_the_current_one(asked: Asked) -> None:
     asked.by_id.read(NEW, 0)
     asked.told(a="2")
     asked.by_id.read(OLD, 3)

@@ -12,7 +12,7 @@ from totalorder.errors import EnvironmentProblem
 from totalorder.spark.source import OrderSource
 
 
-def test_a_worker_without_the_package_says_what_to_install():
+def test_a_worker_without_the_package_raises_a_clear_import_error():
     source = OrderSource({"domain": "d", "kafka.bootstrap.servers": "localhost:1", "subscribe": "a"})
     program = "import pickle, sys; sys.modules['totalorder'] = None; pickle.load(sys.stdin.buffer)"
     for shipped in (source, source.reader(None)):

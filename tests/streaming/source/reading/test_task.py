@@ -94,7 +94,7 @@ def stories(draw: st.DrawFn, world: World) -> list[ReadPlan]:
 
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(data=st.data())
-def test_any_ranges_in_any_order(written: World, warm: list[RangeReader], data: st.DataObject) -> None:
+def test_ranges_read_in_any_order_match_the_log(written: World, warm: list[RangeReader], data: st.DataObject) -> None:
     """Both readers return exactly the records in the log, regardless of what they read before."""
     for plan in data.draw(stories(written)):
         for each in warm:

@@ -105,7 +105,7 @@ def test_values_of_every_kind(world: World, reader: RangeReader, new_topic: NewT
 
 
 @pytest.mark.parametrize("kind_of_time", ["CreateTime", "LogAppendTime"])
-def test_times_as_they_are(
+def test_record_timestamps_are_preserved(
     world: World, reader: RangeReader, new_topic: NewTopic, kind_of_time: str, broker: LocalBroker
 ) -> None:
     topic = new_topic("times", message_timestamp_type=kind_of_time)

@@ -119,6 +119,8 @@ def test_wrong_password_is_reported_at_once(
         read(kind, secure.login, login(quoted="wrong"), LONG_S)
 
 
-def test_a_certificate_that_nobody_trusts(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:
+def test_an_untrusted_certificate_is_reported(
+    kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker
+) -> None:
     with pytest.raises(BrokerUnavailable, match=r"sent no records .*secured\[0\] 0 to 1; last client error: .*SSL"):
         read(kind, secure.tls, {"security.protocol": "SSL"}, 3.0)

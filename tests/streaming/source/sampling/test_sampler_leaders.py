@@ -329,7 +329,7 @@ def test_an_answer_that_cannot_be_read_is_no_answer(brokers: FakeBrokers, broken
         assert looker.failure is None
 
 
-def test_metadata_that_cannot_be_read_is_asked_for_of_others(brokers: FakeBrokers) -> None:
+def test_malformed_metadata_is_requested_from_another_broker(brokers: FakeBrokers) -> None:
     brokers.mangle = lambda number, key, answer: b"\0" * 9 if not number and key == METADATA else answer
     with looking(brokers) as (_, looks):
         advance(brokers, 1, 2, 3, 4)
@@ -347,7 +347,7 @@ def test_brokers_that_are_too_old_are_an_error(brokers: FakeBrokers) -> None:
     assert (0, API_VERSIONS) in brokers.asked or (1, API_VERSIONS) in brokers.asked
 
 
-def test_a_broker_that_throttles_is_asked_less_often(brokers: FakeBrokers) -> None:
+def test_a_throttling_broker_is_sampled_less_often(brokers: FakeBrokers) -> None:
     with looking(brokers) as (_, looks):
         advance(brokers, 1, 2, 3, 4)
         comes(looks, [1, 2, 3, 4])

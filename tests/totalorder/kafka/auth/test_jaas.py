@@ -22,7 +22,7 @@ MODULE = "org.apache.kafka.common.security.plain.PlainLoginModule"
         ("username='größe' password='пароль'", ("größe", "пароль")),
     ],
 )
-def test_options(options: str, expected: tuple[str, str]) -> None:
+def test_user_and_password_are_parsed_from_options(options: str, expected: tuple[str, str]) -> None:
     assert user_and_password(f"{MODULE} required {options};") == expected
     assert user_and_password(f"  ScramLoginModule Required {options} ; ") == expected
 
@@ -47,7 +47,7 @@ def test_options(options: str, expected: tuple[str, str]) -> None:
         (f"{MODULE} required username='a', password='b';", "semicolon"),
     ],
 )
-def test_what_java_refuses_is_refused_and_not_repeated(line: str, reason: str) -> None:
+def test_invalid_jaas_is_refused_without_showing_secrets(line: str, reason: str) -> None:
     with pytest.raises(SettingsError, match=f"Cannot parse kafka.sasl.jaas.config: .*({reason})") as refused:
         user_and_password(line)
     assert "s3cret" not in str(refused.value)

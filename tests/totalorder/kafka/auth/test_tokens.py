@@ -95,7 +95,7 @@ def test_an_endpoint_with_an_unknown_certificate_never_gets_the_secret(endpoint)
     assert len(endpoint.requests) == before
 
 
-def test_what_a_callback_may_return(endpoint):
+def test_a_callback_may_return_a_token_with_or_without_an_expiry(endpoint):
     later_s = round(time.time()) + 500
     for result, lifetime_s in [
         (("opaque", later_s), 500),
@@ -118,12 +118,12 @@ def test_what_a_callback_may_return(endpoint):
         ("os:sep", SettingsError, "is not a function"),
     ],
 )
-def test_a_faulty_callback(callback, kind, message):
+def test_a_faulty_callback_is_reported(callback, kind, message):
     with pytest.raises(kind, match=message):
         source_of(CallbackLogin(callback=callback), []).token()
 
 
-def test_a_callback_by_name():
+def test_a_callback_is_imported_by_name():
     assert len(token_of({"sasl.mechanism": "OAUTHBEARER", CALLBACK: "secrets:token_hex"}).value) == 64
 
 

@@ -76,6 +76,6 @@ def test_paused_partitions_keep_their_blocks_up_to_a_limit(buffers, monkeypatch)
         ({"fetch.min.bytes": "2"}, 4, True, 9, (50, 2)),
     ],
 )
-def test_the_wait_of_a_fetch(kafka, partitions, is_idle, unchanged_s, expected):
+def test_fetch_wait_depends_on_partitions_and_idleness(kafka, partitions, is_idle, unchanged_s, expected):
     limits = FetchLimits.of(kafka, wait_ms=50, min_bytes=99)
     assert limits.hold(partitions, is_idle=is_idle, unchanged_s=unchanged_s) == expected

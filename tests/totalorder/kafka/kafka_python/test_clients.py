@@ -131,7 +131,7 @@ def test_settings_that_cannot_be_meant_together(make: Any, settings: dict[str, s
         make("127.0.0.1:1", settings, connect_timeout_s=0.1)
 
 
-def test_settings_that_belong_together() -> None:
+def test_consistent_security_settings_are_accepted() -> None:
     check_settings({})
     check_settings(LOGIN)
     check_settings({"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "GSSAPI"})
@@ -139,7 +139,7 @@ def test_settings_that_belong_together() -> None:
 
 
 @pytest.mark.parametrize("given", [["localhost:9092"], None, 9092])
-def test_addresses_are_one_text(given: Any) -> None:
+def test_bootstrap_servers_must_be_a_string(given: Any) -> None:
     with pytest.raises(SettingsError, match=r"bootstrap_servers must be a string, not .*\. Separate the addresses"):
         server_list(given)
 
@@ -155,7 +155,7 @@ def test_bad_addresses_are_refused(servers: str) -> None:
         server_list(servers)
 
 
-def test_addresses() -> None:
+def test_server_list_is_split_at_commas() -> None:
     assert server_list("a:1, b:2,") == ["a:1", "b:2"]
 
 

@@ -176,7 +176,7 @@ def test_librdkafka_unpacks_no_more_zstd_than_it_may_receive(
 
 
 @pytest.mark.broker
-def test_what_the_job_and_the_commands_read_by_kafka_python_is_bounded_too(
+def test_range_reads_through_kafka_python_limit_decompression(
     broker: LocalBroker, new_topic: NewTopic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(decompression, "MAX_UNPACKED_BYTES", 2 * MB)

@@ -48,7 +48,7 @@ def test_every_name_that_other_clients_take_is_decided_on() -> None:
     assert taken - {*known_names()} == set(REFUSED)
 
 
-def test_no_name_stands_twice() -> None:
+def test_setting_categories_do_not_overlap() -> None:
     lists = [SAME, set(OTHER_NAMES), STORES, IGNORED, set(SPECIAL), set(REFUSED), set(config.DECIDED)]
     assert sum(map(len, lists)) == len(set().union(*lists))
 
@@ -69,12 +69,12 @@ def test_names_that_keep_their_values(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(IGNORED))
-def test_names_that_mean_nothing_here(name: str) -> None:
+def test_irrelevant_settings_are_ignored(name: str) -> None:
     assert consumer_settings("localhost:9092", {name: "anything"}) == SERVERS
 
 
 @pytest.mark.parametrize("name", sorted(FILES))
-def test_files_must_be_there(name: str) -> None:
+def test_file_settings_require_existing_files(name: str) -> None:
     assert consumer_settings("localhost:9092", {name: __file__}) == {FILES[name]: __file__} | SERVERS
     with pytest.raises(SettingsError, match=rf"File not found: nowhere \(for kafka\.{name}\)"):
         consumer_settings("localhost:9092", {name: "nowhere"})
@@ -93,7 +93,7 @@ def test_an_unknown_name_is_refused_with_the_nearest() -> None:
         translated(ssl_provider="x")
 
 
-def test_security() -> None:
+def test_security_settings_are_translated() -> None:
     assert translated(security_protocol="SASL_SSL") == {"security.protocol": "sasl_ssl"}
     assert translated(sasl_mechanism="SCRAM-SHA-512") == {"sasl.mechanism": "SCRAM-SHA-512"}
     assert translated(sasl_mechanisms="PLAIN") == {"sasl.mechanism": "PLAIN"}
@@ -106,7 +106,7 @@ def test_security() -> None:
         translated(sasl_jaas_config="Krb5LoginModule required;")
 
 
-def test_stores(tmp_path: Path) -> None:
+def test_key_and_trust_stores_are_translated_or_refused(tmp_path: Path) -> None:
     pem, jks = (tmp_path / f"store.{kind}" for kind in ("pem", "jks"))
     for path in (pem, jks):
         path.touch()
@@ -124,7 +124,7 @@ def test_stores(tmp_path: Path) -> None:
         translated(ssl_keystore_location=str(tmp_path / "none.p12"))
 
 
-def test_other_values() -> None:
+def test_values_that_differ_between_clients_are_translated() -> None:
     assert translated(ssl_endpoint_identification_algorithm="") == {"ssl.endpoint.identification.algorithm": "none"}
     assert translated(ssl_endpoint_identification_algorithm="HTTPS") == {
         "ssl.endpoint.identification.algorithm": "https"

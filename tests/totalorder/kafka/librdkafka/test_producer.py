@@ -51,7 +51,7 @@ def publisher(broker: LocalBroker, new_topic: Callable[..., str]) -> Iterator[Pu
     made.close()
 
 
-def test_what_is_acknowledged_is_there_in_order(broker: LocalBroker, publisher: Publisher) -> None:
+def test_acknowledged_cuts_are_in_the_log_in_order(broker: LocalBroker, publisher: Publisher) -> None:
     encoder = CutEncoder(key_every=3)
     publisher.await_acknowledged(0)
     for number in range(1, 11):
