@@ -99,7 +99,7 @@ def test_an_edge_group_relays_each_event_once_and_holds_it_for_its_own_rounds():
     assert (result.delays - result.unordered).min() == pytest.approx(7 * 125, rel=0.01)
 
 
-def test_the_formulas():
+def test_ttl_and_hole_bounds_match_known_values():
     assert [paper_ttl(100, algorithm) for algorithm in (Algorithm.GLOBAL, Algorithm.LOGICAL)] == [15, 30]
     assert hole_bound(4, 1) == pytest.approx(0.75**8)
     assert any_hole_bound(4, 1) == pytest.approx(4 * 0.75**8)
@@ -123,7 +123,7 @@ def test_cyclon_purges_dead_processes_and_spreads_newcomers():
 
 @pytest.mark.slow
 def test_the_command_writes_plots_and_data(tmp_path):
-    outcome = command.run(Request(size=Size.SMOKE, say=lambda line: None, out=tmp_path))
+    outcome = command.run(Request(size=Size.SMOKE, on_progress=lambda line: None, out=tmp_path))
     *plots, data = outcome.write()
     assert [path.read_bytes()[:4] for path in plots] == [b"\x89PNG"] * 4
     assert set(json.loads(data.read_text())) == {"3", "6", "7a", "7b", "8", "9", "10", "hold"}
