@@ -173,7 +173,7 @@ def _class_facts(name: str, cls: type) -> Facts:
     if any({"__init__", "__new__"} & vars(base).keys() for base in own):
         yield from _parameter_facts(name, cls)
     for base in own:
-        for member in {*vars(base), *vars(base).get("__annotations__", ())}:
+        for member in {*vars(base), *inspect.get_annotations(base)}:
             if member.startswith("_") and member not in _PROTOCOL_METHODS:
                 continue
             value = inspect.getattr_static(cls, member, None)

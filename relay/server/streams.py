@@ -30,6 +30,8 @@ from totalorder.subscriber import LivePosition, Position
 Authorize = Callable[[web.Request, str | None], Permissions]
 
 _CLOSE_S = 2.0
+_TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""Pythons that are built for old Linux systems, such as conda's, lack the name."""
 _SSE_HEADERS = {"Content-Type": "text/event-stream", "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 _SSE_PARAMETERS = ("topic", "where", "start", "live", "lastEventId", "r")
 """The EventSource polyfills add the last two. `r` is a random number that defeats caches."""
@@ -237,4 +239,4 @@ async def _closing(request: web.Request) -> AsyncIterator[None]:
 def _limit_kernel_buffer(transport: asyncio.Transport) -> None:
     """Keep the kernel from holding megabytes of unsent data for a client that does not read."""
     with suppress(OSError, AttributeError):
-        transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 4 * SOCKET_BYTES)
+        transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 4 * SOCKET_BYTES)

@@ -93,7 +93,7 @@ def test_a_key_file_that_java_can_read_is_not_sent_to_the_executors(keys):
 
 
 def test_a_key_is_loaded_without_memory_files_too(keys, monkeypatch, tmp_path):
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     assert "ssl_context" in client_settings(keys.forms["PKCS12"], "admin")
     assert not list(tmp_path.iterdir())
