@@ -81,6 +81,7 @@ def test_the_reorder_buffer_waits_for_every_path_or_its_idle_signal():
     assert list(buffer.add("F", None)) == [P[3]]
 
 
+@pytest.mark.slow
 def test_eight_rows_of_table_1_hold_and_the_ninth_is_not_ordered(table):
     found = {name: (all(r.complete for r in runs), all(r.ordered for r in runs)) for name, runs in table.items()}
     assert found == {**published.TABLE_1, "Increm-MS-RO": (True, False), "totalorder": (True, True)}

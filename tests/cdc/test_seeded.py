@@ -82,6 +82,7 @@ def may_stop(seed, error):
 REGRESSIONS = (29, 59, 81, 91, 119, 125, 132, 139)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(24), *REGRESSIONS])
 def test_transactions_are_exact_through_crashes(seed):
     run_seed(seed)

@@ -17,6 +17,7 @@ from totalorder.edge.core.order import OrderQueue
 from totalorder.edge.core.repair import Repair
 
 
+@pytest.mark.slow
 def test_the_guarantees_hold_with_all_kinds_of_faults():
     totals, faults = Counter(), set()
     for seed in range(48):
@@ -133,6 +134,7 @@ def journals_do_not_wait_for_kafka(patch):
     wrap(patch, simulation.Member, "_trim", lambda _, self: self.log.trim(self.state.round - 25, False))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "faults", "finding"),
     [

@@ -144,6 +144,7 @@ def test_lagging_tables_cause_no_violation(engine: Engine, world: World) -> None
 # --- planted faults ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "plant"), FAULTS)
 def test_a_planted_fault_is_found_and_nothing_else(engine: Engine, world: World, name: str, plant: Planted) -> None:
     expected = plant(world)

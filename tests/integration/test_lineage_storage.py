@@ -64,6 +64,7 @@ def test_refused_access_exits_2_with_its_cause(command, capfd):
     assert "Kafka" not in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [b"{not json", b"\xff\xfe", b"[]"])
 def test_a_damaged_commit_exits_2_with_its_name(root, content, capfd):
     assert run("audit", "--tables", root, "--incremental") == 0

@@ -79,6 +79,7 @@ def test_sparks_java_client_connects_with_every_form(keys, servers, tmp_path):
     assert dict(zip(paths, printed.splitlines(), strict=True)) == dict.fromkeys(keys.forms, "ok")
 
 
+@pytest.mark.slow
 def test_spark_redacts_every_option_that_holds_a_key(keys):
     for form in keys.forms.values():
         options = sink_options(job(form)) | {"source": SourceSettings.of(job(form), "folder").encode()}

@@ -63,6 +63,7 @@ def test_stamps_are_what_counting_from_scratch_gives(
     assert full_stamps(stamped) == reference_stamps(items, m, opening=True)
 
 
+@pytest.mark.slow
 @given(items=histories, m=ms, rng=st.randoms(use_true_random=False))
 def test_delta_coding_leaves_out_only_what_did_not_advance(items: list[Item], m: int, rng: random.Random) -> None:
     batches = cut(rows_of(items), rng)
@@ -75,6 +76,7 @@ def test_delta_coding_leaves_out_only_what_did_not_advance(items: list[Item], m:
     )
 
 
+@pytest.mark.slow
 @given(items=histories, shards=st.integers(2, 4), rng=st.randoms(use_true_random=False))
 def test_shard_count_does_not_affect_the_output(items: list[Item], shards: int, rng: random.Random) -> None:
     batches = cut(rows_of(items), rng)
@@ -90,6 +92,7 @@ def test_shard_count_does_not_affect_the_output(items: list[Item], shards: int, 
         assert state.hot.clocks.tolist() == states[0].hot.clocks.tolist()
 
 
+@pytest.mark.slow
 @given(items=histories, m=ms, rng=st.randoms(use_true_random=False))
 def test_rows_in_any_order_give_the_same_content(items: list[Item], m: int, rng: random.Random) -> None:
     batches = cut(rows_of(items), rng)
@@ -99,6 +102,7 @@ def test_rows_in_any_order_give_the_same_content(items: list[Item], m: int, rng:
     assert [e.answers for e in one] == [e.answers for e in other]
 
 
+@pytest.mark.slow
 @given(items=histories, shards=st.integers(1, 2), rng=st.randoms(use_true_random=False))
 def test_claims_have_no_place_in_the_order(items: list[Item], shards: int, rng: random.Random) -> None:
     batches = cut(rows_of(items), rng)

@@ -462,6 +462,7 @@ def test_columns_are_those_of_the_page(columns: list[list[int]]) -> None:
     assert list(found.values()) == columns
 
 
+@pytest.mark.slow
 @given(value=st.recursive(st.one_of(st.text(), st.integers(), st.booleans(), st.none()), st.lists, max_leaves=9))
 def test_json_is_encoded_as_documented(value: Any) -> None:
     """Uses the JSON library that the program writes with."""

@@ -20,6 +20,7 @@ def test_valid_samples_are_decoded(target: Target) -> None:
         assert all(decoded)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
 @settings(max_examples=25, deadline=None)
 @given(seed=st.integers(0, 1 << 64), junk=st.binary(max_size=64))
@@ -32,6 +33,7 @@ BY_NAME = {target.name: target for target in TARGETS}
 JSON = [target for target in TARGETS if target.is_json]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", JSON, ids=lambda target: target.name)
 def test_deeply_nested_or_huge_json_is_refused(target: Target) -> None:
     for text in (b"[" * 200_000, b'{"v":' * 100_000, b"[" + b"[]," * 300_000 + b"[]]", b"9" * 10_000, b"-1e999"):

@@ -124,6 +124,7 @@ def stamped(effects: Sequence[Effects]) -> Iterator[tuple[int, str, int, Source,
             yield int(rows.g[row]), topic, int(rows.n[row]), batch.sources[int(rows.source[row])], int(rows.offset[row])
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(rng=st.randoms(use_true_random=False), shards=st.integers(1, 3))
 def test_engine_matches_the_reference(rng: random.Random, shards: int) -> None:

@@ -8,6 +8,7 @@ from typing import TypedDict
 
 import numpy as np
 import numpy.typing as npt
+import pytest
 from hypothesis import given, settings, strategies as st
 
 from totalorder.bench.kernel.twin import PlainStamper
@@ -56,6 +57,7 @@ def runs(draw: st.DrawFn) -> tuple[list[list[int]], int, list[Run]]:
     return members, draw(st.sampled_from([1, 2, 5, 64])), listed
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(runs())
 def test_kernel_matches_the_reference(drawn: tuple[list[list[int]], int, list[Run]]) -> None:

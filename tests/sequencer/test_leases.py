@@ -122,6 +122,7 @@ def test_lease_expiry_matches_the_reference_across_restarts(
             assert [told(answer) for answer in job.run(time_ms, values).answers] == answers
 
 
+@pytest.mark.slow
 @given(history=batches, shards=st.integers(2, 3))
 def test_every_shard_knows_the_same_leases(history: list[tuple[int, list[Action]]], shards: int) -> None:
     twin, jobs, time_ms = ReferenceLeases(), [Job(config) for config in configs(shards=shards)], 0

@@ -37,6 +37,7 @@ def replace_bounds(answer: Answer) -> Answer:
     return replace(answer, next_offsets={}) if isinstance(answer, Grant) else answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_recovery_rebuilds_the_state_that_was_lost(seed: int) -> None:
     lost = history(seed)

@@ -63,6 +63,7 @@ def is_known_to_have_all(lost: History, mark: SnapshotMark) -> bool:
     return all(begin <= most for begin, most in zip(lost.trimmed, mark.stamps_ends or mark.stamps_begins, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100))
 def test_recovery_from_trimmed_stamps_is_exact_or_refused(seed: int) -> None:
     lost = trimmed(seed)
@@ -83,6 +84,7 @@ def checked(lost: History, mark: SnapshotMark) -> Recovery:
     return lost.recovery(behind=mark)[0]
 
 
+@pytest.mark.slow
 def test_trimmed_histories_are_of_each_kind() -> None:
     """Otherwise the previous test would prove nothing."""
     found: Counter[tuple[bool, bool, bool]] = Counter()

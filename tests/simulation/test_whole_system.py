@@ -66,6 +66,7 @@ def test_guarantees_hold_in_every_simulation_run(cases) -> None:
     assert compacted > len(cases)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [COMPACTED_BEFORE, *LIVE], ids=lambda case: case.seed)
 def test_runs_that_failed_with_compaction_or_live_delivery(case) -> None:
     assert not run(case).failure

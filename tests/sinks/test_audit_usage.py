@@ -45,6 +45,7 @@ def _without_spark(monkeypatch: pytest.MonkeyPatch) -> None:
 WHO = ["audit", "--tables", "ROOT", "--only", "who-received", "--param", "topic=a"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_without_spark")
 @pytest.mark.parametrize(
     ("args", "words"),

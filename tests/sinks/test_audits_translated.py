@@ -37,6 +37,7 @@ def test_all_audits_hold_on_correct_tables() -> None:
         assert {result.verdict for result in ask_all(auditor) if result.audit.judges != "never"} == {"holds"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("honest", "name", "plant"), PLANTED, ids=[plant.__name__ for *_, plant in PLANTED])
 def test_a_planted_fault_is_found_and_nothing_else(honest: Callable[[], World], name: str, plant: Planted) -> None:
     world = honest()

@@ -253,6 +253,7 @@ def publish_in_few_slices(shop, rng):
         shop.rest(0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_a_live_subscriber_with_a_store_applies_each_event_once_although_it_keeps_crashing(shop, tmp_path, seed):
     rng, path = random.Random(seed), tmp_path / "application.db"

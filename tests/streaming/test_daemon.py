@@ -48,6 +48,7 @@ def test_a_task_starts_without_zip_importers_and_can_still_import(monkeypatch, s
         assert daemon.worker(sock, True) == 0
 
 
+@pytest.mark.slow
 def test_pandas_is_imported_before_the_collector_is_frozen():
     code = "import sys, totalorder.streaming.daemon; sys.exit('pandas' not in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0

@@ -42,6 +42,7 @@ CONDITIONS = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(CONDITIONS, st.none() | NUMBERS, st.none() | WORDS)
 def test_a_filter_and_its_canonical_text_agree_with_sqlite(text, amount, region):

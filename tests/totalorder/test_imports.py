@@ -95,6 +95,7 @@ def child_of(package, module):
     return module.removeprefix(f"{package}.").partition(".")[0] if module.startswith(f"{package}.") else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", LAYERS)
 def test_a_package_imports_only_lower_layers(package):
     level = {name: number for number, line in enumerate(LAYERS[package]) for name in line.split()}

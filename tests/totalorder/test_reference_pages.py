@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -14,11 +16,13 @@ def check(*arguments):
     return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
 
+@pytest.mark.slow
 def test_the_generated_pages_are_current():
     checked = check()
     assert checked.returncode == 0, checked.stderr
 
 
+@pytest.mark.slow
 def test_the_check_names_changed_and_missing_pages(tmp_path):
     pages = shutil.copytree(ROOT / "docs/reference", tmp_path / "reference")
     (pages / "cli.md").write_text("# Commands\n")

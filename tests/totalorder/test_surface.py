@@ -26,6 +26,7 @@ def test_every_addition_is_recorded():
     assert sorted(SCRIPT["current"]().keys() - RECORDED.keys()) == [], "run `make surface`"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "name", "value", "report"),
     [

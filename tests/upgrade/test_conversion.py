@@ -137,6 +137,7 @@ def test_receipts_keep_their_deliveries(whole):
     assert witnessed == [row[:-1] for row in whole.story["order"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("written", ["nothing", "responses", "some stamps", "everything"])
 @pytest.mark.parametrize("planned", [0, 12, last_commit()])  # the first batch, a change of topics, and only events
 def test_a_batch_that_the_job_was_killed_in_is_completed(domain, whole, planned, written):

@@ -17,6 +17,7 @@ from totalorder.relay.overlay.pastry import Pastry
 from totalorder.relay.overlay.trees import Trees
 
 
+@pytest.mark.slow
 def test_clients_get_the_order_and_the_mesh_repairs_itself():
     count = sum((run_with_faults(seed) for seed in range(36)), Counter())
     reached = [
@@ -29,6 +30,7 @@ def test_clients_get_the_order_and_the_mesh_repairs_itself():
     assert count["deliveries"] > 10_000
 
 
+@pytest.mark.slow
 def test_live_clients_get_the_same_order_and_live_delivery_repairs_itself():
     count = sum((run_with_faults(seed, live=True) for seed in range(16)), Counter())
     reached = [

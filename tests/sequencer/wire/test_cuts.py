@@ -46,6 +46,7 @@ def same(found: Sequence[Cut], expected: Sequence[Cut]) -> None:
     assert list(map(says, found)) == list(map(says, expected))
 
 
+@pytest.mark.slow
 @given(run=runs(), key_every=st.integers(1, 4), data=st.data())
 def test_cuts_round_trip_from_the_first_key_cut(run: list[Cut], key_every: int, data: st.DataObject) -> None:
     encoder = CutEncoder(key_every=key_every)
@@ -55,6 +56,7 @@ def test_cuts_round_trip_from_the_first_key_cut(run: list[Cut], key_every: int, 
     same(read(CutsAssembler(domain="d"), *records[begin:]), run[keys[0] :] if keys else [])
 
 
+@pytest.mark.slow
 @given(run=runs())
 def test_slices_match_the_reference(run: list[Cut]) -> None:
     for one in run:
@@ -412,6 +414,7 @@ def test_a_bomb_is_not_unpacked(monkeypatch: pytest.MonkeyPatch) -> None:
             CutsAssembler(domain="d").add(value, headers(record))
 
 
+@pytest.mark.slow
 @given(run=runs(), changes=st.lists(st.tuples(st.integers(0), st.integers(0, 255)), min_size=1, max_size=8))
 def test_changed_bytes_never_raise_anything_else(run: list[Cut], changes: list[tuple[int, int]]) -> None:
     record = key(run[0])
@@ -439,6 +442,7 @@ def test_a_cut_with_too_many_slices_is_refused() -> None:
         encoder.encode(cut(1, [0], [MAX_CUT_SLICES], [[(0, 1)]] * MAX_CUT_SLICES))
 
 
+@pytest.mark.slow
 def test_the_largest_cut_fits(monkeypatch: pytest.MonkeyPatch) -> None:
     rng = np.random.default_rng(1)
     sources = tuple(Source(f"topic-{at // 10}", f"id-{at // 10}", at % 10) for at in range(100_000))
@@ -460,6 +464,7 @@ def test_the_largest_cut_fits(monkeypatch: pytest.MonkeyPatch) -> None:
     same(read(CutsAssembler(domain="d"), record), [largest])
 
 
+@pytest.mark.slow
 @settings(max_examples=20)
 @given(partitions=st.sampled_from([4, 256]), seed=st.integers(0, 100))
 def test_cuts_take_few_bytes(partitions: int, seed: int) -> None:

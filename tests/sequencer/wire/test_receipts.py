@@ -97,6 +97,7 @@ def some(count: int = 3) -> Receipts:
     )
 
 
+@pytest.mark.slow
 @given(receipts=journals())
 def test_receipts_round_trip(receipts: Receipts) -> None:
     (record,) = encode_receipts(receipts)
@@ -112,6 +113,7 @@ def test_only_a_loss_may_lack_a_sequence_number() -> None:
     assert len(replace(some(), n=none, lost=np.ones(3, dtype=np.bool_))) == 3
 
 
+@pytest.mark.slow
 @given(receipts=journals(), limit=st.integers(1, 2_000))
 def test_each_receipts_record_decodes_independently(receipts: Receipts, limit: int) -> None:
     records = encode_receipts(receipts, max_part_bytes=limit)
@@ -208,6 +210,7 @@ def decoded_or_refused(value: bytes) -> None:
     assert 0 < len(rows(out)) == len(out)
 
 
+@pytest.mark.slow
 @given(receipts=journals(), cuts=st.lists(st.tuples(st.integers(0), st.integers(0, 255)), min_size=1, max_size=8))
 def test_changed_bytes_never_raise_anything_else(receipts: Receipts, cuts: list[tuple[int, int]]) -> None:
     (record,) = encode_receipts(receipts)

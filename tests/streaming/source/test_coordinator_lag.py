@@ -83,6 +83,7 @@ def told(brokers: FakeBrokers, **ids: UUID) -> dict[str, UUID]:
     return {name: id_ for name, id_ in brokers.ids.items() if name != "orders"} | ids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lagging", [0, 1])
 @pytest.mark.parametrize("ids", [{}, {"orders": FORMER}])
 def test_a_broker_that_lags_ends_nothing(
@@ -118,6 +119,7 @@ def test_a_broker_that_lags_while_a_batch_is_planned(
         brokers.stale = {1: told(brokers, **ids)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ids", [{}, {"orders": FORMER}])
 @pytest.mark.parametrize("stops", [False, True])
 def test_topic_change_is_accepted_once_all_brokers_keep_reporting_it(
@@ -136,6 +138,7 @@ def test_topic_change_is_accepted_once_all_brokers_keep_reporting_it(
     assert handover.take_topics_changed() != stops
 
 
+@pytest.mark.slow
 def test_a_topic_presumed_deleted_is_planned_again_when_it_reappears(
     cutter: SourceCoordinator, brokers: FakeBrokers, handover: SourceMailbox
 ) -> None:
@@ -157,6 +160,7 @@ class Unheard(Nowhere):
         raise BrokerUnavailable("the cut is not acknowledged", remedy="wait")
 
 
+@pytest.mark.slow
 def test_nothing_is_read_before_the_cut_is_acknowledged(cutter: SourceCoordinator) -> None:
     begin = cutter.beginning()
     end = cutter.end_after(begin, 100, WAIT_S)
@@ -165,6 +169,7 @@ def test_nothing_is_read_before_the_cut_is_acknowledged(cutter: SourceCoordinato
         cutter.shares(begin, end)
 
 
+@pytest.mark.slow
 def test_without_control_there_is_no_domain(
     cutter: SourceCoordinator, brokers: FakeBrokers, settings: Settings
 ) -> None:

@@ -215,6 +215,7 @@ class Story:
         assert taken >= 0.8 * self.limit
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.integers(1, 60), st.booleans(), st.booleans())
 def test_batches_match_the_reference_and_respect_sample_boundaries(
     seed: int, limit: int, remembers: bool, is_wild: bool
@@ -237,6 +238,7 @@ def test_batches_match_the_reference_and_respect_sample_boundaries(
         assert not inside or not outside or max(inside) < min(outside)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.integers(1, 40))
 def test_a_backlog_comes_in_the_order_of_running_timestamps(seed: int, limit: int) -> None:
     """The order is exact across all batches: no event precedes one that is even a millisecond older."""

@@ -181,6 +181,7 @@ def test_next_poll_returns_the_events_of_a_cancelled_one(wanted: str) -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_cancellation_at_any_point_loses_and_repeats_nothing() -> None:
     """Cancel at every loop iteration, including those between the call's end and the waiter's wake-up."""
     rng, cut_off = random.Random(3), 0
@@ -467,6 +468,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["interrupted", "abandoned"])
 def test_process_exits_while_its_subscriber_waits(how: str) -> None:
     """It ends by Ctrl-C, or because the loop ends without closing the subscriber."""

@@ -51,6 +51,7 @@ def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[list[Record]
     return seen, receipts_of(sim.kafka, "s"), logs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("m", [1, 2])
 @pytest.mark.parametrize("seed", range(10))
 def test_fast_path_matches_the_slow_path(seed: int, m: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -92,6 +92,7 @@ def test_exhausted_attempts_end_run(api: HandlerApi) -> None:
     assert [event.value for event in rest(sim)] == [b"a1", b"b2"]
 
 
+@pytest.mark.slow
 def test_lease_is_renewed_during_backoff(api: HandlerApi) -> None:
     sim, failures = sim_with(1), 0
 

@@ -76,6 +76,7 @@ def take_all(subscriber: Subscriber[Event | Lost], take: Take, delivered: list[E
             subscriber.ack(delivered[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("take", [one, several])
 @pytest.mark.parametrize("killed", [True, False])
 @pytest.mark.parametrize("most", [1, 4, 100])

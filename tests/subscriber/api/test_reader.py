@@ -65,6 +65,7 @@ def summary(events: list[Any]) -> list[tuple[Any, ...]]:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_reader_delivers_the_same_events_as_subscribers() -> None:
     sim = Simulation(stamps_partitions=4)
     sets = ("ab", "bc", "abc", "a")
@@ -81,6 +82,7 @@ def test_reader_delivers_the_same_events_as_subscribers() -> None:
             assert summary(take(subscriber, len(mine))) == summary(mine)
 
 
+@pytest.mark.slow
 def test_each_position_is_followed_by_exactly_the_remaining_events() -> None:
     sim = backlog(stamps_partitions=4)
     everything = read(sim)
@@ -383,6 +385,7 @@ def test_earliest_starts_after_a_stale_duplicate_at_the_start_of_the_log(late: t
     assert [(event.topic, event.n) for event in take(subscriber, 5)] == [each for each in expected if each[0] != "c"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late", [(0,), (1,), (0, 1)])
 @pytest.mark.parametrize("kept", [(2, 2), (2, 1), (1, 2)])
 def test_stale_duplicate_does_not_mislead_a_start_after_deleted_stamps(
@@ -485,6 +488,7 @@ def test_batches_match_single_reads() -> None:
     assert not reader.poll_batch(10, 60)
 
 
+@pytest.mark.slow
 def test_buffers_stay_small_on_a_large_backlog() -> None:
     sim = Simulation()
     for _ in range(400):
@@ -551,6 +555,7 @@ def test_slow_search_for_the_start_is_logged(caplog: pytest.LogCaptureFixture) -
     assert "a reader of domain 'd' has been waiting 3 s for the search of d.stamps to finish" in line
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grants", [False, True])
 def test_unstamped_events_are_reported_and_idle_topics_are_not(caplog: pytest.LogCaptureFixture, grants: bool) -> None:
     sim = backlog()

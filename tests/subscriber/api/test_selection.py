@@ -31,6 +31,7 @@ def by_batches(source, size):
     return [event for batch in iter(lambda: source.poll_batch(size, 120) or None, None) for event in batch]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [None, 1, 3, 1_000])
 def test_readers_and_subscribers_return_the_matching_events_in_order(size):
     sim = Simulation()

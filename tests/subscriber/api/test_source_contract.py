@@ -198,6 +198,7 @@ def test_a_reader_resumes_at_its_position(system):
         assert names(take(reader, 2)) == "b2 a2"
 
 
+@pytest.mark.slow
 @with_relay
 def test_an_async_reader_delivers_the_same(system):
     async def main():

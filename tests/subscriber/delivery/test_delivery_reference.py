@@ -4,6 +4,7 @@ import random
 from collections.abc import Sequence
 from itertools import pairwise
 
+import pytest
 from builders.deliveries import Deliver
 from builders.delivery_input import one_event, plain
 from builders.engine_input import DOMAIN, KAFKA_PARTITIONS, configs, rows_of, run
@@ -111,6 +112,7 @@ class Logs:
         return one_event(machine, source=key, offset=row.offset, topic=row.topic, crc=row.crc, handle=row)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(all_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
 def test_deliveries_match_the_reference_order(items: list[Item], cuts: list[int], shards: int, seed: int) -> None:
@@ -128,6 +130,7 @@ def test_deliveries_match_the_reference_order(items: list[Item], cuts: list[int]
     assert machine.buffered().events == 0
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(lossless_histories, st.lists(st.integers(0, 40), max_size=5), st.integers(1, 4), st.integers(0, 2**32))
 def test_with_m_2_each_topic_is_whole_and_common_pairs_agree(
@@ -146,6 +149,7 @@ def test_with_m_2_each_topic_is_whole_and_common_pairs_agree(
             assert [g for g in one if g in common] == [g for g in other if g in common]
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(all_histories, st.lists(st.integers(0, 40), max_size=5), st.data())
 def test_delivery_resumes_from_any_acknowledged_position(

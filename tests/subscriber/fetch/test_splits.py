@@ -121,6 +121,7 @@ def test_drain_includes_events_stamped_after_a_split() -> None:
     assert values(list(subscriber)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_any_operations_around_splits_deliver_each_event_once_and_in_order(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -305,6 +306,7 @@ def test_old_foreign_record_in_a_partition_of_other_topics_does_not_block_start_
     assert reader(sim, start="now").position.g == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", [1, 2])
 def test_unsubscribed_id_with_pending_events_resumes_after_two_splits(by: int) -> None:
     sim = Simulation()

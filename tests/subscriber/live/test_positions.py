@@ -162,6 +162,7 @@ def test_events_that_may_overtake_others_have_no_position(sim, tmp_path):
 # --- resuming ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic_by", ["topic", "key"])
 @pytest.mark.parametrize(("topics", "live"), [("ab", True), ("ab", False), ("bc", True), ("c", False)])
 def test_reader_resumes_exactly_after_each_event(topic_by, topics, live):

@@ -219,6 +219,7 @@ def test_dead_sequencer_is_detected_on_a_never_stamped_topic(absent: bool) -> No
     assert (stall.wait.kind, stall.wait.topic, stall.wait.offset) == ("stamps", "a", 0 if absent else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seen", [True, False])
 def test_topic_that_is_no_longer_stamped_is_reported_while_others_deliver(seen: bool) -> None:
     """The job may have restarted with fewer topics. With `seen`, the domain had stamped the topic before."""

@@ -169,6 +169,7 @@ def saved_g(sim: Simulation) -> int:
     return max(decode_saved(record.value).position.g for record in records if record.value is not None)
 
 
+@pytest.mark.slow
 def test_process_resumes_after_the_commit_although_kafka_lags(shop: Shop) -> None:
     sim = Simulation()
     first = subscriber(sim, shop, save_interval_s=1_000)
@@ -592,6 +593,7 @@ class Killed(BaseException):
     """Simulates kill -9: nothing catches it."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_row", [False, True])
 @pytest.mark.parametrize("after", [False, True])
 def test_kill_during_a_new_start_marks_no_event_as_processed(
@@ -919,6 +921,7 @@ def test_run_refuses_a_handler_that_takes_no_connection(shop: Shop) -> None:
     assert shop.effects == ["a1"]
 
 
+@pytest.mark.slow
 def test_the_pairwise_mode_has_no_positions(shop: Shop) -> None:
     with pytest.raises(Error, match="Positions are not available with min_subscriptions = 2"):
         subscriber(Simulation(min_subscriptions=2), shop)

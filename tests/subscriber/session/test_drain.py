@@ -64,6 +64,7 @@ def test_drain_ends_although_events_keep_arriving(min_subscriptions: int, monkey
     assert numbers(found) == list(range(1, len(found) + 1))
 
 
+@pytest.mark.slow
 def test_later_events_do_not_prolong_a_slow_drain() -> None:
     """With one ack per event, events arrive faster than they are taken, and many are always ready."""
     sim = Simulation()

@@ -337,6 +337,7 @@ def test_topic_is_granted_during_an_open_transaction(tmp_path):
     assert values(rest(shop.open(positions=store))) == shop.expected()[3:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(10, 150))])
 def test_each_event_takes_effect_once_across_crashes(tmp_path, seed):
     """Topics appear at any time, and processes die at any Kafka call, including those of their start."""

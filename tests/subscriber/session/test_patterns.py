@@ -161,6 +161,7 @@ def test_many_new_topics_need_few_changes() -> None:
     assert len(own(sim)) <= 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_each_matching_event_is_delivered(seed: int) -> None:
     """Topics appear while events flow and processes restart. A Reader gives the expected events."""

@@ -91,6 +91,7 @@ def test_earliest_and_a_time_and_now() -> None:
     assert [event.n for event in taken(new)] == [11]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [0, 1, 5, 14, 16, 18])
 def test_killed_subscriber_resumes_from_its_saved_position(count: int) -> None:
     """It is killed within the history, at its end, and after it."""
@@ -109,6 +110,7 @@ def test_killed_subscriber_resumes_from_its_saved_position(count: int) -> None:
     assert receipted == [event.g for event in got + rest if event.g > granted]
 
 
+@pytest.mark.slow
 def test_subscriber_killed_at_any_startup_call_starts_again() -> None:
     sim = history()
     known = everything(sim)
@@ -285,6 +287,7 @@ def test_start_succeeds_with_a_long_history_over_a_slow_link(caplog: pytest.LogC
     assert not by_us(caplog, logging.WARNING)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("most", [1, 2, 50])
 def test_stale_duplicate_batches_are_not_a_loss(most: int) -> None:
     """They mislead the search. Records fetched with the one after the gap are dropped and read again later."""

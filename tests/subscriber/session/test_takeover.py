@@ -178,6 +178,7 @@ def test_waiting_application_gets_a_batch_with_one_reservation() -> None:
     assert transport.sent.count("d.positions") == 1
 
 
+@pytest.mark.slow
 def test_only_possibly_delivered_events_are_flagged() -> None:
     sim = Simulation()
     first = sim.subscriber("a", save_interval_s=1_000)

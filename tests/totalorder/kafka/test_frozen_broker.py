@@ -15,6 +15,7 @@ from totalorder.kafka.librdkafka.transport import LibrdkafkaTransport
 from totalorder.kafka.transport import Partition
 
 
+@pytest.mark.slow
 def test_clients_continue_with_the_new_leader_while_the_old_one_is_frozen():
     def scenario(kind):
         with cluster(3) as brokers, CLIENTS[kind](brokers, {}) as use, ThreadPoolExecutor(1) as thread:
@@ -30,6 +31,7 @@ def test_clients_continue_with_the_new_leader_while_the_old_one_is_frozen():
     assert not (failed := failures(scenario, CLIENTS)), failed
 
 
+@pytest.mark.slow
 def test_a_slow_broker_that_is_still_listed_is_awaited_and_no_write_is_repeated():
     def scenario(kind):
         with cluster(3) as brokers, CLIENTS[kind](brokers, {}) as use:
@@ -43,6 +45,7 @@ def test_a_slow_broker_that_is_still_listed_is_awaited_and_no_write_is_repeated(
     assert not (failed := failures(scenario, CLIENTS)), failed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [clients.admin, clients.consumer, clients.producer])
 def test_a_client_starts_although_its_first_bootstrap_server_is_frozen(make, monkeypatch):
     monkeypatch.setattr("random.choice", lambda choices: choices[0])

@@ -56,6 +56,7 @@ def test_a_new_client_retries_credentials_that_have_worked():
     assert not (failed := failures(scenario, CLIENTS)), failed
 
 
+@pytest.mark.slow
 def test_a_refused_renewal_is_retried():
     def scenario(kind):
         with cluster(1) as brokers:
@@ -69,6 +70,7 @@ def test_a_refused_renewal_is_retried():
     assert not (failed := failures(scenario, CLIENTS)), failed
 
 
+@pytest.mark.slow
 def test_a_password_that_stays_wrong_ends_with_the_brokers_reason():
     def scenario(kind):
         with cluster(1) as brokers:
@@ -83,6 +85,7 @@ def test_a_password_that_stays_wrong_ends_with_the_brokers_reason():
     assert not (failed := failures(scenario, CLIENTS)), failed
 
 
+@pytest.mark.slow
 def test_a_subscriber_ends_if_only_its_new_connections_are_refused():
     with cluster(2) as brokers:
         brokers.unlisted.add(1)

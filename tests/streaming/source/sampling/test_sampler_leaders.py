@@ -71,6 +71,7 @@ def test_each_leader_is_sampled_for_its_own_partitions(brokers: FakeBrokers) -> 
     assert {(0, LIST_OFFSETS), (1, LIST_OFFSETS)} <= set(brokers.asked)
 
 
+@pytest.mark.slow
 def test_an_idle_sampler_slows_to_idle_look_ms_and_still_sees_new_records(brokers: FakeBrokers) -> None:
     with looking(brokers, look_ms=200, idle_look_ms=500) as (sampler, looks):
         wait_until(lambda: sampler._interval.requested_s == 0.5, "the interval has grown")
@@ -81,6 +82,7 @@ def test_an_idle_sampler_slows_to_idle_look_ms_and_still_sees_new_records(broker
         comes(looks, [1, 2, 3, 4])
 
 
+@pytest.mark.slow
 def test_unresponsive_leader_delays_samples_only_until_the_timeout(brokers: FakeBrokers) -> None:
     patience_s = 4.0
     with looking(brokers, look_patience_ms=1000 * patience_s) as (looker, looks):
@@ -131,6 +133,7 @@ def test_slow_samples_incomplete_samples_and_recovery_are_logged(brokers: FakeBr
     assert (without["log_level"], without["partitions"]) == ("warning", 2)
 
 
+@pytest.mark.slow
 def test_slow_leader_is_awaited_again_after_an_outage(brokers: FakeBrokers) -> None:
     """Each response takes longer than `MOMENT_S`, but less than `look_patience_ms`."""
     never = Event()
@@ -250,6 +253,7 @@ def test_clean_elections_are_validated_and_are_no_error(brokers: FakeBrokers) ->
     assert {client_id for _, client_id in brokers.client_ids} == {"shop-job"}
 
 
+@pytest.mark.slow
 def test_a_deposed_leader_that_still_responds_is_replaced(brokers: FakeBrokers) -> None:
     with looking(brokers, look_patience_ms=30_000) as (_, looks):
         advance(brokers, 1, 2, 3, 4)

@@ -87,6 +87,7 @@ def reference(content, offset=0, aborted=()):
     return records, max(offset, part.next_fetch_offset), ""
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(BATCHES, st.integers(0, 9), st.lists(st.tuples(st.integers(5, 6), st.integers(0, 30))), st.integers(0, 70))
 def test_a_log_decodes_as_in_kafka_python(written, offset, aborted, cut):

@@ -73,6 +73,7 @@ def test_only_a_fetch_by_name_needs_an_id_check(brokers, reading, version, monke
     assert checks == ([] if version == BY_ID else [{TOPIC}])
 
 
+@pytest.mark.slow
 @both_versions
 def test_a_recreated_topic_returns_no_records(brokers, reading):
     transport = reading()
@@ -81,6 +82,7 @@ def test_a_recreated_topic_returns_no_records(brokers, reading):
     idle_until(transport, lambda: transport.vanished() == [AT])
 
 
+@pytest.mark.slow
 def test_a_recreated_topic_that_is_read_by_name_is_reported_and_can_be_read_again(brokers, reading):
     transport = reading(at=Partition(*SOURCE))
     brokers.ids[TOPIC] = UUID(int=8)
@@ -186,6 +188,7 @@ def test_a_denied_fetch_is_raised_and_works_once_it_is_allowed(brokers, reading)
     assert values(transport) == [b"second"]
 
 
+@pytest.mark.slow
 def test_events_wait_for_an_offline_partition_while_another_broker_responds(brokers, reading, caplog):
     transport = reading(outage_timeout_s=4)
     brokers.errors[SOURCE] = 5
@@ -195,6 +198,7 @@ def test_events_wait_for_an_offline_partition_while_another_broker_responds(brok
     assert values(transport) == [b"second"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["closed the connection", "KafkaStorageError"])
 def test_failing_fetches_by_name_are_an_outage_although_metadata_arrives(brokers, reading, fault, monkeypatch):
     monkeypatch.setattr(fetcher, "ANSWER_S", 0.2)

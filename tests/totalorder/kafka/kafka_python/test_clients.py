@@ -159,6 +159,7 @@ def test_server_list_is_split_at_commas() -> None:
     assert server_list("a:1, b:2,") == ["a:1", "b:2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [kafka_clients.consumer, kafka_clients.producer, kafka_clients.admin])
 def test_absent_broker_is_an_error_in_time_that_leaves_no_thread(make: Any) -> None:
     before = set(threading.enumerate())
@@ -167,6 +168,7 @@ def test_absent_broker_is_an_error_in_time_that_leaves_no_thread(make: Any) -> N
     assert set(threading.enumerate()) <= before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["PLAINTEXT", "SSL"])
 def test_a_timeout_of_the_last_attempt_does_not_hide_the_cause(protocol):
     with socket.create_server(("127.0.0.1", 0)) as server:

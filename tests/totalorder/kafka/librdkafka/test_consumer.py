@@ -125,6 +125,7 @@ END: list[Any] = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(STEPS)
 def test_returned_records_match_a_reference_list(steps: list[Any]) -> None:
