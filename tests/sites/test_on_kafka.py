@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 import pytest
 from federations import checker
 from harness.thread_sequencer import ThreadSequencer
+from kafka import TopicPartition
 from ordered_topics.shop import Running
 from waiting import wait_until
 
@@ -211,3 +212,21 @@ def test_an_export_writes_the_order_of_a_federation(shop, broker, unique_name):
             running.export.stop()
             running.join()
     assert verify(settings) == Verdict(equal=8)
+
+
+@pytest.mark.parametrize("live", [False, True])
+def test_deleted_events_are_reported_after_the_earlier_events_of_other_sites(shop, kafka_admin, live):
+    with to.Reader(shop.names, federation=shop.path) as reader:
+        events = []
+        for site in ("eu", "eu", "us", "eu"):
+            shop.publish(site)
+            events += take(reader, 1)
+    kafka_admin.delete_records({TopicPartition(shop.topics["us"], events[2].partition): 1})
+    settings = {"federation": shop.path, "start": events[0].position, "live": live}
+    with to.Reader(shop.names, **settings) as reader:
+        assert values(reader.poll_batch(10, WAIT_S)) == [2]
+        with pytest.raises(to.EventsLost, match="site 'us'"):
+            reader.poll_batch(10, WAIT_S)
+    with to.Reader(shop.names, on_lost="skip", **settings) as reader:
+        before, lost, after = take(reader, 3)
+    assert (values([before, after]), lost.site, lost.first_offset, lost.last_offset) == ([2, 4], "us", 0, 0)

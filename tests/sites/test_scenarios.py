@@ -514,3 +514,20 @@ def test_a_batch_tags_only_the_delivered_part_of_a_slice(shop):
     second = shop.subscriber()
     flags = [event.redelivered for _ in range(20) for event in second.poll_batch(100, 5)]
     assert flags == [True] * 30 + [False] * 90
+
+
+def test_an_error_within_a_batch_is_raised_after_the_events_already_taken(shop, monkeypatch):
+    reader, take = shop.reader(), Merge.take
+
+    def fail(*_):
+        raise to.EventsLost("deleted")
+
+    def take_and_break(merge, lane):
+        monkeypatch.setattr(merge, "peek", fail)
+        return take(merge, lane)
+
+    shop.publish("eu/a", "us/a")
+    monkeypatch.setattr(Merge, "take", take_and_break)
+    assert names(reader.poll_batch(10, 5)) == ["eu1"]
+    with pytest.raises(to.EventsLost, match="deleted"):
+        reader.poll_batch(10, 5)

@@ -154,3 +154,15 @@ def test_a_deleted_log_stops_the_job_and_is_recreated_on_restart(running, send, 
 def test_a_standby_for_an_unknown_domain_fails_with_a_remedy(broker, unique_name):
     with pytest.raises(StateError, match=r"Domain has no slice log.*totalorder sequence"):
         StandbySampler(unique_name("none"), broker.bootstrap_servers, {}).run()
+
+
+def test_slices_beyond_a_full_queue_go_into_later_batches(running, send, monkeypatch):
+    monkeypatch.setattr("totalorder.streaming.source.slice_queue.MAX_SAMPLES", 2)
+    driver, job, begin = running
+    expected = [(number, end) for end in (1, 2, 3) for number in (2, 1)]
+    for number, end in expected:
+        topic = driver.settings.topics[number - 1]
+        send(topic)
+        reaches(lambda: job._feed.writer, topic, end)
+    found = batches(job, begin, {0: (0,), 1: (3,), 2: (3,)})
+    assert [advances for _, advances in found] == [[each] for each in expected]
