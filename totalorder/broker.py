@@ -112,7 +112,7 @@ class LocalBroker:
         for name in _OWNED:
             if name in self._settings:
                 raise SettingsError(f"The local broker sets {name} itself", remedy="Remove the setting.")
-        self._wanted_port, self._wanted_controller_port = port, controller_port
+        self._wanted_port = port
         self._port: int | None = port
         self._controller_port: int | None = controller_port
         self._given_data_dir = Path(data_dir).absolute() if data_dir is not None else None

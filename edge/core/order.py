@@ -44,9 +44,6 @@ class OrderQueue(Generic[Key]):
     def __len__(self) -> int:
         return len(self._heap)
 
-    def __contains__(self, key: Key) -> bool:
-        return key in self._born
-
     def has_passed(self, key: Key) -> bool:
         """Return whether the key can no longer be released in order."""
         return self.last is not None and key <= self.last

@@ -169,10 +169,6 @@ class Sources:
             if state.records.count and state.pending_offsets.next is None:
                 yield state.source, int(state.held[0, 0])
 
-    def received_to(self, source: Source) -> int:
-        """Return the offset below which every record has either arrived or is known to be missing."""
-        return self._states[self._numbers[source]].received_to
-
     def found_after(self, number: int, offset: int) -> int:
         """See delivery.events.Events."""
         return self._states[number].found_after(offset)

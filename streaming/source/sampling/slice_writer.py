@@ -112,11 +112,6 @@ class SliceWriter:
                 self._waiting.append(self._newest)
                 self._work.notify()
 
-    def advance_clock(self, time_ms: int) -> int:
-        """Makes later slices at least as late as `time_ms`. Returns how many milliseconds the clock moved forward."""
-        with self.changed:
-            return self._author.keep_up(time_ms, clock_ms())
-
     def raise_failure(self) -> None:
         """Raises the error that stopped the thread, if any."""
         if self._failure is not None:
