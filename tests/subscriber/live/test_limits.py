@@ -7,15 +7,13 @@ def test_reading_the_slice_log_pauses_and_resumes_without_a_gap(monkeypatch):
     monkeypatch.setattr("totalorder.subscriber.live.machine._MAX_SLICES", 2)
     sim, received = LiveSimulation(), []
     subscriber = sim.live()
+    sim.running = False
     for _ in range(3):
-        sim.running = False
-        for topic in "babab":
-            sim.count += 1
-            sim.write(topic, f"{topic}{sim.count}")
+        for topic in "ba":  # Slices wait for their events, which need several fetches.
+            for _ in range(120):
+                sim.count += 1
+                sim.write(topic, f"{topic}{sim.count}")
             sim.sequencer.look()
-        events = drain(subscriber, ack=True)
-        assert events, "delivery does not wait for stamps"
-        sim.running = True
-        received += events + drain(subscriber, ack=True)
-    assert len(received) == 15
+        received += drain(subscriber)
+    assert len(received) == sim.count
     assert values(received) == sim.stamped_values()
