@@ -1,14 +1,16 @@
 """Writes the events that clients POST to Kafka."""
 
 import asyncio
+import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from kafka.errors import KafkaError, MessageSizeTooLargeError
 
-from totalorder.errors import SettingsError
+from totalorder.errors import Error, SettingsError
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.relay.core.errors import Refusal
 from totalorder.sequencer.wire.names import DomainTopics
@@ -52,7 +54,8 @@ class KafkaPublisher:
                     f"Cannot publish to a topic that does not exist: {topic!r}",
                     remedy=f"Create it: totalorder topics --create {topic}",
                 )
-        self._producer = kafka_clients.producer(bootstrap_servers, kafka, max_block_ms=CONFIRM_TIMEOUT_S * 1000)
+        self._connect = partial(kafka_clients.producer, bootstrap_servers, kafka, max_block_ms=CONFIRM_TIMEOUT_S * 1000)
+        self._producer, self._has_failed = self._connect(), threading.Event()
         self._sender = ThreadPoolExecutor(1, thread_name_prefix="relay-publisher")
         self._overdue = 0
         """Events that timed out and that the producer still holds."""
@@ -72,7 +75,7 @@ class KafkaPublisher:
 
         def send() -> None:
             try:
-                self._producer.send(topic, value=value, key=key, headers=list(headers)).add_both(settle)
+                self._send(topic, key, value, headers).add_both(settle)
             except Exception as error:
                 settle(error)
 
@@ -88,11 +91,20 @@ class KafkaPublisher:
             ) from None
         if isinstance(result, MessageSizeTooLargeError):
             raise Refusal("too_large", "The event is larger than Kafka accepts for this topic")
-        if isinstance(result, KafkaError):
+        if isinstance(result, KafkaError | Error):
             raise Refusal("unavailable", f"Kafka did not accept the event: {type(result).__name__}")
         if isinstance(result, Exception):
             raise result
         return Published(result.partition, result.offset)
+
+    def _send(self, topic: str, key: bytes | None, value: bytes, headers: Sequence[tuple[str, bytes]]) -> Any:
+        """Return the event's future. A producer fails all writes after one that Kafka rejected, so it is replaced."""
+        if self._has_failed.is_set():
+            failed, self._producer, self._has_failed = self._producer, self._connect(), threading.Event()
+            failed.close(timeout=2)
+        has_failed = self._has_failed
+        future = self._producer.send(topic, value=value, key=key, headers=list(headers))
+        return future.add_errback(lambda _: has_failed.set())
 
     def _no_longer_overdue(self, _: object) -> None:
         self._overdue -= 1
