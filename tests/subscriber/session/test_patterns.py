@@ -339,6 +339,18 @@ def test_only_the_end_of_cuts_is_read() -> None:
     assert [end - offset < 70 for partition, offset in begins if partition.topic == "d.cuts"] == [True]
 
 
+def test_first_grant_includes_a_topic_that_only_the_newest_cut_lists() -> None:
+    sim = started_sim()
+    for _ in range(30):
+        sim.publish("c")
+        sim.tick(0)
+    admit(sim, "d1")
+    sim.publish("d1")
+    sim.tick(0)
+    subscriber_of(sim, transport=SimTransport(sim.kafka, sim.rng, sim.tick, most=1, fair=True))
+    assert own(sim)[0].topics == ("a", "b", "d1")
+
+
 def test_cuts_are_read_from_further_back_until_one_names_the_topics() -> None:
     sim = started_sim()
     for _ in range(300):
