@@ -75,7 +75,8 @@ class StartLocator:
 
     def marks_after(self, batch: int) -> Mapping[int, StampsMark]:
         """Return where to read each stamps partition for the later batches. Raises EventsLost if some were deleted."""
-        return self.log.marks(self._search(lambda probe: probe.batch <= batch), f"the data after batch {batch}")
+        searches = self._search(lambda probe: probe.batch <= batch)
+        return self.log.marks(searches, f"the data after batch {batch}", known_batch=batch)
 
     def _search(self, before: Callable[[StampsProbe], bool]) -> dict[int, Search]:
         """Run StampsScanner.search, going back before splits. An untrimmed partition that starts late came from one."""

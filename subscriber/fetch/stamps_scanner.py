@@ -131,18 +131,20 @@ class StampsScanner:
             elif self._transport.position(Partition(self._topic, number)) >= searches[number].end:
                 yield number, None
 
-    def marks(self, searches: Mapping[int, Search], what: str) -> dict[int, StampsMark]:
+    def marks(self, searches: Mapping[int, Search], what: str, *, known_batch: int = 0) -> dict[int, StampsMark]:
         """Return where to read each partition to get all stamps after the search results.
 
-        Raises EventsLost if some were deleted. `what` describes the wanted data, for that error.
+        Raises EventsLost if some were deleted. `what` describes the wanted data, for that error. `known_batch` is the
+        last batch before that data, if the caller knows it. The stamps may then start directly after that batch.
         """
-        after_batch = max((search.last.batch for search in searches.values() if search.last), default=0)
+        found_batch = max((search.last.batch for search in searches.values() if search.last), default=0)
+        after_batch = found_batch or known_batch
         more = any(search.first for search in searches.values())
         for number, search in searches.items():
             first = search.first
             if search.last is not None or self._has_had_nothing(number):
                 continue
-            if first is None and after_batch and not more:
+            if first is None and found_batch and not more:
                 continue  # this partition is empty, and no other has newer stamps
             if first is None or first.first_whole > after_batch + 1:
                 known = f"to batch {first.batch}, which ends at g {first.g}" if first else f"to offset {search.begin}"
@@ -299,7 +301,14 @@ class StampsScanner:
         return self.ends.get(number, 0)
 
     def _poll(self) -> list[Record]:
-        """Poll once and return the stamps records."""
-        records = self._transport.poll(_WAIT_S)
+        """Poll once and return the stamps records. Deleted cuts are skipped, because later ones replace them."""
+        try:
+            records = self._transport.poll(_WAIT_S)
+        except EventsLost as error:
+            cuts = Partition(DomainTopics(domain=self._domain).cuts, 0)
+            if error.gone.keys() != {cuts.source}:
+                raise
+            self._transport.read(cuts, error.gone[cuts.source])
+            records = []
         self._others([record for record in records if record.topic != self._topic], bool(records))
         return [record for record in records if record.topic == self._topic]

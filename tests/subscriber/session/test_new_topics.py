@@ -20,6 +20,7 @@ from sim.truth import Truth
 import totalorder as to
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import stamps_partition
+from totalorder.sequencer.wire.position import decode_saved
 from totalorder.sinks.schema import TABLES
 
 PATTERN = "a|new.*"
@@ -253,6 +254,35 @@ def test_position_without_a_pattern_obeys_on_lost_for_expired_stamps(caplog):
             shop.open()
     assert [event.topic for event in rest(shop.open(on_lost="skip"))] == ["a"] * 3
     assert "first events of 'new1'" in caplog.text
+
+
+def test_position_without_a_pattern_needs_no_stamps_before_it():
+    shop = Shop(stamps_partitions=1)
+    with shop.subscriber(["a"]) as subscriber:
+        shop.write("a")
+        subscriber.ack(rest(subscriber)[-1])
+    saved = decode_saved(shop.kafka.logs[Partition("d.positions", 0)][-1].value)
+    shop.write("new1", "a")
+    shop.kafka.trim(Partition("d.stamps", 0), saved.position.stamps[0].offset)
+    assert values(rest(shop.open())) == shop.expected()[1:]
+
+
+@pytest.mark.parametrize("options", [{}, {"on_lost": "skip"}, {"start": "earliest"}])
+def test_cuts_that_expire_during_a_search_of_the_stamps_cause_no_loss(options):
+    shop, cuts = Shop(), Partition("d.cuts", 0)
+    killed_after_start(shop)
+    shop.write("new1", "a")
+
+    def expire_cuts(timeout_s):
+        shop.tick(timeout_s)
+        if not shop.kafka.begin(cuts) and any(at.topic == "d.stamps" for at in transport.positions):
+            shop.write("c")
+            shop.kafka.trim(cuts, shop.kafka.end(cuts))
+
+    transport = SimTransport(shop.kafka, shop.rng, expire_cuts, most=50, fair=True)
+    subscriber = shop.open(transport=transport, **options)
+    assert shop.kafka.begin(cuts)
+    assert values(rest(subscriber)) == shop.expected()
 
 
 def test_position_without_a_pattern_obeys_on_lost_with_two_min_subscriptions():
