@@ -82,7 +82,8 @@ class Ownership:
         if (first := self._first_usable(wanted)) is None:
             raise SettingsError(
                 f"Site is sealed: all topics of subscriber {self._id!r} are at {', '.join(sorted(wanted))}",
-                remedy="Run `totalorder sites rejoin`, or subscribe without home= and wait_for=",
+                remedy="Run `totalorder sites rejoin`, or add a topic of another site. An id that has never used "
+                "another site can also subscribe without home= and wait_for=",
             )
         self._home, sites = home or first, set(self.sites)
         self._seals = len(self._directory.membership.absences(self._home))

@@ -396,6 +396,20 @@ def test_unread_slices_of_a_sealed_site_are_a_loss(shop):
         shop.subscriber(id="new")
 
 
+def test_an_id_that_added_a_sealed_site_resumes_with_a_topic_of_its_home(shop):
+    shop.kill(shop.us)
+    shop.admin().seal("us", shop.us.time_ms)
+    first = shop.subscriber(["eu/a"])
+    first.subscribe(["eu/a", "us/a"])
+    shop.publish("eu/a")
+    shop.us.is_sampling = shop.us.is_reachable = True
+    with pytest.raises(to.SettingsError, match="add a topic of another site"):
+        shop.subscriber(["us/a"], home="eu")
+    assert [event.site for event in drain(shop.subscriber(["eu/b", "us/a"]))] == ["eu"]
+    with pytest.raises(to.Fenced):
+        drain(first)
+
+
 def test_a_site_that_is_writing_cannot_be_sealed_and_a_seal_cannot_change(shop):
     with pytest.raises(to.StateError, match="Site is still writing: the slice log of 'us'"):
         shop.admin().seal("us")

@@ -27,6 +27,7 @@ from totalorder.errors import (
     StateError,
 )
 from totalorder.sites.admin import FederationAdmin
+from totalorder.sites.core.saved import key_prefix
 from totalorder.sites.subscriber import FederationSubscriber
 from totalorder.subscriber.event import Lost
 
@@ -107,10 +108,18 @@ class Application:
         self.newest = process
         self._attempt(process, lambda _: self._start(process, is_calm))
 
+    def _is_cut_off(self, topics):
+        """Whether the id is known only at other sites, and these are sealed. docs/guides/sites.md rules that out."""
+        prefix, sites = key_prefix(self.network.federation.name, self.name), {site for site, _ in topics}
+        known = {name for name, site in self.network.sites.items() if site.read_all(prefix)}
+        return bool(known) and known.isdisjoint(sites) and all(map(self.run._is_sealed, sites))
+
     def _start(self, process, is_calm):
         topics, started = self.topics, self.network.next_moment()
         if not is_calm and self.rng.random() < 0.3:
             topics = self._choose(keep=self.rng.choice(sorted(topics)))
+            if self._is_cut_off(topics):
+                topics = self.topics
         timeouts = {"start_timeout_s": 60 if is_calm else 4, "outage_timeout_s": 3}
         common = {"id": self.name, "federation": self.network.federation, "links": process.links, "on_lost": "skip"}
         common["nonce"] = f"{self.rng.getrandbits(40):x}"
