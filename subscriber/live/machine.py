@@ -66,6 +66,8 @@ class LiveMachine:
         self._reads_control = True
         self._floors: dict[Source, int] = {}
         """For each partition, the offset below which the stamps have left nothing to deliver."""
+        self._stamped_ends: dict[Source, int] = {}
+        """The ends of all checkpoints. A checkpoint without landmarks leaves the slices that it covers in the queue."""
         self._retired: set[KafkaTopic] = set()
         self._is_compacted: dict[KafkaTopic, bool] = {}
         self.doubted: Source | None = None
@@ -143,6 +145,7 @@ class LiveMachine:
     def checkpoint(self, checkpoint: Checkpoint) -> None:
         """Drop the slices that the stamps have covered."""
         self.delivered(checkpoint.ends, checkpoint.g)
+        self._stamped_ends.update(checkpoint.ends)
         self.late.forget(self._floors)
         if self._unstamped is not None and _is_covered(self._unstamped, checkpoint.ends):
             self._unstamped = None
@@ -407,7 +410,7 @@ class LiveMachine:
     def _pop(self) -> None:
         queued = self._slices.popleft()
         self._passed_ms = queued.time_ms
-        if len(queued.ends) > (CONTROL in queued.ends):
+        if len(queued.ends) > (CONTROL in queued.ends) and not queued.lies_below(self._stamped_ends):
             self._unstamped = queued
         self._passed.update(queued.ends)
         self._untrimmed.update(queued.ends)

@@ -516,6 +516,8 @@ class LiveSession(Observer, ABC, Generic[S]):
             return None
         sequence, is_overtaken = self.ledger.deliver_stamped(item), bool(self.ledger.unconfirmed)
         where = self._place_of(item) if isinstance(item, Event) else None
+        if isinstance(item, Lost) and at is not None and not is_overtaken:
+            self._places.stamped(item.g, (at[0].topic_id, at[0].partition, at[1]), ())  # the frontier passes it
         self._places.passed(item.g)
         if is_late:
             item = item._replace(tag=item.tag or "out_of_order")

@@ -34,9 +34,10 @@ _FOUND = (
 )
 COMPACTED_BEFORE = Case(419, 128, ("changes", "drops", "pauses", "fails"))
 """With m = 2 and topics by key, a compacted event's stamp arrives after that of a later offset of its partition."""
-LIVE = (Case(924), Case(1024))
+LIVE = (Case(924), Case(1024), Case(281), Case(371))
 """924: stamps deliver the rest of a slice whose first event is never stamped. 1024: a live process closes with
-unconfirmed events, whose positions are higher than it expected."""
+unconfirmed events, whose positions are higher than it expected. 281: the frontier must pass lost events. 371: the
+log is read behind a checkpoint without landmarks."""
 REGRESSIONS = tuple(replace(case, without=(*case.without, "supersedes", "live")) for case in _FOUND)
 GROUPS = [
     pytest.param((*map(Case, range(20)), *REGRESSIONS), id="20 seeds"),

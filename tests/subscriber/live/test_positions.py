@@ -313,6 +313,24 @@ def test_every_position_resumes_exactly_after_a_topic_was_deleted_before_its_sta
     assert drain(sim.reader(topics, start=progress)) == []
 
 
+def test_frontier_passes_a_lost_event(sim):
+    sim.write("c", "first")
+    sim.tick(0.1)
+    reader = sim.reader("ab", start="now", on_lost="skip")
+    assert drain(reader) == []
+    sim.running = False
+    sim.write("b", "live")
+    assert values(drain(reader)) == ["live"]
+    before = reader.live_frontier
+    sim.write("a", "lost")
+    sim.write("a", "also lost")
+    sim.stamped_values()
+    sim.kafka.trim(Partition("a", 0), sim.kafka.end(Partition("a", 0)))
+    lost = reader.poll(5)
+    assert isinstance(lost, Lost)
+    assert before.confirmed.g < lost.g <= reader.live_frontier.confirmed.g
+
+
 def test_loss_notice_is_neither_skipped_nor_a_way_back(sim):
     subscriber = sim.live(on_lost="skip")
     sim.running = False
