@@ -232,13 +232,15 @@ class Checker:
 
     def _gapless(self, slot: Slot, stream: Stream, run: Sequence[int]) -> list[int]:
         """Return the expected run: every item from the first on, except those granted only by a compacted response."""
-        got, optional = set(run), {*self._removed, *self._ungranted[slot.id].optional}
+        got, items = set(run), self.within_a_run(slot, stream.items)
+        return [at for at in range(run[0], max(run) + 1) if at in got or items[at][1]]
+
+    def within_a_run(self, slot: Slot, expected: Sequence[tuple[Item, bool]]) -> list[tuple[Item, bool]]:
+        """Return whether each item is required of a process that delivers both an earlier and a later one."""
+        optional = {*self._removed, *self._ungranted[slot.id].optional}
         return [
-            at
-            for at in range(run[0], max(run) + 1)
-            if at in got
-            or stream.items[at][1]
-            or not (self.sim.compacts_grants or stream.items[at][0].place in optional)
+            (item, is_certain or not (self.sim.compacts_grants or item.place in optional))
+            for item, is_certain in expected
         ]
 
     def forgotten(self, id: str) -> set[int]:  # noqa: A002

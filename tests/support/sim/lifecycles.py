@@ -24,11 +24,22 @@ from totalorder.errors import (
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Grant, Renew, encode_request
 from totalorder.subscriber import LiveEvent, Subscriber
+from totalorder.subscriber.api.domain_subscription import LiveSubscriptionSource, StampedSubscriptionSource
 
 if TYPE_CHECKING:
     from sim.simulation import Simulation
 
 START_MS = 1_700_000_000_000
+
+
+class _InspectableSubscriber(Subscriber):
+    """A Subscriber whose session is visible during a start, and after one that failed."""
+
+    def _new_source(self, options):
+        kind = LiveSubscriptionSource if options.live else StampedSubscriptionSource
+        self._id, self._store, self._source = options.id, options.positions, kind.__new__(kind)
+        self._source.__init__(options, self._guard)
+        return self._source
 
 
 class Slot:
@@ -128,6 +139,7 @@ class Lives:
         elif process.is_live and rng.random() < 0.7:
             transport.fair, transport.most = True, 20
         process.kept = list(sim.retention.needs(slot.id)) if sim.has("trims") else []
+        process.saved_batch = sim.retention.saved_batch(slot.id)
         slot.processes.append(process)
         self.by_nonce[process.nonce] = process
         return process
@@ -163,6 +175,8 @@ class Lives:
                 if process.skips and "cannot skip the gap" not in error.what:
                     raise
                 process.ended, slot.must_skip = "outrun", True
+            elif self._lacks_first_events(process, error):
+                process.ended, slot.must_skip = "outrun", True
             elif self._sim.loses_events and not process.skips:
                 process.ended, slot.must_skip = "lost", True
             else:
@@ -176,6 +190,11 @@ class Lives:
         if process.ended:
             process.subscriber = None
             end(process)
+
+    def _lacks_first_events(self, process: Process, error: EventsLost) -> bool:
+        """Whether a change from a list to a pattern needs stamps that were deleted because the list needed none."""
+        is_reported = "cannot find the first events" in error.what and self._sim.names.stamps in error.what
+        return is_reported and not process.skips and self._sim.retention.last_trimmed() > process.saved_batch
 
     def _live(self, slot: Slot, process: Process) -> None:
         self._make(slot, process)
@@ -195,7 +214,7 @@ class Lives:
     def _make(self, slot: Slot, process: Process) -> None:
         sim, rng = self._sim, self._rng
         # Store the subscriber before initializing it, so that the events it buffers during start-up are visible.
-        process.making = Subscriber.__new__(Subscriber)
+        process.making = _InspectableSubscriber.__new__(_InspectableSubscriber)
         process.making.__init__(  # type: ignore[misc]
             **self._chosen(process, sim.some_topics() if sim.has("changes") else slot.topics),
             id=slot.id,

@@ -97,7 +97,7 @@ def restate(checker):
             _check_tags(slot, checker.truth)
             chain = checker.truth.chain(slot.id)
             due = checker.expected_items(slot.id)
-            due = checker._unless_removed(due)
+            due = checker.within_a_run(slot, checker._unless_removed(due))
             if slot.stores:
                 _check_contradictions(checker.sim, checker.truth, slot)
             vanished = {

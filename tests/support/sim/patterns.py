@@ -2,6 +2,8 @@
 
 import re
 
+from totalorder.sequencer.wire.position import decode_saved
+
 
 class Ungranted:
     """The items that an id must or may receive although the grant at their position lacks their topic."""
@@ -12,6 +14,7 @@ class Ungranted:
         if not self.patterns or sim.domain.min_subscriptions != 1:
             return
         links = [link for link in truth.chain(slot.id) if link.detail != "expired"]
+        resumed = list(_resumed_with_patterns(sim, slot, links))
         for item in [*truth.items, *truth.losses]:
             name = item.partition.topic if item.lost_to else item.topic
             link = next((link for link in reversed(links) if link.g < item.g), None)
@@ -23,7 +26,7 @@ class Ungranted:
             if is_known and not is_vague(link) and pattern is not None:
                 if re.fullmatch(pattern, name):
                     self._add(item, is_certain=True)
-            elif not is_known or is_vague(link) or _is_new(truth, name, link):
+            elif not is_known or is_vague(link) or _may_be_gained(truth, name, link, resumed):
                 self._add(item, is_certain=False)
 
     def _add(self, item, *, is_certain):
@@ -47,6 +50,21 @@ def _pattern_of(process, link):
     return True, process.patterns[max(returned)]
 
 
-def _is_new(truth, name, link):
-    """Whether a topic had no event before a list's grant. A later process's pattern may then take all of it."""
-    return all(item.g > link.g for item in truth.items if item.topic == name)
+def _resumed_with_patterns(sim, slot, links):
+    """For each process that started with a pattern, yield the pattern, the g of its position and that of its grant."""
+    saves = [decode_saved(record.value) for record in sim.kafka.ever(sim.positions_of(slot.id)) if record.value]
+    for process in slot.processes:
+        pattern = next(iter([*process.patterns.values(), *process.choosing]), None)
+        saved = next((one for one in saves if one.nonce == process.nonce), None)
+        if pattern and saved:
+            yield pattern, saved.position.g, min(link.g for link in links if link.nonce == process.nonce)
+
+
+def _may_be_gained(truth, name, link, resumed):
+    """Whether a later process's pattern may take all of a topic, although the list of `link` lacks it.
+
+    The topic's first event must follow that list's grant, or the position from which the process resumed.
+    """
+    positions = [g for pattern, g, granted_g in resumed if granted_g > link.g and re.fullmatch(pattern, name)]
+    after = min([link.g, *positions])
+    return all(item.g > after for item in truth.items if item.topic == name)

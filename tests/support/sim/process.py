@@ -73,6 +73,8 @@ class Process:
 
     The process resumes from one of these, even if other processes of the id save later positions in the meantime.
     """
+    saved_batch: int = 0
+    """The batch after which the id's saved positions resumed when the process was created."""
     asked_at: int = 0
     """When it sent the latest request that was granted."""
     started_at: int = 0

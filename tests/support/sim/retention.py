@@ -151,6 +151,10 @@ class Retention:
                 newest[record.key] = record.value
         return [decode_saved(value) for value in newest.values() if value is not None]
 
+    def saved_batch(self, subscriber: str) -> int:
+        """Return the last batch that none of an id's saved positions needs."""
+        return min((mark.batch for one in self._saves(subscriber) for mark in one.position.stamps.values()), default=0)
+
     def needs(self, subscriber: str) -> Iterator[Need]:
         """Yield the offsets that an id may need, according to its saved positions and later grants."""
         saves = self._saves(subscriber)
