@@ -216,10 +216,10 @@ def _as_response(answer: Answer) -> Response:
             (answer.continuous, answer.lease_s, tuple(sorted(answer.stamps_ends.items()))),
         )
     if isinstance(answer, Retired):
-        detail = (KafkaTopic(answer.topic, answer.topic_id), tuple(answer.lost.items()))
+        detail = (KafkaTopic(answer.topic, answer.topic_id), tuple(sorted(answer.lost.items())))
         return Response("Retired", answer.id, 0, answer.nonce, answer.g, answer.offset, answer.batch, detail=detail)
     if isinstance(answer, Skipped):
-        detail = (answer.topic, answer.topic_id, tuple(answer.lost.items()))
+        detail = (answer.topic, answer.topic_id, tuple(sorted(answer.lost.items())))
         return Response("Skipped", answer.id, 0, answer.nonce, answer.g, answer.offset, answer.batch, detail=detail)
     if isinstance(answer, Renewed):
         detail = answer.expires_ms
