@@ -2,7 +2,7 @@
 
 from bisect import insort
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -13,7 +13,7 @@ from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.arrays import differences
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Retired, Skipped
 from totalorder.sequencer.wire.invariants import due
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 from totalorder.subscriber.delivery.ack_tracker import AckTracker
 from totalorder.subscriber.delivery.effects import (
@@ -62,7 +62,8 @@ class DeliveryMachine:
     paused when it buffers `max_buffered` events or `max_waiting` stamps.
 
     `pattern_of` returns the pattern with which this process requested a generation, or else its current one, or None
-    for listed topics. `skips_unordered` allows a pattern to miss the first events of a topic with m = 2.
+    for listed topics. `skips_unordered` allows a pattern to miss the first events of a topic with m = 2. `after_gap`
+    has the marks at which the stamps continue, if the previous machine stopped at a gap.
 
     A deleted event is reported in its place as DeliverLost. With m = 2, subscribers may disagree on that place, so the
     caller must not continue after it. If an event is missing from within its log (`missing`), delivery waits until the
@@ -81,6 +82,7 @@ class DeliveryMachine:
         max_waiting: int = 50_000,
         pattern_of: Callable[[int], str | None] = lambda _: None,
         skips_unordered: bool = False,
+        after_gap: Mapping[int, StampsMark] | None = None,
     ) -> None:
         self._pattern_of, self._skips_unordered = pattern_of, skips_unordered
         self._id, self._nonce, self._domain = id, nonce, domain
@@ -95,6 +97,7 @@ class DeliveryMachine:
         self._lagging = -1
         self._sets = TopicSets(self._contradicts)
         self._stamps = Stamps(domain, self._sets, self._effects, max_waiting=max_waiting)
+        self._stamps.after_gap = after_gap or {}
         self._events = Events(self._sets, self._effects, self._stamps, self._contradicts, max_buffered=max_buffered)
         self._acked = AckTracker(self._sets, self._stamps, self._events)
         self._order: Order = Line({})
@@ -234,6 +237,7 @@ class DeliveryMachine:
             delivered_through=self._delivered_through,
             pattern_of=self._pattern_of,
             skips_unordered=self._skips_unordered,
+            after_gap=beyond.marks,
             **self._limits,
         )
         if passed_over is not None:

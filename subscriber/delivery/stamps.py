@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import pairwise
 
 import numpy as np
@@ -38,6 +39,8 @@ class Stamps:
         """
         self.repeated_before = 0
         """The number of duplicate batches that previous machines ignored."""
+        self.after_gap: Mapping[int, StampsMark] = {}
+        """Where the stamps continue after a skipped gap. A later grant's own offsets may lie in that gap."""
 
     def begin(self, number: int, mark: StampsMark) -> None:
         """Read a partition from `mark`, unless it is already being read."""
@@ -54,7 +57,10 @@ class Stamps:
         """Read the partitions that an upcoming set needs. For a set after a split, `_split` calls this again."""
         if isinstance(switch.answer, Grant) and switch.stamps_partitions <= self._sets.stamps_partitions:
             for number in sorted(needed_partitions(self._sets.stamps_partitions, switch.topics, switch.scope)):
-                self.begin(number, StampsMark.of(switch.answer, number))
+                mark, first = StampsMark.of(switch.answer, number), self.after_gap.get(number)
+                if first is not None and first.batch <= mark.batch:
+                    mark = replace(mark, offset=max(mark.offset, first.offset))
+                self.begin(number, mark)
 
     def forget_dropped(self, needed: set[int]) -> None:
         """Stop reading partitions that no set needs."""

@@ -10,6 +10,7 @@ from sim.small_domain import Simulation, take
 
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.subscriber import Event, Reader, Subscriber
 
 
@@ -42,6 +43,27 @@ def reader(sim: Simulation, **more: Any) -> Reader:
 def expire(sim: Simulation, numbers: range) -> None:
     for at in (Partition("d.stamps", number) for number in numbers):
         sim.kafka.trim(at, sim.kafka.end(at))
+
+
+def test_gap_is_skipped_if_a_grant_after_a_split_names_a_deleted_offset() -> None:
+    sim = Simulation(stamps_partitions=1)
+    subscriber = sim.subscriber("a")
+    published(sim, "a")
+    early = sim.kafka.end(stamps(0))
+    published(sim, "a")
+    kept, expected = sim.kafka.end(stamps(0)), published(sim, "a")
+    split(sim, 2)
+    expected += published(sim, "a")
+    subscriber.close()
+    transport, added = sim.transport(), next(name for name in "defghi" if stamps_partition(name, 2) == 0)
+    end_offsets = transport.end_offsets  # as if the request had been delayed since `early`
+    transport.end_offsets = lambda ats, **_: end_offsets(ats) | {at: early for at in ats if at == stamps(0)}
+    sim.subscriber(["a", added], transport=transport)
+    expected += published(sim, "a")
+    sim.kafka.trim(stamps(0), kept)
+    lost, *events = iter(partial(sim.subscriber(["a", added], on_lost="skip").poll, 20), None)
+    assert lost.passed_over.topics == ("a",)
+    assert values(events) == expected
 
 
 def test_subscriber_continues_only_in_the_partitions_of_its_topics() -> None:
