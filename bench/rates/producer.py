@@ -3,12 +3,12 @@
 import contextlib
 import os
 import select
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from importlib.resources import files
+from subprocess import PIPE, Popen
 from typing import Self
 
 import numpy as np
@@ -58,8 +58,9 @@ class JavaProducer:
                 *(str(files("totalorder") / "data" / "BenchProducer.java"), "BenchProducer", str(VALUE_BYTES)),
                 *self._settings,
             ]
+            # Linux may divide CPU time by session first. In ours, the producer would use up the readers' share.
             self._process = stack.enter_context(
-                subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._log)
+                Popen(command, bufsize=0, stdin=PIPE, stdout=PIPE, stderr=self._log, start_new_session=True)
             )
             stack.callback(self._process.kill)
             self._stack = stack.pop_all()
