@@ -13,7 +13,7 @@ from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.control import Answer, encode_answer
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
-from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ReadStamps, ResumeEvents
+from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ReadStamps, RereadStamps, ResumeEvents
 from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.fetch.fetcher import Fetcher
 
@@ -101,6 +101,16 @@ def test_stamps_in_flight_during_a_seek_are_discarded() -> None:
     taker.then = lambda: None
     taker.feed.pump(0)
     assert taker.given == [(3, range(1, 2)), (2, range(1)), (3, range(1, 2)), (4, range(2, 3))]
+
+
+def test_stamps_are_reread_from_the_oldest_retained_record() -> None:
+    taker = Taker()
+    for number in (2, 3):
+        taker.write_stamps(stamped([], partition=0, batch=number))
+    taker.kafka.trim(STAMPS, 1)
+    taker.feed.apply(RereadStamps(partition=0))
+    taker.feed.pump(0)
+    assert taker.given == [(3, range(1, 2))]
 
 
 def test_batch_offsets_cover_all_its_parts() -> None:
