@@ -208,3 +208,15 @@ def test_numbers_of_a_topic_have_no_gap() -> None:
     feed.stamps(2, 1, g=2)
     with pytest.raises(Contradiction, match="event 7 of 'a' in batch 2 follows 5"):
         feed.stamps(2, 0, ("a", 7, 2, 11), g=2)
+
+
+def test_numbers_of_a_topic_may_advance_in_deleted_batches_before_the_start() -> None:
+    feed = Feed(after=3)
+    for batch in (1, 2, 3, 4):
+        feed.stamps(batch, 1, g=batch)
+    feed.stamps(1, 0, ("a", 1, 1, 0), g=1)
+    assert RereadStamps(partition=0) in feed.stamps(3, 0, ("a", 3, 3, 20), g=3)
+    feed.machine.stamped(feed.last[0])
+    feed.stamps(4, 0, ("a", 4, 4, 30), g=4)
+    feed.events("a", 30)
+    assert feed.handed == ["a30"]
