@@ -105,9 +105,10 @@ class Shop(ExitStack):
         """Return the first events that a Reader gives, by their stamps."""
         found, arguments = [], {"topics": self.topics, "client": "confluent", **arguments}
         with Reader(domain=self.domain, bootstrap_servers=self.servers, **arguments) as reader:
-            wait_until(
-                lambda: found.extend(reader.poll_batch(10_000, 0.1)) or len(found) >= events, "events", bound_s=BOUND_S
-            )
+            while len(found) < events:  # The bound is for each batch, because a long test leaves a long backlog.
+                batch = reader.poll_batch(10_000, BOUND_S)
+                assert len(batch), f"no event within {BOUND_S:g} s, after {len(found)} of {events}"
+                found.extend(batch)
         return found
 
     def settings(self, **given):
