@@ -1,10 +1,9 @@
 """Which stamped rows join the line, and which of them have their events."""
 
 import numpy as np
+from builders.deliveries import event_block
 from builders.sources import src
 
-from totalorder.kafka.block import RecordBlock
-from totalorder.kafka.transport import records_of
 from totalorder.subscriber.delivery.event_partition import HERE, NOT_YET, EventPartition, held_of, statuses
 from totalorder.subscriber.delivery.order import Line
 from totalorder.subscriber.delivery.pending import PendingOffsets
@@ -50,7 +49,7 @@ def test_a_large_batch_is_ordered_completely_without_further_input():
 
 def test_a_buffered_event_without_a_stamp_blocks_later_events():
     """Offset 3 is second in both the buffer and the stamps, but offset 1 has no stamp."""
-    records = RecordBlock.of(records_of(("a", 0), "", [1, 3], [None] * 2, [b""] * 2, [()] * 2, [0] * 2))
+    records = event_block(src("a"), [1, 3], [], [0, 0], ["a1", "a3"]).records
     state = EventPartition(src("a"), 0, 4, PendingOffsets())
     state.hold(held_of(records, A), records)
     assert statuses(rows_of(A, [2, 3]), lambda _: state).tolist() == [NOT_YET, NOT_YET]
