@@ -104,9 +104,12 @@ class SequencerProcess:
 
 
 def uncommit(checkpoint: Path) -> int:
-    """Remove the newest commit, as if the job had been killed just before it. Return its number."""
-    commits = checkpoint / "query" / "commits"
-    newest = max(int(path.name) for path in commits.iterdir() if path.name.isdecimal())
-    (commits / str(newest)).unlink()
+    """Leave the newest planned batch uncommitted, as if the job had been killed in it. Return its number.
+
+    Earlier commits must stay, because Spark plans a batch only after it has committed the previous one.
+    """
+    offsets, commits = checkpoint / "query" / "offsets", checkpoint / "query" / "commits"
+    newest = max(int(path.name) for path in offsets.iterdir() if path.name.isdecimal())
+    (commits / str(newest)).unlink(missing_ok=True)
     (commits / f".{newest}.crc").unlink(missing_ok=True)
     return newest
