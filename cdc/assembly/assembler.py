@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from totalorder.cdc.assembly import problems
-from totalorder.cdc.assembly.backlog import Backlog, Events, Point
+from totalorder.cdc.assembly.backlog import GROUP_BYTES, Backlog, Events, Point, without_payload
 from totalorder.cdc.assembly.choice import Choice
 from totalorder.cdc.assembly.connector import Connector
 from totalorder.cdc.assembly.delivery import Delivery
@@ -187,9 +187,9 @@ class Assembler:
         backlog = self._backlog
         backlog.mark(key, event.offset + 1)
         after = next(iter(backlog.held)).after if backlog.held else event
-        self._ready.append(
-            (event, (after if after is None or after.sequence < event.sequence else event, backlog.marks))
-        )
+        if after is not None and after.sequence >= event.sequence:
+            after = without_payload(event)
+        self._ready.append((event, (after, backlog.marks)))
 
     def _boundary_handler(self, connector: Connector) -> Handler:
         decode, take, progress = self._decoder(Boundary).__call__, connector.boundary, connector.progress
@@ -307,8 +307,8 @@ class Assembler:
 
     def _release(self, most: int | None, read: int | None) -> None:
         backlog, ready, deliveries = self._backlog, self._ready, self._deliveries
-        queue = backlog.queue
-        while queue and (most is None or len(ready) < most):
+        queue, loaded = backlog.queue, 0
+        while queue and (most is None or (len(ready) < most and loaded < GROUP_BYTES)):
             head, item = queue[0], None
             if head.is_gone:
                 pass
@@ -316,6 +316,7 @@ class Assembler:
                 item = delivery.deliver(head)
             elif isinstance(head, Events):
                 backlog.release(head)
+                loaded += head.total_bytes
                 for event in head.all():
                     self._deliver_event(event, _offset_key(event))
             elif isinstance(head, Snapshot) and deliveries[head.prefix].is_ready(head, read):

@@ -16,19 +16,25 @@ _HELD_BYTES = 256
 """A waiting transaction keeps a few times this much in memory, even when its rows are on disk."""
 _MIN_HELD = 10_000
 _EVENT_BYTES = 600
-_GROUP = 1_000
+_GROUP, GROUP_BYTES = 1_000, 4 << 20
+"""A group of waiting events ends at either limit, because it is loaded into memory as a whole."""
+
+
+def without_payload(event: Event) -> Event:
+    """Return an event that only marks its position. Many of those are kept, also for rows that are on disk."""
+    return tuple.__new__(type(event), (*event[:5], None, None, (), *event[8:]))
 
 
 class Events(Held):
     """Ordinary events that are consecutive in the queue."""
 
-    __slots__ = ("_parts", "events", "total")
+    __slots__ = ("_parts", "events", "total", "total_bytes")
 
     def __init__(self, after: Event | None) -> None:
         super().__init__(after, 0)
         self.events: list[Event] = []
         self._parts: list[Iterable[Event]] = []
-        self.total = 0
+        self.total = self.total_bytes = 0
 
     def spill(self, disk: Disk) -> None:
         """See Rows."""
@@ -72,21 +78,29 @@ class Backlog:
         """Record that something is delivered."""
         self.marks = {**self.marks, key: value}
 
+    def after(self) -> Event | None:
+        """Return `last` without its payload. It is the same object until another event is taken in."""
+        if (last := self.last) is not None and (last.value or last.key or last.headers):
+            self.last = without_payload(last)
+        return self.last
+
     def point(self) -> Point:
         """Return the point after everything that was released."""
         for oldest in self.held:
             return oldest.after, self.marks
-        return self.last, self.marks
+        return self.after(), self.marks
 
     def enqueue(self, event: Event) -> None:
         """Make an ordinary event wait."""
         tail = self.queue[-1]
-        if not isinstance(tail, Events) or tail.total >= _GROUP:
-            tail = Events(self.last)
+        if not isinstance(tail, Events) or tail.total >= _GROUP or tail.total_bytes >= GROUP_BYTES:
+            tail = Events(self.after())
             self.held[tail] = None
             self.queue.append(tail)
         size = _EVENT_BYTES + len(event.value or b"") + len(event.key or b"")
+        size += sum(len(name) + len(value or b"") for name, value in event.headers)
         tail.events.append(event)
+        tail.total_bytes += size
         tail.total, tail.size, self.size = tail.total + 1, tail.size + size, self.size + size
 
     def spill(self) -> None:

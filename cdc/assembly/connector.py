@@ -78,7 +78,7 @@ class Connector:
 
     def new(self, xid: str, sent_ms: int) -> Pending:
         """Start to collect a transaction."""
-        entry = self.open[xid] = Pending(self.prefix, xid, self._backlog.last, sent_ms)
+        entry = self.open[xid] = Pending(self.prefix, xid, self._backlog.after(), sent_ms)
         self._backlog.held[entry] = None
         return entry
 
@@ -242,7 +242,7 @@ class Connector:
                 return None
             if self.snapshot is None and run is not None and (lsn, run) == self.delivered_scan:
                 return None  # a late row of a table that was not needed
-            scan = self.scans[lsn, run] = Scan(self.prefix, self._backlog.last, sent_ms, run)
+            scan = self.scans[lsn, run] = Scan(self.prefix, self._backlog.after(), sent_ms, run)
             self._backlog.held[scan] = None
             self._check_scans()
         scan.last_ms = max(scan.last_ms, sent_ms)
@@ -295,7 +295,7 @@ class Connector:
 
     def _current_snapshot(self, sent_ms: int) -> Snapshot:
         if self.snapshot is None:
-            self.snapshot = Snapshot(self.prefix, self._backlog.last, sent_ms)
+            self.snapshot = Snapshot(self.prefix, self._backlog.after(), sent_ms)
             self._backlog.held[self.snapshot] = None
         return self.snapshot
 

@@ -1,6 +1,7 @@
 """The assembler's rules, one case at a time."""
 
 import json
+import tracemalloc
 from contextlib import suppress
 from datetime import UTC, datetime
 from random import Random
@@ -446,3 +447,26 @@ def test_a_version_1_cursor_is_read_and_a_later_one_is_refused():
 def test_wrong_arguments_are_refused_before_connecting(arguments, message):
     with pytest.raises(to.SettingsError, match=message):
         to.cdc.Transactions(**{"tables": TABLES, "id": "x", "domain": "d", **arguments})
+
+
+def test_large_waiting_records_stay_on_disk_until_they_are_taken(shop):
+    commits = commits_of([insert(1001, CHILD, 1)], *([insert(2001 + 1000 * n, PARENT, n)] for n in range(40)))
+    begin, row, end = stream(shop, commits, 1)
+    later = [each for at in range(2, 42) for each in (*stream(shop, commits, at), click())]
+    assembler, taken = assembler_for(TABLES, max_memory_bytes=1 << 20), 0
+    tracemalloc.start()
+    try:
+        for event in events_of([begin, end, *later, *[click()] * 40, row]):
+            assembler.feed([event._replace(value=bytes(1 << 20)) if event.topic == "clicks" else event])
+        while count := len(assembler.take(1_000)):
+            taken += count
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert taken == 121
+    assert peak < 16 << 20
+
+
+def test_the_point_after_an_ordinary_event_does_not_keep_its_payload():
+    ((event, (after, _)),) = deliveries(events_of([click()]), TABLES, also=["clicks"])
+    assert (event.value, after.value, after.position) == (b"click", None, event.position)

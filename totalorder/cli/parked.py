@@ -2,10 +2,10 @@
 
 import json
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated, cast
+from typing import TYPE_CHECKING, Annotated, NamedTuple, cast
 
 import typer
 
@@ -16,7 +16,7 @@ from totalorder.text import did_you_mean
 if TYPE_CHECKING:
     from totalorder.kafka.factory import Client
     from totalorder.kafka.transport import Partition, Record, Transport
-    from totalorder.subscriber.api.dead_letter import ParkedEvent
+    from totalorder.subscriber.api.dead_letter import DeadLetterHeader, ParkedEvent
 
 Topic = Annotated[str, typer.Argument(help="The dead-letter topic that was passed to run() as `park`.")]
 Places = Annotated[
@@ -25,8 +25,18 @@ Places = Annotated[
 Everything = Annotated[bool, typer.Option("--all", help="Select all parked events.")]
 _MAX_SKIPS_SHOWN = 10
 """The most foreign records to report individually."""
-_Found = dict[str, tuple["Partition", "ParkedEvent"]]
-"""Maps PARTITION@OFFSET to the partition and the event that is parked there."""
+
+
+class _Entry(NamedTuple):
+    """A parked event without its payload, which is read again when it is needed."""
+
+    at: "Partition"
+    offset: int
+    about: "DeadLetterHeader"
+
+    @property
+    def where(self) -> str:
+        return f"{self.at.number}@{self.offset}"
 
 
 def register(app: typer.Typer) -> None:
@@ -73,11 +83,13 @@ def list_(
 ) -> None:
     """Reads the topic to its current end and changes nothing."""
     with _transport(topic, bootstrap_servers, kafka) as transport:
-        found = _parked(transport, topic)
-    for where, (_, parked) in found.items():
-        print(_json_line(where, parked) if as_json else _text_line(where, parked))
-    if not found:
-        _report_empty(topic)
+        entries = _chosen(transport, topic, None)
+        if as_json:
+            for entry, parked in _with_payloads(transport, entries):
+                print(_json_line(entry.where, parked))
+        else:
+            for entry in entries:
+                print(_text_line(entry.where, entry.about))
 
 
 def replay(
@@ -106,14 +118,14 @@ def replay(
     """Removes each event once its copy is durable. A crash in between leaves it both parked and published."""
     _check_chosen(places, everything=everything)
     with _transport(topic, bootstrap_servers, kafka, client) as transport:
-        for where, at, parked in _chosen(transport, topic, places):
+        for entry, parked in _with_payloads(transport, _chosen(transport, topic, places)):
             if client == "kafka-python":
                 _require_writable(parked)
             target = _target(transport, parked, to)
             offset = transport.send(target, parked.key, parked.value, headers=parked.headers)
-            transport.send(at, parked.about.key, None)
+            transport.send(entry.at, entry.about.key, None)
             place = f"{target.topic}[{target.number}]@{offset}"
-            print(f"{where}: {_event(parked)} is published again, as a new event at {place}", flush=True)
+            print(f"{entry.where}: {_event(entry.about)} is published again, as a new event at {place}", flush=True)
 
 
 def drop(
@@ -126,9 +138,9 @@ def drop(
     """Writes a tombstone for each event."""
     _check_chosen(places, everything=everything)
     with _transport(topic, bootstrap_servers, kafka) as transport:
-        for where, at, parked in _chosen(transport, topic, places):
-            transport.send(at, parked.about.key, None)
-            print(f"{where}: {_event(parked)} is dropped", flush=True)
+        for entry in _chosen(transport, topic, places):
+            transport.send(entry.at, entry.about.key, None)
+            print(f"{entry.where}: {_event(entry.about)} is dropped", flush=True)
 
 
 @contextmanager
@@ -166,29 +178,43 @@ def _check_chosen(places: Sequence[str] | None, *, everything: bool) -> None:
         )
 
 
-def _chosen(
-    transport: "Transport", topic: str, places: Sequence[str] | None
-) -> "list[tuple[str, Partition, ParkedEvent]]":
+def _chosen(transport: "Transport", topic: str, places: Sequence[str] | None) -> list[_Entry]:
     """Returns the parked events at `places`, or all of them if there are no places."""
     found = _parked(transport, topic)
     if not places and not found:
         _report_empty(topic)
     absent = [where for where in places or () if where not in found]
     if absent:
-        raise Error(
-            f"nothing is parked at {', '.join(absent)} of {topic}",
-            remedy="`totalorder parked list` shows the parked events",
-        )
-    return [(where, *found[where]) for where in dict.fromkeys(places or found)]
+        raise _not_parked(", ".join(absent), topic)
+    return [found[where] for where in dict.fromkeys(places or found)]
 
 
-def _parked(transport: "Transport", topic: str) -> _Found:
-    """Returns the parked events in log order. A later record replaces an earlier one with the same key."""
+def _not_parked(where: str, topic: str) -> Error:
+    return Error(f"nothing is parked at {where} of {topic}", remedy="`totalorder parked list` shows the parked events")
+
+
+def _with_payloads(transport: "Transport", entries: Iterable[_Entry]) -> "Iterator[tuple[_Entry, ParkedEvent]]":
+    """Reads the events again. Those that are in log order take one pass."""
+    from totalorder.kafka.scan import records_of
+    from totalorder.subscriber.api.dead_letter import ParkedEvent
+
+    last = None
+    for entry in entries:
+        if last is None or last.at != entry.at or last.offset > entry.offset:
+            records = records_of(transport, entry.at, entry.offset)
+        record, last = next((each for each in records if each.offset >= entry.offset), None), entry
+        if record is None or record.offset != entry.offset:  # It was removed meanwhile.
+            raise _not_parked(entry.where, entry.at.topic)
+        yield entry, ParkedEvent.read(record)
+
+
+def _parked(transport: "Transport", topic: str) -> dict[str, _Entry]:
+    """Returns the parked events by PARTITION@OFFSET, in log order. A record replaces an earlier one with its key."""
     from totalorder.kafka.scan import records_of
     from totalorder.kafka.transport import Partition
 
     _require_compacted(transport, topic)
-    found: _Found = {}
+    found: dict[str, _Entry] = {}
     passed_over = 0
     for at in (Partition(topic, number) for number in range(transport.partitions(topic))):
         newest: dict[bytes | None, str] = {}
@@ -202,8 +228,8 @@ def _parked(transport: "Transport", topic: str) -> _Found:
                 continue
             found.pop(newest.pop(record.key, ""), None)
             if parked is not None:
-                newest[record.key] = where = f"{at.number}@{record.offset}"
-                found[where] = (at, parked)
+                entry = _Entry(at, record.offset, parked.about)
+                newest[record.key], found[entry.where] = entry.where, entry
     if passed_over > _MAX_SKIPS_SHOWN or (passed_over and not found):
         _report_foreign(topic, passed_over)
     return found
@@ -248,7 +274,8 @@ def _require_writable(parked: "ParkedEvent") -> None:
     """Raises for the rare records that kafka-python 3.0.12 cannot write."""
     if (parked.key is None and parked.value is None) or any(value is None for _, value in parked.headers):
         raise Error(
-            f"{_event(parked)} has a header without a value, or neither key nor value, which kafka-python cannot write",
+            f"{_event(parked.about)} has a header without a value, or neither key nor value, which kafka-python "
+            "cannot write",
             remedy="Give --client confluent (the extra `fast`)",
         )
 
@@ -275,34 +302,30 @@ def _target(transport: "Transport", parked: "ParkedEvent", to: str | None) -> "P
     # Otherwise anyone who can write to the dead-letter topic could make the operator write to an internal topic.
     if _is_internal(transport, topic):
         raise Error(
-            f"{_event(parked)} stays parked: {_shown(topic)} is an internal topic of a domain",
+            f"{_event(about)} stays parked: {_shown(topic)} is an internal topic of a domain",
             remedy="Give another topic with --to, or drop the event",
         )
     count = transport.partitions(topic)
     if not count:
         raise Error(
-            f"{_event(parked)} stays parked: there is no topic {_shown(topic)}",
+            f"{_event(about)} stays parked: there is no topic {_shown(topic)}",
             remedy="Give an existing topic with --to, or drop the event",
         )
     return Partition(topic, about.partition % count)
 
 
-def _event(parked: "ParkedEvent") -> str:
-    about = parked.about
+def _event(about: "DeadLetterHeader") -> str:
     return _shown(f"{about.topic}#{about.n} ({about.kafka_topic}[{about.partition}]@{about.offset}, g {about.g})")
 
 
-def _text_line(where: str, parked: "ParkedEvent") -> str:
+def _text_line(where: str, about: "DeadLetterHeader") -> str:
     from datetime import UTC, datetime
 
-    about = parked.about
     try:
         when = datetime.fromtimestamp(about.parked_ms / 1000, UTC).isoformat(timespec="seconds")
     except (OverflowError, ValueError, OSError):
         when = f"{about.parked_ms} ms"
-    return (
-        f"{where:>8}  {_event(parked)}  by {_shown(about.id)} {when}, attempt {about.attempts}: {_shown(about.error)}"
-    )
+    return f"{where:>8}  {_event(about)}  by {_shown(about.id)} {when}, attempt {about.attempts}: {_shown(about.error)}"
 
 
 def _json_line(where: str, parked: "ParkedEvent") -> str:

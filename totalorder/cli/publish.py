@@ -27,7 +27,8 @@ from totalorder.user_input import user_path
 if TYPE_CHECKING:
     from kafka import KafkaProducer
 
-_UNANSWERED_LIMIT = 10_000
+_UNANSWERED_LIMIT, _UNANSWERED_BYTES = 10_000, 32 << 20
+"""kafka-python's producer has no limit of its own."""
 _ANSWER_TIMEOUT_S = 60
 _MAX_LINE_BYTES = 16 << 20
 
@@ -152,17 +153,23 @@ def _publish(
     headers: list[tuple[str, bytes]],
 ) -> int:
     """Sends all records in order, waits for every acknowledgement, and returns their number."""
-    unanswered: deque[Any] = deque()
-    count = 0
+    unanswered: deque[tuple[Any, int]] = deque()
+    count = unanswered_bytes = 0
+    header_bytes = sum(len(name) + len(value) for name, value in headers)
     try:
         for key, value in records:
-            unanswered.append(producer.send(topic, value=value, key=key, headers=headers))
-            while unanswered and (unanswered[0].is_done or len(unanswered) > _UNANSWERED_LIMIT):
-                unanswered.popleft().get(timeout=_ANSWER_TIMEOUT_S)
-                count += 1
+            size = len(key or b"") + len(value) + header_bytes
+            unanswered.append((producer.send(topic, value=value, key=key, headers=headers), size))
+            unanswered_bytes += size
+            while unanswered and (
+                unanswered[0][0].is_done or len(unanswered) > _UNANSWERED_LIMIT or unanswered_bytes > _UNANSWERED_BYTES
+            ):
+                future, size = unanswered.popleft()
+                future.get(timeout=_ANSWER_TIMEOUT_S)
+                count, unanswered_bytes = count + 1, unanswered_bytes - size
     finally:
         # Wait even after an error or Ctrl-C: these records are already in flight, and the count must be accurate.
-        for future in unanswered:
+        for future, _ in unanswered:
             future.get(timeout=_ANSWER_TIMEOUT_S)
             count += 1
     return count

@@ -2,6 +2,7 @@
 
 import json
 import random
+import weakref
 from collections.abc import Callable
 
 import pytest
@@ -221,3 +222,36 @@ def test_a_topic_that_only_has_an_internal_name_is_published_to(kafka: SimKafka,
     park(kafka, 0, kafka_topic="db.public.positions")
     assert run("replay", PARKING, "--all")[0] == 0
     assert len(kafka.ever(Partition("db.public.positions", 0))) == 1
+
+
+@pytest.mark.parametrize("words", [("list", PARKING), ("replay", PARKING, "--all"), ("drop", PARKING, "--all")])
+def test_large_parked_events_are_not_all_in_memory_at_once(kafka, run, monkeypatch, words):
+    alive, most, read = weakref.WeakSet(), [], ParkedEvent.read
+
+    def counted(record):
+        alive.add(parked := read(record))
+        most.append(len(alive))
+        return parked
+
+    for offset in range(30):
+        park(kafka, offset)
+    monkeypatch.setattr(ParkedEvent, "read", counted)
+    code, out, _ = run(*words)
+    assert (code, len(out.splitlines())) == (0, 30)
+    assert max(most) <= 3
+
+
+def test_replay_stops_at_an_event_that_was_dropped_meanwhile(kafka, run, monkeypatch):
+    at, send = Partition(PARKING, 1), SimTransport.send
+
+    def drop_the_second(transport, *arguments, **more):
+        kafka.append(at, key=kafka.ever(at)[0].key, value=None)
+        kafka.compact(at)
+        return send(transport, *arguments, **more)
+
+    park(kafka, 0)
+    park(kafka, 1, at=1)
+    monkeypatch.setattr(SimTransport, "send", drop_the_second)
+    code, _, err = run("replay", PARKING, "--all")
+    assert (code, "nothing is parked at 1@0" in err) == (1, True)
+    assert [record.key for record in kafka.ever(Partition("orders", 1))] == [b"k0"]

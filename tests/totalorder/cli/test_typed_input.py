@@ -11,6 +11,7 @@ import pytest
 from totalorder.cli.app import build_app
 from totalorder.cli.jobs import sql
 from totalorder.cli.options import kafka_settings, place_of
+from totalorder.cli.publish import _publish
 from totalorder.cli.read import _token_of
 from totalorder.errors import Error, SettingsError
 
@@ -154,3 +155,15 @@ def test_an_option_that_a_federation_overrides_gets_a_warning(command, option, t
     with pytest.raises(SettingsError, match="cannot be read"):
         APP([*command, "eu/orders", "--federation", str(tmp_path / "missing"), *option], standalone_mode=False)
     assert f"{option[0]} {option[1]} has no effect with --federation" in capsys.readouterr().err
+
+
+def test_publish_limits_the_bytes_that_kafka_has_not_confirmed():
+    waiting, most = [], []
+
+    def send(_topic, value, **_):
+        waiting.append(len(value))
+        most.append(sum(waiting))
+        return SimpleNamespace(is_done=False, get=lambda timeout: waiting.pop())
+
+    assert _publish(SimpleNamespace(send=send), "orders", [(None, bytes(1 << 20))] * 100, []) == 100
+    assert 8 << 20 < max(most) < 40 << 20
