@@ -6,7 +6,6 @@ staggered fetches, a reply may also begin at an earlier offset. Only its new rec
 """
 
 import math
-import select
 import time
 from collections.abc import Callable, Collection, Iterable
 
@@ -23,7 +22,7 @@ from totalorder.kafka.fetching.link import Link
 from totalorder.kafka.fetching.routes import Route, expected_id, is_transient, needs_check, route_of
 from totalorder.kafka.fetching.session import BY_NAME, Entry, Reply
 from totalorder.kafka.kafka_python.connections import SILENT_S
-from totalorder.kafka.raw.connection import Connector
+from totalorder.kafka.raw.connection import Connector, wait_ready
 from totalorder.kafka.raw.protocol import Address, EpochQuery, read_epochs
 from totalorder.kafka.topic_ids import NamedPartition
 
@@ -360,12 +359,9 @@ class Fetcher:
 
 def wait(fetchers: Iterable[Fetcher], timeout_s: float) -> Collection[int]:
     """Waits until a broker sends something, and returns the file descriptors that are ready. It changes nothing."""
-    poll = select.poll()
     wires = [link.wire for fetcher in fetchers for link in fetcher.connections if link.wire and link.wire.is_in_flight]
-    for wire in wires:
-        poll.register(wire.fileno(), wire.awaits)
     if wires:
-        return dict(poll.poll(max(0.0, timeout_s) * 1000))
+        return wait_ready(wires, timeout_s)
     if timeout_s > 0:
         time.sleep(timeout_s)  # poll() would round up to a millisecond.
     return ()

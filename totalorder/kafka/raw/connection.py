@@ -10,7 +10,7 @@ import socket
 import ssl
 import struct
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from kafka.errors import KafkaTimeoutError
@@ -84,9 +84,9 @@ class BrokerConnection:
         return self._sock.fileno()
 
     @property
-    def awaits(self) -> int:
-        """The event mask for poll()."""
-        return select.POLLIN | select.POLLOUT if self._unsent else select.POLLIN
+    def is_sending(self) -> bool:
+        """Whether a part of the request has yet to be sent."""
+        return bool(self._unsent)
 
     def send_request(self, request: bytes, *, has_tags: bool = True, ends_with_throttle: bool = False) -> None:
         """Starts sending a request. The previous response must have arrived. Raises BrokerUnavailable."""
@@ -160,23 +160,34 @@ class BrokerConnection:
         )
 
 
+def wait_ready(wires: Collection[BrokerConnection], timeout_s: float) -> Collection[int]:
+    """Waits until a connection can be read, or can send more of its request. Returns the ready file descriptors."""
+    if hasattr(select, "poll"):
+        poll = select.poll()
+        for wire in wires:
+            poll.register(wire.fileno(), select.POLLIN | select.POLLOUT if wire.is_sending else select.POLLIN)
+        return dict(poll.poll(max(0.0, timeout_s) * 1000))
+    # eventlet removes poll(). Its select() accepts any file descriptor, but returns only one at a time.
+    ready: set[int] = set()
+    while left := [wire for wire in wires if wire.fileno() not in ready]:
+        sending = [wire for wire in left if wire.is_sending]
+        readable, writable, _ = select.select(left, sending, [], 0 if ready else max(0.0, timeout_s))
+        if not readable and not writable:
+            break
+        ready.update(wire.fileno() for wire in readable + writable)
+    return ready
+
+
 def receive_all(wires: Iterable[BrokerConnection], until_s: float) -> dict[BrokerConnection, bytes | Error]:
     """Collects a response or error from each connection, waiting until the monotonic time `until_s` at most."""
-    poll, open_ = select.poll(), {}
-    for wire in wires:
-        open_[wire.fileno()] = wire
-        poll.register(wire.fileno(), wire.awaits)
+    open_ = {wire.fileno(): wire for wire in wires}
     outcomes: dict[BrokerConnection, bytes | Error] = {}
     while open_:
-        left_ms = max(0.0, until_s - time.monotonic()) * 1000
-        for number, _ in poll.poll(left_ms):
-            outcome = _outcome(open_[number])
-            if outcome is not None:
+        left_s = until_s - time.monotonic()
+        for number in wait_ready(open_.values(), left_s):
+            if (outcome := _outcome(open_[number])) is not None:
                 outcomes[open_.pop(number)] = outcome
-                poll.unregister(number)
-            else:
-                poll.modify(number, open_[number].awaits)
-        if left_ms == 0:
+        if left_s <= 0:
             break
     return outcomes
 
