@@ -52,6 +52,16 @@ def module_and_options(line: str) -> tuple[str, dict[str, str]]:
     return tokens[0].text.rpartition(".")[2], _options(tokens[2:])
 
 
+def module_of(line: str) -> str:
+    """Returns the login module's full class name, which is empty for an empty line."""
+    return next((token.text for token in _tokens(line)), "")
+
+
+def unshaded(name: str) -> str:
+    """Returns a class name without the prefix that Databricks gives its copies of Kafka's and MSK's libraries."""
+    return name.removeprefix("kafkashaded.").removeprefix("shadedmskiam.")
+
+
 def jaas_line(module: str, options: Mapping[str, str]) -> str:
     """Returns the line that Java parses as this module with these options."""
     words = [f'{name}="{value.translate(_QUOTED)}"' for name, value in options.items()]

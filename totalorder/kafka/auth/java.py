@@ -5,11 +5,13 @@ from collections.abc import Mapping
 
 from totalorder.errors import EnvironmentProblem, Error, LimitExceeded, SettingsError
 from totalorder.kafka.auth import logins
-from totalorder.kafka.auth.jaas import jaas_line
+from totalorder.kafka.auth.jaas import jaas_line, module_of, unshaded
 from totalorder.kafka.auth.logins import CALLBACK, CLIENT_HANDLER, ENDPOINT, JAAS, LOGIN_HANDLER
 
 _PLAIN_MODULE = "org.apache.kafka.common.security.plain.PlainLoginModule"
 _SCRAM_MODULE = "org.apache.kafka.common.security.scram.ScramLoginModule"
+_IAM_MODULE = "software.amazon.msk.auth.iam.IAMLoginModule"
+_IAM_HANDLER = "software.amazon.msk.auth.iam.IAMClientCallbackHandler"
 _MSK_JAR = "software.amazon.msk:aws-msk-iam-auth:2.4.0"
 
 
@@ -30,18 +32,35 @@ def java_settings(given: Mapping[str, str]) -> dict[str, str]:
     if login is None:
         return _with_password(settings)
     settings = {name: value for name, value in settings.items() if name not in logins.NOT_FOR_JAVA}
-    settings |= {"sasl.mechanism": logins.OAUTHBEARER, JAAS: jaas_line(logins.OAUTH_MODULE, logins.jaas_options(given))}
-    if isinstance(login, logins.MskLogin):
-        return settings | dict.fromkeys((LOGIN_HANDLER, CLIENT_HANDLER), logins.MSK_HANDLER)
-    if isinstance(login, logins.OidcLogin):
-        return settings | {LOGIN_HANDLER: logins.OIDC_HANDLER}
-    if LOGIN_HANDLER not in settings:
+    settings |= _token_settings(login, settings)
+    settings[JAAS] = jaas_line(settings[JAAS], logins.jaas_options(given))
+    if isinstance(login, logins.CallbackLogin) and LOGIN_HANDLER not in settings:
         raise SettingsError(
             f"Spark's Kafka client cannot call a Python function: kafka.{CALLBACK}",
             remedy=f"Use kafka.{ENDPOINT} instead, or also set kafka.{LOGIN_HANDLER} to a Java class that returns the "
             "same tokens.",
         )
     return settings
+
+
+def _token_settings(login: logins.TokenLogin, settings: Mapping[str, str]) -> dict[str, str]:
+    """Returns the mechanism and the classes of a token login. The value for JAAS is only the module's name.
+
+    A shaded class means Databricks, whose classes have other names and may be of another release. The given ones are
+    then kept with their mechanism, and the missing ones get the same prefixes.
+    """
+    mechanism, classes = logins.OAUTHBEARER, {JAAS: logins.OAUTH_MODULE}
+    if isinstance(login, logins.MskLogin):
+        classes |= dict.fromkeys((LOGIN_HANDLER, CLIENT_HANDLER), logins.MSK_HANDLER)
+    elif isinstance(login, logins.OidcLogin):
+        classes[LOGIN_HANDLER] = logins.OIDC_HANDLER
+    given = {name: module_of(settings.get(name, "")) for name in (JAAS, LOGIN_HANDLER, CLIENT_HANDLER)}
+    if shaded := {name: value for name, value in given.items() if value != unshaded(value)}:
+        if (mechanism := settings["sasl.mechanism"]) == logins.MSK_IAM:
+            classes = {JAAS: _IAM_MODULE, CLIENT_HANDLER: _IAM_HANDLER}
+        for name, value in classes.items():
+            classes[name] = ("kafkashaded." if value.startswith("org.") else "shadedmskiam.") + value
+    return {"sasl.mechanism": mechanism} | classes | shaded
 
 
 def _with_password(settings: dict[str, str]) -> dict[str, str]:

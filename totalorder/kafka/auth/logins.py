@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from totalorder.errors import SettingsError
-from totalorder.kafka.auth.jaas import module_and_options
+from totalorder.kafka.auth.jaas import module_and_options, unshaded
 from totalorder.user_input import expand_locations
 
 OAUTHBEARER, MSK_IAM = "OAUTHBEARER", "AWS_MSK_IAM"
@@ -98,7 +98,7 @@ def token_login(settings: Mapping[str, str]) -> TokenLogin | None:
         if stray := sorted(NAMES.intersection(settings)):
             raise _java_only(stray[0], settings)
         return None
-    options, handler = jaas_options(settings), settings.get(LOGIN_HANDLER, "")
+    options, handler = jaas_options(settings), unshaded(settings.get(LOGIN_HANDLER, ""))
     extensions = tuple(
         (name.removeprefix(_EXTENSION), value) for name, value in options.items() if name.startswith(_EXTENSION)
     )

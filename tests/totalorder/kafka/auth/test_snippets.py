@@ -61,6 +61,11 @@ MSK = """sasl.mechanism = AWS_MSK_IAM
 sasl.jaas.config = software.amazon.msk.auth.iam.IAMLoginModule required awsProfileName="shop";
 sasl.client.callback.handler.class = software.amazon.msk.auth.iam.IAMClientCallbackHandler
 """
+SHADED_MSK_OAUTH = f"""sasl.mechanism=OAUTHBEARER
+sasl.jaas.config=kafkashaded.{logins.OAUTH_MODULE} required;
+{logins.LOGIN_HANDLER}=shadedmskiam.{logins.MSK_HANDLER}
+{logins.CLIENT_HANDLER}=shadedmskiam.{logins.MSK_HANDLER}
+"""
 TOKENS = {
     "java": (JAVA_OIDC, OIDC),
     "librdkafka": (LIBRDKAFKA_OIDC, OIDC),
@@ -110,6 +115,39 @@ def test_a_token_snippet_means_the_same_login_for_every_client(tmp_path, monkeyp
         assert client_settings(kafka, "consumer")["sasl_mechanism"] == "OAUTHBEARER"
         assert consumer_settings("broker.invalid:9092", kafka)["sasl.mechanism"] == "OAUTHBEARER"
     assert asked == [login, login]
+
+
+@pytest.mark.parametrize(
+    ("text", "login"),
+    [
+        (JAVA_OIDC.replace("org.apache.", "kafkashaded.org.apache."), OIDC),
+        (MSK.replace("software.", "shadedmskiam.software."), logins.MskLogin(profile="shop")),
+        (SHADED_MSK_OAUTH, logins.MskLogin()),
+    ],
+    ids=["oidc", "msk", "msk with oauthbearer"],
+)
+def test_the_shaded_login_classes_of_databricks_are_kept(tmp_path, monkeypatch, text, login):
+    asked = []
+    monkeypatch.setattr(tokens, "source_of", lambda found, _: asked.append(found) or SimpleNamespace(token=str))
+    path = written(tmp_path, HEAD + text)
+    given, java = read_properties(path).kafka, of_job(path).kafka
+    for name in ("sasl.mechanism", logins.LOGIN_HANDLER, logins.CLIENT_HANDLER):
+        assert java.get(name) == given.get(name)
+    assert java[logins.JAAS].split()[0] == given[logins.JAAS].split()[0]
+    assert for_java(java) == java
+    assert client_settings(java, "consumer")["sasl_mechanism"] == "OAUTHBEARER"
+    assert consumer_settings("broker.invalid:9092", java)["sasl.mechanism"] == "OAUTHBEARER"
+    assert asked == [login]
+
+
+@pytest.mark.parametrize("left_out", [logins.JAAS, logins.LOGIN_HANDLER, logins.CLIENT_HANDLER])
+@pytest.mark.parametrize("text", [JAVA_OIDC + LIBRDKAFKA_OIDC, MSK], ids=["oidc", "msk"])
+def test_one_shaded_class_makes_the_added_ones_shaded(tmp_path, text, left_out):
+    text = text.replace("org.apache.", "kafkashaded.org.apache.").replace("software.", "shadedmskiam.software.")
+    kept = [line for line in text.splitlines() if not line.startswith((left_out, "sasl.mechanisms"))]
+    java = of_job(written(tmp_path, HEAD + "\n".join(kept))).kafka
+    classes = [java[name] for name in (logins.JAAS, logins.LOGIN_HANDLER, logins.CLIENT_HANDLER) if name in java]
+    assert [name.startswith(("kafkashaded.org.", "shadedmskiam.software.")) for name in classes] == [True, True]
 
 
 @given(st.text(), st.text())
