@@ -6,7 +6,7 @@ It takes the same flags as `totalorder lineage`. spark-submit passes signals to 
 
 import sys
 
-from totalorder.cli.app import main
+from totalorder.cli.app import run
 
 if __name__ == "__main__":
-    main(["lineage", *sys.argv[1:]])
+    run(["lineage", *sys.argv[1:]])

@@ -8,7 +8,7 @@ SPARK_LOCAL_IP is set.
 
 import sys
 
-from totalorder.cli.app import main
+from totalorder.cli.app import run
 
 if __name__ == "__main__":
-    main(["sequence", *sys.argv[1:]])
+    run(["sequence", *sys.argv[1:]])

@@ -8,6 +8,6 @@ from totalorder.interrupts import end_at_once
 def main() -> None:
     """Installs the Ctrl-C handler, then imports and runs totalorder.cli.app, which is slow to import."""
     signal.signal(signal.SIGINT, end_at_once)
-    from totalorder.cli.app import main as run
+    from totalorder.cli.app import run
 
     run()

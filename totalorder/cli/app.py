@@ -160,3 +160,12 @@ def main(args: Sequence[str] | None = None) -> None:
         if error.errno not in (errno.ENOSPC, errno.EPIPE):
             raise
         _end_unwritten(error)
+
+
+def run(args: Sequence[str] | None = None) -> None:
+    """Like `main`, but returns on success. Databricks marks a task as failed on any SystemExit, even with code 0."""
+    try:
+        main(args)
+    except SystemExit as end:
+        if end.code:
+            raise

@@ -5,6 +5,7 @@ import importlib.util
 import json
 import os
 import re
+import runpy
 import signal
 import socket
 import subprocess
@@ -209,6 +210,16 @@ def test_sigint_during_imports_exits_silently_with_130(amid: str) -> None:
     command = [sys.executable, "-c", code, "topics", "-b", NOWHERE]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
+
+
+@pytest.mark.parametrize("module", ["totalorder.cli", "totalorder.streaming.job", "totalorder.sinks.job"])
+def test_an_entry_point_returns_on_success_and_exits_on_failure(module, monkeypatch):
+    """Databricks runs a script within its own interpreter, and any SystemExit fails the task."""
+    monkeypatch.setattr(sys, "argv", ["job.py", "--help"])
+    runpy.run_module(module, run_name="__main__")
+    monkeypatch.setattr(sys, "argv", ["job.py", "--no-such-flag"])
+    with pytest.raises(SystemExit, match="2"):
+        runpy.run_module(module, run_name="__main__")
 
 
 def test_every_way_into_the_command_is_that_one() -> None:
