@@ -128,6 +128,8 @@ class Processes:
     def start(self, name: str, role: str, **spec: object) -> Process:
         """Starts the worker module in `role`, with its own session and log file, and sends it `spec`."""
         log = self.folder / f"{name}.log"
+        # Under spark-submit, these variables would make a job join this program's JVM instead of starting its own.
+        inherited = {key: value for key, value in os.environ.items() if not key.startswith("PYSPARK_GATEWAY_")}
         with log.open("ab") as output:
             popen = subprocess.Popen(
                 [sys.executable, "-m", self._worker, role],
@@ -135,7 +137,7 @@ class Processes:
                 stdout=subprocess.PIPE,
                 stderr=output,
                 # This way, a killed process's temporary files are removed with the directory.
-                env={**os.environ, "TMPDIR": str(self.folder), "SPARK_LOCAL_DIRS": str(self.folder)},
+                env={**inherited, "TMPDIR": str(self.folder), "SPARK_LOCAL_DIRS": str(self.folder)},
                 start_new_session=True,
             )
         self._note(f"+{popen.pid}")

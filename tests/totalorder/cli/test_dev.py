@@ -1,6 +1,9 @@
 """`totalorder dev` and `LocalDomain`. tests/integration/test_readme.py runs the command from start to Ctrl-C."""
 
+import os
 import socket
+import subprocess
+import sys
 from unittest.mock import MagicMock
 from urllib.request import urlopen
 
@@ -12,6 +15,8 @@ from waiting import is_alive
 import totalorder as to
 from totalorder.cli.app import main
 from totalorder.demo.processes import Processes
+from totalorder.jars import spark_home
+from totalorder.java import find_java
 
 
 @pytest.fixture
@@ -80,6 +85,48 @@ def test_exit_stops_a_jvm_that_outlives_its_job(monkeypatch, tmp_path):
     with to.LocalDomain(["orders"]) as local:
         jvm = int((local.log_dir / "sequence.log").read_text().split()[-1])
     assert not is_alive(jvm)
+
+
+def test_a_child_process_does_not_inherit_the_jvm_of_spark_submit(monkeypatch, tmp_path):
+    (tmp_path / "shows.py").write_text("import os, sys; print(*os.environ, file=sys.stderr)")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    for name in ("PYSPARK_GATEWAY_PORT", "PYSPARK_GATEWAY_SECRET"):
+        monkeypatch.setenv(name, "1")
+    with Processes("shows") as processes:
+        child = processes.start("child", "any")
+        assert child.wait(60)
+        child.disconnect()
+        assert "PYTHONPATH" in child.log_text()
+        assert "PYSPARK_GATEWAY" not in child.log_text()
+
+
+SUBMITTED = """
+from kafka import KafkaProducer
+from pyspark.sql import SparkSession
+import totalorder as to
+
+spark = SparkSession.builder.getOrCreate()
+with to.LocalDomain(["orders"], lineage=True) as local:
+    producer = KafkaProducer(bootstrap_servers=local.bootstrap_servers)
+    producer.send("orders", b"first").get(60)
+    producer.close()
+    with to.Reader(["orders"], domain=local.domain, bootstrap_servers=local.bootstrap_servers) as reader:
+        value = next(iter(reader)).value
+print("found", value, spark.range(3).count())
+"""
+
+
+@pytest.mark.long
+@pytest.mark.broker
+@pytest.mark.spark
+@pytest.mark.timeout(900)
+def test_a_local_domain_runs_inside_a_submitted_program(tmp_path):
+    (tmp_path / "program.py").write_text(SUBMITTED)
+    found = {"JAVA_HOME": find_java().path, "SPARK_HOME": spark_home(), "PYSPARK_PYTHON": sys.executable}
+    command = [spark_home() / "bin/spark-submit", "--master", "local[1]", "--conf", "spark.ui.enabled=false"]
+    environment = os.environ | found | {"SPARK_LOCAL_IP": "127.0.0.1"}
+    done = subprocess.run([*command, "program.py"], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert "found b'first' 3" in done.stdout, done.stdout[-4000:]
 
 
 @pytest.mark.long
