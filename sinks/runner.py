@@ -42,6 +42,7 @@ from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.spark.process_io import configure_logging, end_process, listen
 from totalorder.streaming.spark.session import StartStopped, is_hosted, is_local, prepare
 from totalorder.streaming.spark.stall_detector import StallDetector
+from totalorder.streaming.spark.supplied import isolated
 from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
 from totalorder.streaming.spark.worker_errors import error_from, explained, is_no_room, is_refused_for_now, log_trace
 from totalorder.wait_notice import while_long
@@ -87,7 +88,8 @@ class Lineage:
     Args:
         settings: The job's settings.
         until_caught_up: Whether to stop after processing the records that Kafka has at the start.
-        spark: An existing session, which must support Delta (`sinks.session`). It is left running.
+        spark: A running session that supports Delta (`sinks.session`). The job copies its settings into a session of
+            its own, and leaves it unchanged and running.
         on_abandoned: Called if the job stalls for too long and a thread is stuck in a call to Spark.
     """
 
@@ -169,7 +171,7 @@ class Lineage:
         facts = self._retried(lambda: topics.facts((own.cuts, own.stamps, own.grants, own.receipts)))
         source.check_present(settings.domain, facts)
         with contextlib.suppress(Stopped, StartStopped):
-            spark = self._given_spark or self._session(fd, facts)
+            spark = self._session(fd, facts)
             self._restart = lambda: self._run(spark, topics, facts)
             self._restart()
             if settings.audit:
@@ -214,7 +216,7 @@ class Lineage:
 
     def _session(self, inherited_fd: int | None, facts: Mapping[str, TopicFacts]) -> SparkSession:
         is_soon_over = self._until_caught_up and self._is_small(facts)
-        spark = _session(self.settings, QUICK if is_soon_over else {}, inherited_fd, self._stopping)
+        spark = _session(self.settings, QUICK if is_soon_over else {}, inherited_fd, self._stopping, self._given_spark)
         self._ends.callback(end_session, spark)
         return spark
 
@@ -409,8 +411,7 @@ class Lineage:
 
 
 def _evidence(spark: SparkSession, settings: LineageSettings) -> Evidence:
-    own = spark.newSession()  # for the audits' views and settings
-    own.conf.set(_ADAPTIVE, settings.spark.get(_ADAPTIVE, "true"))
+    own = isolated(spark, {_ADAPTIVE: settings.spark.get(_ADAPTIVE, "true")})  # for the audits' views and settings
     return Evidence(settings.root, lambda: own)
 
 
@@ -428,13 +429,16 @@ def _session(
     conf: Mapping[str, str] = {},
     inherited_fd: int | None = None,
     stopping: threading.Event | None = None,
+    beside: SparkSession | None = None,
 ) -> SparkSession:
-    structlog.get_logger().info("starting spark", master="set by the platform" if is_hosted() else settings.master)
+    if beside is None:
+        structlog.get_logger().info("starting spark", master="set by the platform" if is_hosted() else settings.master)
     return start_delta_session(
         f"totalorder lineage {settings.domain}",
         SPARK | dict(conf) | settings.spark,
         root=settings.root,
         master=settings.master,
+        beside=beside,
         inherited_fd=inherited_fd,
         stopping=stopping,
     )

@@ -44,6 +44,7 @@ def start_delta_session(
     *,
     root: str = "none",
     master: str = "local[2]",
+    beside: SparkSession | None = None,
     inherited_fd: int | None = None,
     stopping: threading.Event | None = None,
 ) -> SparkSession:
@@ -58,7 +59,7 @@ def start_delta_session(
     conf = {"spark.app.name": app_name} | delta_conf() | dict(spark)
     # A session uses only these sequencer settings. The topic pattern is a required placeholder.
     settings = make_settings(topic_pattern="none", checkpoint_dir=root, master=master, spark=conf)
-    return start_session(settings, inherited_fd=inherited_fd, stopping=stopping)
+    return start_session(settings, beside=beside, inherited_fd=inherited_fd, stopping=stopping)
 
 
 def end_session(spark: SparkSession) -> None:

@@ -15,6 +15,7 @@ import structlog
 from py4j.protocol import Py4JError
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
+from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.config import Settings
 from totalorder.control_keys import read_signatures
@@ -73,8 +74,9 @@ class Sequencer:
 
     Args:
         settings: The job's settings.
-        spark: An existing session to use, which is left running afterwards. It needs the Kafka connector. By default,
-            the job uses the session that the platform supplies, or else starts and stops its own.
+        spark: A running session that has the Kafka connector. The job copies its settings into a session of its own,
+            and leaves it unchanged and running. The default is the session that the platform supplies. Without one, the
+            job starts and stops Spark itself.
         on_abandoned: Called with the error if the job has failed and one of its threads is stuck in a call to Spark. A
             process that only runs the job should exit at that point.
 
@@ -95,7 +97,7 @@ class Sequencer:
         self.processed = Processed()
         self.on_batch: list[Callable[[BatchProgress], None]] = []
         self._given_spark = spark
-        self._spark = spark
+        self._spark: SparkSession | None = None
         self._log = structlog.get_logger().bind(domain=settings.domain)
         self._stopping = threading.Event()
         self._done = threading.Event()
@@ -184,6 +186,11 @@ class Sequencer:
         return self._runner.is_ready and not self._stopping.is_set()
 
     @property
+    def query(self) -> StreamingQuery | None:
+        """The current streaming query, if there is one. The `streams` of a supplied session do not list it."""
+        return self._runner.query
+
+    @property
     def broker_is_away(self) -> bool:
         """Whether the last request to Kafka went unanswered. The job retries for a limited time."""
         return self._broker.is_unreachable
@@ -206,10 +213,10 @@ class Sequencer:
         consumer_settings(settings.bootstrap_servers, settings.kafka)
         self._signatures = read_signatures(settings.control_key_file, settings.domain)
         self._snapshots = Snapshots(settings, self._log, keys=self._signatures.prints if self._signatures else ())
-        if self._spark is None:
+        if self._given_spark is None:
             prepare(settings.master, settings.spark, checkpoint_dir=settings.checkpoint_dir)
         else:
-            check_session(self._spark)
+            check_session(self._given_spark)
         if settings.checkpoint_is_local:
             self._lock = CheckpointLock(Path(settings.checkpoint_dir), _FORMER_DRIVER_S)
         else:
@@ -246,7 +253,9 @@ class Sequencer:
         if self._spark is None:
             fd = self._lock.fd if self._lock else None
             with self._within("Spark start-up"):
-                self._spark = start_session(self.settings, inherited_fd=fd, stopping=self._stopping)
+                self._spark = start_session(
+                    self.settings, beside=self._given_spark, inherited_fd=fd, stopping=self._stopping
+                )
         return self._spark
 
     def _start_query(self) -> None:
@@ -436,7 +445,7 @@ class Sequencer:
             self._guard.close()
 
     def _stop_spark(self) -> None:
-        if self._given_spark is None and self._spark is not None:
+        if self._spark is not None:
             stop_session(self._spark)
             self._spark = None
 

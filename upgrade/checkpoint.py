@@ -26,6 +26,7 @@ from totalorder.streaming.checkpoint.files import FileStore, HadoopStore, LocalS
 from totalorder.streaming.query.shard_keys import shard_keys
 from totalorder.streaming.recover import recover
 from totalorder.streaming.spark.session import apply, query_conf
+from totalorder.streaming.spark.supplied import isolated
 from totalorder.subscriber.fetch.topic_names import topic_of
 from totalorder.upgrade import formats
 from totalorder.upgrade.conversion import FinalState
@@ -125,7 +126,7 @@ class Checkpoint:
         """Returns the values in Spark's state store after a batch, by grouping key."""
         query = f"{self._where}/{QUERY}"
         settle(self._store, query)
-        spark = self._spark().newSession()
+        spark = isolated(self._spark())
         apply(spark, query_conf(settings))
         spark.streams.resetTerminated()  # The first use of `streams` starts the coordinator that state stores need.
         reader = spark.read.format("statestore").option("stateVarName", "part").option("batchId", batch)

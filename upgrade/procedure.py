@@ -27,6 +27,7 @@ from totalorder.streaming.checkpoint.directory import CheckpointLock
 from totalorder.streaming.checkpoint.domain_record import UPGRADING
 from totalorder.streaming.driver.own_topics import own_topics
 from totalorder.streaming.recover import SETTLE_S
+from totalorder.streaming.spark.supplied import isolated
 from totalorder.streaming.spark.worker_errors import explained
 from totalorder.upgrade import formats
 from totalorder.upgrade.checkpoint import Checkpoint
@@ -98,7 +99,7 @@ def upgrade(
 
         @cache
         def session() -> SparkSession:
-            return spark or stack.enter_context(_session(settings, tables))
+            return isolated(spark) if spark else stack.enter_context(_session(settings, tables))
 
         checkpoint = Checkpoint(settings.checkpoint_dir, session)
         is_old = checkpoint.version() in (formats.RECORD_VERSION, UPGRADING)

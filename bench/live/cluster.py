@@ -114,9 +114,9 @@ class Cluster:
     @contextmanager
     def sequencing(self, settings: Settings) -> Iterator[StreamingQuery]:
         """Runs the sequencer job and yields its query."""
-        with Sequencer(settings, spark=self.spark):
-            (query,) = self.spark.streams.active
-            yield query
+        with Sequencer(settings, spark=self.spark) as sequencer:
+            assert sequencer.query is not None
+            yield sequencer.query
 
     @contextmanager
     def copying(self, settings: Settings, *, tuned: bool, partitions: int = 1) -> Iterator[StreamingQuery]:

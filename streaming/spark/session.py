@@ -88,17 +88,21 @@ class StartStopped(Error):
 
 
 def start_session(
-    settings: Settings, *, inherited_fd: int | None = None, stopping: threading.Event | None = None
+    settings: Settings,
+    *,
+    beside: SparkSession | None = None,
+    inherited_fd: int | None = None,
+    stopping: threading.Event | None = None,
 ) -> SparkSession:
-    """Returns the session that the platform supplies, or starts one, in spark-submit's JVM or else in a new JVM.
+    """Starts a session: beside the given one or the platform's, in spark-submit's JVM, or else in a new JVM.
 
     A new JVM runs in its own process session, so that Ctrl-C and signals to the process group reach only Python, which
     then stops it gracefully. The JVM also exits when this process does, because its standard input closes. It inherits
     `inherited_fd`, the checkpoint lock. Raises StartStopped if `stopping` is set while it starts.
     """
     region = aws_region(settings.bootstrap_servers, settings.kafka)
-    if (spark := supplied.find()) is not None:
-        supplied.borrow(spark, {_PROGRESS: str(KEPT_PROGRESS)} | dict(settings.spark))
+    if (running := beside or supplied.find()) is not None:
+        spark = supplied.isolated(running, {_PROGRESS: str(KEPT_PROGRESS)} | dict(settings.spark))
     elif is_submitted():
         spark = _joined(settings)
     else:
@@ -403,9 +407,9 @@ def is_submitted() -> bool:
 def stop_session(spark: SparkSession, timeout_s: float = _JAVA_END_S) -> None:
     """Stops Spark, and waits for the JVM to exit if this process started it. It is killed after `timeout_s`.
 
-    A supplied session keeps running.
+    The context of a supplied session keeps running.
     """
-    if supplied.give_back(spark):
+    if isinstance(spark, supplied.Isolated):
         return
     gateway: Any = SparkContext._gateway
     process = getattr(gateway, "proc", None)

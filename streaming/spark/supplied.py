@@ -1,19 +1,28 @@
-"""Borrows a session that was running before the job started, as in a notebook or on Databricks."""
+"""Runs a job beside a session that was running before it started, as in a notebook or on Databricks."""
 
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
 from weakref import WeakSet
 
 from pyspark import SparkContext
-from pyspark.sql import SparkSession
+from pyspark.errors import AnalysisException
+from pyspark.sql import DataFrame, SparkSession
 
 from totalorder.spark_versions import connect_refused
 
 OWN: WeakSet[SparkContext] = WeakSet()
 """The contexts that totalorder has started."""
-_FORMER: dict[str, str | None] = {}
-"""The values that the session's settings had before any job changed them."""
-_BORROWED: list[SparkSession] = []
+
+
+class Isolated(SparkSession):
+    """A session that never becomes the active one, which the user's code would then get from `SparkSession.active`."""
+
+    def createDataFrame(self, data: Any, *args: Any, **more: Any) -> DataFrame:  # noqa: N802
+        """Converts an Arrow table. SparkSession's own method would first activate the session, for all threads."""
+        frame: DataFrame = super(SparkSession, self).createDataFrame(data, *args, **more)
+        return frame
 
 
 def find() -> SparkSession | None:
@@ -27,38 +36,23 @@ def find() -> SparkSession | None:
     return SparkSession.builder.getOrCreate()
 
 
-def borrow(spark: SparkSession, conf: Mapping[str, str]) -> None:
-    """Applies those of the settings that a running session accepts, until `give_back`."""
-    _BORROWED.append(spark)
+def isolated(spark: SparkSession, conf: Mapping[str, str] = {}) -> SparkSession:
+    """Returns a new session of the same context, whose views, queries and settings do not affect `spark`.
+
+    It has the current settings of `spark`, such as storage credentials and catalogs, and those of `conf` that a running
+    session accepts.
+    """
+    own = Isolated(spark.sparkContext, spark.newSession()._jsparkSession)
+    for key, value in spark.conf.getAll.items() - own.conf.getAll.items():
+        with suppress(AnalysisException):  # A builder also stores the context's settings, where they have no effect.
+            own.conf.set(key, value)
     # Delta registers its settings only when it is first used.
-    keys = [key for key in conf if key.startswith("spark.databricks.delta.") or spark.conf.isModifiable(key)]
-    apply(spark, {key: conf[key] for key in keys if not key.startswith("spark.sql.catalog.")})
-
-
-def apply(spark: SparkSession, conf: Mapping[str, str]) -> None:
-    """Changes a session's settings, and remembers the former values if it is borrowed."""
-    for key, value in conf.items():
-        if spark in _BORROWED:
-            _FORMER.setdefault(key, spark.conf.get(key, None))
-        spark.conf.set(key, value)
-
-
-def isolated(spark: SparkSession) -> SparkSession:
-    """Returns a session with the same settings, whose views and further settings do not affect the user's."""
-    own = spark.newSession()
-    apply(own, dict(spark.conf.getAll.items() - own.conf.getAll.items()))
+    keys = [key for key in conf if key.startswith("spark.databricks.delta.") or own.conf.isModifiable(key)]
+    apply(own, {key: conf[key] for key in keys if not key.startswith("spark.sql.catalog.")})
     return own
 
 
-def give_back(spark: SparkSession) -> bool:
-    """Returns whether the session was borrowed. The last job to give it back restores its settings."""
-    if spark not in _BORROWED:
-        return False
-    _BORROWED.remove(spark)
-    while _FORMER and not _BORROWED:
-        key, value = _FORMER.popitem()
-        if value is None:
-            spark.conf.unset(key)
-        else:
-            spark.conf.set(key, value)
-    return True
+def apply(spark: SparkSession, conf: Mapping[str, str]) -> None:
+    """Changes a session's settings."""
+    for key, value in conf.items():
+        spark.conf.set(key, value)

@@ -44,7 +44,7 @@ def test_one_shard_is_one_task_and_more_are_a_shuffle(
     settings = settings_for(unique_name("stages"), broker.bootstrap_servers, tmp_path, topics=(topic,), shards=shards)
     producer: KafkaProducer
     with Sequencer(settings, spark=spark) as sequencer, kafka_clients.producer(broker.bootstrap_servers) as producer:
-        (query,) = spark.streams.active
+        query = sequencer.query
         for partition in (0, 1):
             producer.send(topic, value=b"v", partition=partition)
         producer.flush()

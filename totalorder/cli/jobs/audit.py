@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from totalorder.cli.jobs.tables import Config, Spark, Tables, failures_exit_2, lazy_session, located, opened
+from totalorder.cli.jobs.tables import Config, Spark, Tables, failures_exit_2, lazy_session, located
 from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, pairs
 from totalorder.errors import SettingsError
 from totalorder.text import few
@@ -222,8 +222,6 @@ def time_of(flag: str, text: str) -> datetime:
 
 def _audit_sites(path: str, spark: Mapping[str, str], most_rows: int, *, as_json: bool) -> int:
     """Runs the audits across sites, and returns the exit code."""
-    from pyspark.sql import SparkSession
-
     from totalorder.sinks.audit.auditor import check_root, violated
     from totalorder.sites import audit
     from totalorder.sites.federation import Federation
@@ -235,8 +233,8 @@ def _audit_sites(path: str, spark: Mapping[str, str], most_rows: int, *, as_json
     with notice_if_slow("Reading the seals …"):
         absences = audit.read_absences(federation)
     # The session needs the file system libraries if any root is a URI.
-    with opened(max(roots.values(), key=lambda root: "://" in root), spark, []):
-        session = SparkSession.active()
+    with lazy_session(max(roots.values(), key=lambda root: "://" in root), spark) as (_, started):
+        session = started()
         tables = {site: audit.open_tables(session, root) for site, root in roots.items()}
         auditor = audit.FederationAuditor(session, federation.ranks, tables, absences)
         screen, results = _Lines() if as_json else _Board([one.title for one in audit.AUDITS]), []

@@ -100,9 +100,8 @@ def lazy_session(tables: str, spark: Mapping[str, str]) -> Iterator[tuple[str, C
             with notice_if_slow("Spark is starting …"):
                 own = session.start_delta_session("totalorder audit", SQL_CONF | _JAVA | dict(spark), root=tables)
             ends.callback(session.end_session, own)
-            if supplied.find() is not None:
-                return supplied.isolated(own)
-            own.sparkContext.setLogLevel("OFF")
+            if supplied.find() is None:
+                own.sparkContext.setLogLevel("OFF")
             return own
 
         with spark_errors(f"the tables under {tables}"):
