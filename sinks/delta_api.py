@@ -10,6 +10,7 @@ from py4j.java_gateway import JavaPackage
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.types import StructType
 
 from totalorder.errors import EnvironmentProblem
 from totalorder.sinks.schema import Table
@@ -63,10 +64,26 @@ def file_count(spark: SparkSession, path: str) -> int:
     return int(_at(spark, path).detail().head().getAs("numFiles"))
 
 
+def version(spark: SparkSession, path: str) -> int:
+    """Returns the table's current version, at the cost of a Spark job."""
+    return int(_at(spark, path).history(1).head().getAs("version"))
+
+
+def schema(spark: SparkSession, path: str) -> StructType:
+    """Returns the table's columns."""
+    return DataFrame(_at(spark, path).toDF(), spark).schema
+
+
+def details(spark: SparkSession, path: str) -> tuple[dict[str, str], bool]:
+    """Returns the table's properties, and whether it has data files."""
+    row = DataFrame(_at(spark, path).detail(), spark).collect()[0]
+    return row["properties"], bool(row["numFiles"])
+
+
 def set_properties(spark: SparkSession, path: str, wanted: Mapping[str, str]) -> None:
     """Sets table properties, unless they have these values. A change makes every concurrent commit fail."""
-    found = _at(spark, path).detail().head().getAs("properties")
-    if any(not found.contains(key) or found.apply(key) != value for key, value in wanted.items()):
+    found, _ = details(spark, path)
+    if not wanted.items() <= found.items():
         pairs = ", ".join(f"'{key}' = '{value}'" for key, value in wanted.items())
         spark.sql(f"ALTER TABLE {in_sql(path)} SET TBLPROPERTIES ({pairs})")
 

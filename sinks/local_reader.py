@@ -2,8 +2,8 @@
 
 import glob
 import os
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import duckdb
 import pyarrow as pa
@@ -58,11 +58,22 @@ def _file_bytes(table: DeltaTable) -> int:
     return pc.sum(pa.table(table.get_add_actions(flatten=True)).column("size_bytes")).as_py() or 0
 
 
-def last_transaction(root: str, name: str, app_id: str) -> tuple[int, bool] | None:
-    """Returns a writer's last transaction number or 0, and whether the table has files. None leaves it to Spark."""
-    table = _table(root, name)
+class TableState(NamedTuple):
+    """What a writer needs to know about a table. `number` is its last transaction number, or 0."""
+
+    version: int
+    number: int
+    properties: Mapping[str, str]
+    has_files: bool
+
+
+def state(root: str, name: str, app_id: str) -> TableState | None:
+    """Returns a table's state for the writer `app_id`. None leaves it to Spark."""
+    if (table := _table(root, name)) is None:
+        return None
     try:
-        return None if table is None else (table.transaction_version(app_id) or 0, bool(table.file_uris()))
+        number = table.transaction_version(app_id) or 0
+        return TableState(table.version(), number, table.metadata().configuration, bool(table.file_uris()))
     except _UNREADABLE:
         return None
 

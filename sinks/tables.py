@@ -24,14 +24,17 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import RUN_UPGRADE, SettingsError, StateError
-from totalorder.sinks import chunking, delta_api, local_reader, resume
+from totalorder.sinks import chunking, delta_api, delta_log, local_reader, resume
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.delta_api import DELTA_ERRORS, in_sql
+from totalorder.sinks.delta_log import LOG
 from totalorder.sinks.groups import Interval
+from totalorder.sinks.local_reader import TableState
 from totalorder.sinks.schema import DOMAIN_PROPERTY, RETENTION, TABLES, VERSION, VERSION_PROPERTY, Table, check_version
 from totalorder.sinks.writer import CHANGE, Marks
 from totalorder.streaming.checkpoint.commit_lock import commit_lock
 from totalorder.streaming.checkpoint.files import HadoopStore
+from totalorder.streaming.spark.supplied import isolated
 
 APP_ID = "totalorder-lineage"
 _ROWS_PER_FILE = 100_000
@@ -46,7 +49,6 @@ _MADE_MEANWHILE = "DELTA_PROTOCOL_CHANGED"
 """The error that Delta gives the loser when two jobs write a table's first commit."""
 _NO_TABLE = ("DELTA_CREATE_TABLE_WITH_NON_EMPTY_LOCATION", "DELTA_MISSING_DELTA_TABLE", "DELTA_TABLE_NOT_FOUND")
 """The errors for a location with files but no table. It also looks like that just before its first commit."""
-_LOG = "_delta_log"
 _ATTEMPTS = 3
 
 
@@ -72,6 +74,8 @@ class LineageTables:
         """Whether a commit is waiting for another process, such as a compaction."""
         self._numbers: dict[str, int] = {}
         """The job's last transaction number in each table, or 0."""
+        self._versions: dict[str, int] = {}
+        """Each table's version when the job opened it or last appended to it."""
         self._empty: set[str] = set()
         """Tables that were empty when they were opened, and still are. Any other writer would fence this job."""
 
@@ -84,10 +88,10 @@ class LineageTables:
         for name, table in TABLES.items():
             self._go_on()
             if delta_api.is_table(self._spark, self.path(name)):
-                self._numbers[name] = self._last_number(name, table)
+                self._open(name, table)
             else:
                 self._create(name, table)
-                self._numbers[name] = 0
+                self._numbers[name] = self._versions[name] = 0
                 self._empty.add(name)
 
     def _go_on(self) -> None:
@@ -111,14 +115,22 @@ class LineageTables:
         finally:
             self.is_waiting = False
 
-    def _last_number(self, name: str, table: Table) -> int:
-        snapshot = self._snapshot(name)
-        self._require_own(name, table, snapshot.metadata())
-        self._add_columns(name, table, list(snapshot.metadata().schema().fieldNames()))
-        number, has_files = local_reader.last_transaction(self._root, name, APP_ID) or _last_transaction(snapshot)
-        if not has_files:
+    def _open(self, name: str, table: Table) -> None:
+        state = local_reader.state(self._root, name, APP_ID) or self._state(name)
+        self._add_columns(name, table, self._require_own(name, table, state.properties))
+        self._numbers[name], self._versions[name] = state.number, state.version
+        if not state.has_files:
             self._empty.add(name)
-        return number
+
+    def _state(self, name: str) -> TableState:
+        """Reads the number before the rest, so that anything stale implies a stale number, which fences this job."""
+        version = delta_api.version(self._spark, self.path(name))
+        number = delta_log.last_number(self._files, name, version, APP_ID)
+        return TableState(version, number, *delta_api.details(self._spark, self.path(name)))
+
+    def _properties(self, name: str) -> Mapping[str, str]:
+        state = local_reader.state(self._root, name, APP_ID)
+        return state.properties if state else delta_api.details(self._spark, self.path(name))[0]
 
     def _add_columns(self, name: str, table: Table, found: list[str]) -> None:
         """Adds the columns that an earlier release lacked. The version rises first, so it is never too low."""
@@ -128,17 +140,16 @@ class LineageTables:
                 self._spark.sql(f"{alter} SET TBLPROPERTIES ('{VERSION_PROPERTY}' = '{VERSION}')")
                 self._spark.sql(f"{alter} ADD COLUMN {column.name} {column.type} COMMENT '{comment}'")
 
-    def _require_own(self, name: str, table: Table, metadata: Any) -> None:
-        properties, fields = metadata.configuration(), metadata.schema().fields()
-        domain = str(properties.apply(DOMAIN_PROPERTY)) if properties.contains(DOMAIN_PROPERTY) else "(none)"
+    def _require_own(self, name: str, table: Table, properties: Mapping[str, str]) -> list[str]:
+        """Returns the names of the table's columns. Raises StateError if this job may not write to it."""
+        domain = properties.get(DOMAIN_PROPERTY, "(none)")
         if domain != self._domain:
             raise StateError(
                 f"Table belongs to another domain: {self.path(name)} is for domain {domain}",
                 remedy=f"Give each domain its own root (--tables). This is domain {self._domain}",
             )
-        if properties.contains(VERSION_PROPERTY):
-            check_version(self.path(name), str(properties.apply(VERSION_PROPERTY)))
-        found = {str(field.name()): str(field.dataType().catalogString()) for field in fields}
+        check_version(self.path(name), properties.get(VERSION_PROPERTY))
+        found = {field.name: field.dataType.simpleString() for field in delta_api.schema(self._spark, self.path(name))}
         wanted = {column.name: column.type.lower() for column in table.columns if column not in table.to_add(found)}
         if list(found.items()) != list(wanted.items()):
             differing = sorted(dict(found.items() ^ wanted.items()))
@@ -147,6 +158,7 @@ class LineageTables:
                 f"{', '.join(differing) or 'the order of its columns'}",
                 remedy=RUN_UPGRADE,
             )
+        return list(found)
 
     def _create(self, name: str, table: Table) -> None:
         path = self.path(name)
@@ -160,17 +172,17 @@ class LineageTables:
             if _MADE_MEANWHILE not in str(error) and _CONFLICT not in str(error):
                 raise
             raise self._fenced(name) from None
-        self._require_own(name, table, self._snapshot(name).metadata())  # another job may have created it first
+        self._require_own(name, table, self._properties(name))  # another job may have created it first
 
     def _occupied(self, name: str) -> SettingsError | StateError:
         path = self.path(name)
-        if _LOG not in self._files.names(name):
+        if LOG not in self._files.names(name):
             return SettingsError(
                 f"Cannot create a table: {path} has other files", remedy="Set --tables to a new or empty directory"
             )
         return StateError(
             f"Tables are in use: another lineage job writes to {path}, or was killed while creating that table",
-            remedy=f"Run only one lineage job per domain. If no other one runs and {path}/{_LOG} has no commit, delete "
+            remedy=f"Run only one lineage job per domain. If no other one runs and {path}/{LOG} has no commit, delete "
             "that directory",
         )
 
@@ -261,7 +273,6 @@ class LineageTables:
 
     def commit(self, name: str, rows: DataFrame) -> None:
         """Like `append`, for rows that the executors compute."""
-        before = self._version(name)
         number, mark = self._numbers[name] + 1, f"{APP_ID} {self._driver} {self._numbers[name] + 1}"
         writer = rows.write.format("delta").mode("append").option("userMetadata", mark)
         writer = writer.option("txnAppId", APP_ID).option("txnVersion", number)
@@ -271,10 +282,7 @@ class LineageTables:
             if _CONFLICT not in str(error):
                 raise
             raise self._fenced(name) from None
-        after = self._version(name)
-        if not any(mark in commit for commit in self._commits(name, before, after)):
-            raise self._fenced(name)
-        self._numbers[name] = number
+        self._versions[name], self._numbers[name] = self._version_with(name, mark), number
         self._empty.discard(name)
 
     def _write(self, name: str, commit: Callable[[], None]) -> None:
@@ -290,7 +298,7 @@ class LineageTables:
             except DELTA_ERRORS as error:
                 if _ALTERED not in str(error) or attempt == _ATTEMPTS - 1:
                     raise
-            self._require_own(name, TABLES[name], self._snapshot(name).metadata())
+            self._require_own(name, TABLES[name], self._properties(name))
 
     def _frame_of(self, rows: pa.Table) -> DataFrame:
         files = -(-len(rows) // _ROWS_PER_FILE)
@@ -303,20 +311,16 @@ class LineageTables:
             remedy="Run only one lineage job per domain. Stop the other job before restarting this one",
         )
 
-    def _version(self, name: str) -> int:
-        return int(self._snapshot(name).version())
-
-    def _snapshot(self, name: str) -> Any:
-        """Returns the table's current snapshot. Its version is free to read, but rows and transactions cost a job."""
-        jvm: Any = self._spark._jvm
-        log = jvm.org.apache.spark.sql.delta.DeltaLog.forTable(self._spark._jsparkSession, self.path(name))
-        none = jvm.scala.Option.empty()
-        return log.update(False, none, none)
-
-    def _commits(self, name: str, after: int, through: int) -> Iterator[str]:
-        """Yields the log entries after version `after` up to `through`, newest first, named as in Delta's protocol."""
-        for version in range(through, after, -1):
-            yield self._files.read(f"{name}/{_LOG}/{version:020d}.json") or ""
+    def _version_with(self, name: str, mark: str) -> int:
+        """Returns the version that this job has just committed. Raises StateError if Delta skipped the append."""
+        known = self._versions[name]
+        if mark in (delta_log.commit(self._files, name, known + 1) or ""):
+            return known + 1
+        newest = delta_api.version(self._spark, self.path(name))  # There was another commit, such as a compaction.
+        for version, text in delta_log.commits(self._files, name, after=known, through=newest):
+            if mark in text:
+                return version
+        raise self._fenced(name)
 
     def merge_groups(self, intervals: Mapping[Interval, int | None]) -> None:
         """Inserts new intervals into `sequencing_groups`, and sets the end of existing ones."""
@@ -347,8 +351,8 @@ class LineageTables:
     def delete(self, name: str, condition: str) -> int:
         """Deletes rows for retention, and returns their number."""
         path = self.path(name)
-        session = self._spark.newSession()  # The commit's marker is a setting of the session.
-        session.conf.set("spark.databricks.delta.commitInfo.userMetadata", RETENTION)
+        # The commit's marker is a setting of the session.
+        session = isolated(self._spark, {"spark.databricks.delta.commitInfo.userMetadata": RETENTION})
         for _ in range(_ATTEMPTS):
             try:
                 with self.turn():
@@ -360,12 +364,6 @@ class LineageTables:
             f"Cannot delete old rows: other commits to {path} keep conflicting with the deletion",
             remedy="Run the command again while the lineage job is stopped. The tables are consistent",
         )
-
-
-def _last_transaction(snapshot: Any) -> tuple[int, bool]:
-    """Like `local_reader.last_transaction`, at the cost of a Spark job."""
-    numbers = snapshot.transactions()
-    return int(numbers.apply(APP_ID)) if numbers.contains(APP_ID) else 0, bool(snapshot.numOfFiles())
 
 
 def compact(spark: SparkSession, root: str, retention_days: float) -> Iterator[tuple[str, int, int]]:

@@ -113,13 +113,17 @@ class HadoopStore:
         target = self._at(name)
         # Another process may finish its rename between the first two attempts.
         paths = (target,) if self._context is None else (target, self._beside(name, "new"), target)
-        return next((text for path in paths if (text := self._read(path)) is not None), None)
+        return next((data.decode() for path in paths if (data := self._read(path)) is not None), None)
 
-    def _read(self, path: Any) -> str | None:
+    def read_bytes(self, name: str) -> bytes | None:
+        """Returns a file that another program has written, or None if it does not exist."""
+        return self._read(self._at(name))
+
+    def _read(self, path: Any) -> bytes | None:
         try:
             stream = self._files.open(path)
             try:
-                return bytes(self._read_all(stream)).decode()
+                return bytes(self._read_all(stream))
             finally:
                 stream.close()
         except Py4JJavaError as error:

@@ -499,6 +499,44 @@ def test_one_of_two_drivers_without_a_lock_stops(spark: SparkSession, tmp_path: 
         LineageTables(spark, str(tmp_path / "tables"), "another").open()  # created just after its check
 
 
+def test_the_jobs_use_no_private_class_of_delta() -> None:
+    """Databricks has only the public ones, in io.delta."""
+    files = Path(source.__file__).parent.rglob("*.py")
+    assert [file.name for file in files if "jvm.org.apache.spark.sql.delta" in file.read_text()] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("policy", ["classic", "v2"])
+def test_fencing_continues_after_the_jobs_commits_have_expired(spark, tmp_path, policy):
+    """The transaction number is then only in a checkpoint of the Delta log. Only Spark reads a URI."""
+    memory, root = MemoryTables(), f"file://{tmp_path}"
+    run_once(busy_world(), memory)
+    rows, table = memory.rows("deliveries"), f"delta.`{root}/deliveries`"
+    idle, stale, new = (LineageTables(spark, root, "d") for _ in range(3))
+    idle.open()
+    idle.append("deliveries", rows.slice(0, 1))
+    for change in (f"'delta.checkpointPolicy' = '{policy}'", "'delta.checkpointInterval' = '1'", "'a' = 'b'"):
+        spark.sql(f"alter table {table} set tblproperties ({change})")
+
+    def expire() -> None:
+        *older, _ = sorted((tmp_path / "deliveries/_delta_log").glob("?" * 20 + ".json"))
+        for file in older:
+            file.unlink()
+
+    expire()
+    stale.open()
+    idle.append("deliveries", rows.slice(1, 1))
+    with pytest.raises(StateError, match="another lineage job"):
+        stale.append("deliveries", rows.slice(2, 1))
+    spark.sql(f"alter table {table} set tblproperties ('a' = 'c')")
+    expire()
+    new.open()
+    new.append("deliveries", rows.slice(2, 1))
+    with pytest.raises(StateError, match="another lineage job"):
+        idle.append("deliveries", rows.slice(3, 1))
+    assert new.frame("deliveries").count() == 3
+
+
 @pytest.mark.parametrize(
     ("found", "error", "message"),
     [("notes", SettingsError, "has other files"), ("_delta_log", StateError, "another lineage job writes to")],
@@ -804,8 +842,13 @@ def test_the_lineage_of_a_real_job_and_a_real_subscriber(
 ) -> None:
     topics, domain, servers = [new_topic("a"), new_topic("b")], unique_name("whole"), broker.bootstrap_servers
     job = settings_for(domain, servers, tmp_path / "state", topics=",".join(topics))
+    active = SparkSession.active()
+    spark = SparkSession(spark.sparkContext, spark.newSession()._jsparkSession, {"spark.executor.memory": "3g"})
+    spark.conf.set("spark.sql.session.timeZone", "Asia/Tokyo")
+    spark.conf.set("fs.example.key", "a credential")
+    users = spark.conf.getAll
     with (
-        Sequencer(job, spark=spark),
+        Sequencer(job, spark=spark) as sequencer,
         to.Subscriber(topics, id="r", domain=domain, bootstrap_servers=servers, start_timeout_s=120) as subscriber,
         kafka_clients.producer(servers) as producer,
     ):
@@ -818,10 +861,16 @@ def test_the_lineage_of_a_real_job_and_a_real_subscriber(
             assert event is not None
             subscriber.ack(event)
             delivered.append((event.kafka_topic, event.partition, event.offset, event.n, event.g))
+        assert spark.conf.getAll == users, "the jobs leave the user's session as it is"
+        assert sequencer.query._jsq.sparkSession().conf().get("fs.example.key") == "a credential"
     settings = LineageSettings(tables=str(tmp_path / "tables"), domain=domain, bootstrap_servers=servers, audit=True)
     with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
         lineage.wait()
         lineage.check_audits()
+        for own in (lineage._tables.frame("events").sparkSession, lineage.audit._evidence.spark()):
+            assert own.conf.get("fs.example.key") == "a credential"
+    assert spark.conf.getAll == users
+    assert SparkSession.active() is active
     assert {result.verdict for result in lineage.audit.outcome.results} == {"holds"}
     assert lineage.audit.proven_g >= delivered[-1][-1]
     place = itemgetter("kafka_topic", "partition", "offset", "n", "g")
