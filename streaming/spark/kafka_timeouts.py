@@ -21,4 +21,6 @@ def java_timeouts(request_timeout_s: float) -> dict[str, str]:
         "kafka.request.timeout.ms": timeout_ms,
         "kafka.metadata.max.age.ms": str(_METADATA_AGE_MS),
         "kafka.reconnect.backoff.ms": str(_RECONNECT_BACKOFF_MS),
+        # Before Kafka 4.0, a client whose brokers all have new addresses does not return to the bootstrap servers.
+        "kafka.metadata.recovery.strategy": "rebootstrap",
     }
