@@ -87,6 +87,34 @@ def test_a_pattern_exports_new_topics_from_their_first_events_whether_running_or
     assert shop.verify(**pattern) == Verdict(equal=111)
 
 
+def join(shop, stem, events, before_stamps=lambda: None):
+    """Create a topic with events, and wait for their stamps."""
+    shop.create(topic := f"{shop.domain}-{stem}")
+    shop.sequencer.stamping.clear()
+    for number in range(events):
+        shop.send(topic, f"{stem} {number}".encode())
+    shop.sequencer.add(topic)
+    before_stamps()
+    shop.sequencer.stamping.set()
+    shop.order(events, topics=[topic])
+
+
+@pytest.mark.parametrize(("live", "resets"), [(True, False), pytest.param(False, True, marks=pytest.mark.long)])
+def test_a_pattern_export_is_verified_from_its_first_record_if_only_new_topics_follow_its_backlog(shop, live, resets):
+    pattern = {"pattern": f"{shop.domain}-.*"}
+    shop.order(len(shop.publish(4)))
+    if resets:
+        shop.run(resets=True, **pattern)
+    with shop.exporting(live=live, **pattern) as running:
+        running.wait_for(4)
+        join(shop, "refunds", 3, lambda: running.wait_for(7 if live else 4))
+        running.wait_for(7)
+    join(shop, "returns", 2)
+    shop.export(2, live=live, **pattern)
+    assert values(shop.exported()) == values(shop.order(9, topics=None, **pattern))
+    assert shop.verify(**pattern) == Verdict(equal=9)
+
+
 @pytest.mark.long
 def test_a_wider_pattern_applies_from_the_restart(shop):
     shop.publish(4)
@@ -95,6 +123,18 @@ def test_a_wider_pattern_applies_from_the_restart(shop):
         shop.publish(4)
         running.wait_for(4)
     assert shop.verify(pattern=f"{shop.domain}-.*") == Verdict(equal=4, earlier=2)
+
+
+@pytest.mark.long
+def test_a_topic_that_joins_right_after_a_change_of_pattern_is_verified(shop):
+    pattern = {"pattern": f"{shop.domain}-.*"}
+    shop.order(len(shop.publish(4)))
+    shop.export(2, pattern=shop.orders)
+    with shop.exporting(**pattern) as running:
+        join(shop, "refunds", 3, lambda: running.wait_for(3))
+    join(shop, "returns", 2)
+    shop.export(2, **pattern)
+    assert shop.verify(**pattern) == Verdict(equal=5, earlier=2)
 
 
 @pytest.mark.long

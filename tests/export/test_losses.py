@@ -287,3 +287,16 @@ def test_verify_finds_the_events_that_the_first_release_missed_when_a_topic_join
     new = {"pattern": f"{shop.domain}-.*", "to": f"{shop.domain}.new"}
     shop.export(3, advice(error, "--to")[-1], **new)
     assert shop.verify(**new) == Verdict(equal=3)
+
+
+def test_verify_starts_after_the_records_that_release_0_4_counted_before_a_topic_joined(shop):
+    for topic in (shop.orders, shop.payments, shop.payments, shop.orders, shop.orders):
+        shop.send(topic)
+    order = shop.order(5)
+    state = write(shop, order[:4], order[3])
+    state["export"] |= {"since": 3, "origin": str(order[0].position)}
+    save(shop, state)
+    assert shop.verify(pattern=f"{shop.domain}-.*") == Verdict(equal=1, earlier=3)
+    save(shop, state | {"position": str(order[4].position)})
+    with pytest.raises(Contradiction, match="is missing"):
+        shop.verify(pattern=f"{shop.domain}-.*")

@@ -24,9 +24,9 @@ from totalorder.subscriber.positions.store import Holder, Storable
 class _ExportPositions(KafkaPositions):
     """The position store in an ordered topic's transactions. It lets no start position cause a repeat."""
 
-    def __init__(self, topic: OrderedTopic) -> None:
+    def __init__(self, topic: OrderedTopic, scope: int | None) -> None:
         self._use(topic, adopt=False)
-        self._topic = topic
+        self._topic, self._scope = topic, scope
         self.start: Any = SAVED
         """The `start` of the next Subscriber."""
         self.is_forced = False
@@ -42,6 +42,8 @@ class _ExportPositions(KafkaPositions):
         self.start = confirmed_of(position) if unconfirmed else position
 
     def _taken_over(self) -> None:
+        if self.start != SAVED and (state := self._topic.state).scope is None and state.since == state.sequence:
+            state.scope = self._scope  # it applies from the start, not only from the grant
         if self.start == SAVED or self.is_forced or self._row is None:
             return
         if self._row["position"] != self._expected:
@@ -96,8 +98,8 @@ class EventFeed:
         self, settings: ExportSettings, topic: OrderedTopic, start: Any, selection: Selection | None, *, resets: bool
     ) -> None:
         self._settings, self._topic, self._start, self._resets = settings, topic, start or SAVED, resets
-        self._selection, self._store = selection, _ExportPositions(topic)
-        self._scope = scope_of(frozenset(settings.topics), settings.pattern)
+        self._scope = scope_of(frozenset(settings.topics), settings.pattern) if settings.federation is None else None
+        self._selection, self._store = selection, _ExportPositions(topic, self._scope)
         self._writing: tuple[Batch, int] | None = None
         """The batch that is being written, and the sequence number before it."""
         self._mismatch = ""
@@ -132,7 +134,7 @@ class EventFeed:
                 store.start, self._writing = SAVED, None
                 if self.stands_by and not stood_by:
                     raise Restart("the start is saved")
-                if settings.federation is None and (state := self._topic.state).scope != self._scope:
+                if (state := self._topic.state).scope != self._scope:
                     state.scope, state.scope_g = self._scope, self._subscriber.granted_g
                 try:
                     yield self._subscriber
@@ -203,6 +205,8 @@ class EventFeed:
 
     def _changed(self, change: Changed) -> None:
         state, saved = self._topic.state, (self._topic.saved or {}).get("position")
+        if self._scope is not None and state.origin and change.g <= confirmed_of(parse_position(state.origin)).g:
+            return  # It is noted already, and live delivery may have exported later events since.
         if self._settings.pattern is None or change.g <= state.scope_g:  # a topic that joins a pattern is no change
             state.note_change(str(confirmed_of(parse_position(saved)).at(change.g)) if saved and change.g else None)
 

@@ -22,7 +22,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.subscriber import Event, Lost, Position, Reader
 from totalorder.subscriber.event import place
-from totalorder.subscriber.live_position import LiveMismatch, confirmed_of
+from totalorder.subscriber.live_position import LiveMismatch, compare, confirmed_of
 
 _POLL_EVENTS, _POLL_S = 2_000, 0.5
 _LATER = "Run the export until it has written new events, and verify again"
@@ -126,6 +126,7 @@ class _Comparison:
         self._topic_id = cache(lambda site, topic: sources[site].topic_id(topic) if site in sources else "")
         self._trimmed: dict[int, Record | None] = {}
         """The first record, if any, of each partition whose start retention has deleted."""
+        self._last_earlier: Record | None = None
 
     def run(self, partitions: list[Iterator[Record]], ranges: list[range]) -> Verdict:
         """Compares the partitions' records, merged by their sequence numbers, with the events."""
@@ -141,12 +142,20 @@ class _Comparison:
         after = self._verdict.earlier = oldest if hides_joins else state.since
         merged = self._numbered(heapq.merge(*streams, key=_sequence), after)
         head = next(merged)
-        merged, origin = chain([head], merged), state.origin if after == state.since and not head[1] else None
+        merged, origin = chain([head], merged), self._origin() if after == state.since and not head[1] else None
         try:
             self._compare_from(merged, origin)
         except _TooOld:  # The topic has outlived the stamps of its first records.
             self._compare_from_earliest(merged)
         return self._verdict
+
+    def _origin(self) -> str | None:
+        """Release 0.4.0 could move `since` past the first events of a topic that joined a pattern, but not `origin`."""
+        origin, record = self._state.origin, self._last_earlier
+        if origin is None or record is None or self._state.ahead or self._settings.pattern is None:
+            return origin
+        position = _text(record, records.POSITION)
+        return position if compare(parse_any_position(origin), parse_any_position(position)) == -1 else origin
 
     def unseen(self) -> Iterator[str]:
         """See Verdict. Call it after `run`."""
@@ -186,6 +195,8 @@ class _Comparison:
                     raise _difference(copies[0], f"{len(copies)} partitions have its number, {sequence}")
                 yield copies[0], self._gap(after, sequence - 1)
                 after = sequence
+            else:
+                self._last_earlier = next(group)
         yield None, self._gap(after, self._state.sequence)
 
     def _gap(self, after: int, through: int) -> int:
