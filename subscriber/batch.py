@@ -275,6 +275,16 @@ def columns_of(batch: EventBatch[Any]) -> list[EventColumns]:
     return batch._columns
 
 
+def bytes_of(events: EventBatch[Any] | Event) -> int:
+    """Return about how many bytes the keys, values and headers of a batch or an event have."""
+    if isinstance(events, Event):
+        headers = sum(len(name) + len(value or b"") for name, value in events.headers) if events.headers else 0
+        return len(events.key or b"") + len(events.value or b"") + headers
+    if parts := events._columns:
+        return sum(part.records.payload for part in parts)
+    return sum(bytes_of(event) for event in events if isinstance(event, Event))
+
+
 def stamped_texts(origin: Position, g: Ints) -> list[str]:
     """Return the text of the Position at each g."""
     start = str(origin.at(0))[:-1]

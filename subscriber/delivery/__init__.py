@@ -31,7 +31,7 @@ smaller g and have all been delivered. So either e's row is known, or that parti
 paused. Once the row is known it joins the line: its entries are satisfied or, when ordering by frontiers, any stamps
 partition that is incomplete up to e has no buffered row either. A newly seen event partition waits until all stamps are
 known up to the batch of its first offset, which is e's batch or an earlier one. Rows buffered elsewhere have a larger g
-than e, so any partition paused for them has already reached that batch.
+than e, so any partition paused for them has already reached that batch. For the limit in bytes, see `budget`.
 
 A Kafka topic may be deleted and recreated with a new id. Pending events of the deleted topic are lost; if there are
 none, nothing happens. Once stamps are complete up to the g at which a topic was retired (`Retired`), its unstamped

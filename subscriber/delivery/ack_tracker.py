@@ -8,10 +8,9 @@ from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.position import Progress
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.events import Events
-from totalorder.subscriber.delivery.pattern_scope import PatternScope, granted
 from totalorder.subscriber.delivery.rows import BySource, Rows, counts, groups
 from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
+from totalorder.subscriber.delivery.topic_set_change import PatternScope, TopicSetChange, granted
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 MAX_UNACKNOWLEDGED = 1_000_000

@@ -51,6 +51,8 @@ class EventPartition:
     ready_batch: int = 0
     """If not 0, the first offset to read is certain only once all stamps up to this batch are known."""
     paused: bool = False
+    deferred: bool = False
+    """Whether reading waits for this partition's number of events, and for the bytes of all partitions (`Budget`)."""
     closed: bool = False
     """Whether the partition will get no more stamps."""
     held: Ints = field(default_factory=lambda: _NONE_HELD)
@@ -98,6 +100,15 @@ class EventPartition:
             self.held = self.held[:, wanted]
             self.records.append(RecordBlock.joined(self.records.take(len(wanted))).only(wanted))
 
+    def rewind(self, count: int) -> None:
+        """Keep the first `count` buffered events, and forget all that has arrived or was reported after them."""
+        self.received_to = end = self.held.item(0, count)
+        self.lost = [(begin, min(until, end)) for begin, until in self.lost if begin < end]
+        self.compacted_to = min(self.compacted_to, end)
+        kept, self.held = self.records.take(count), self.held[:, :count].copy()
+        self.records = RecordQueue()
+        self.records.append(RecordBlock.joined(kept))
+
     def release(self, count: int) -> list[RecordBlock]:
         """Remove the first `count` buffered events and return their records."""
         assert count <= self.records.count, (
@@ -110,6 +121,7 @@ class EventPartition:
         """Check expensive invariants (sequencer/wire/invariants.py)."""
         name, offsets = source_name(self.source), self.held[0]
         assert self.held.shape == (2, self.records.count), f"{name} has different numbers of events and records"
+        assert self.records.memory == sum(block.memory for block in self.records.blocks), f"{name} miscounts its bytes"
         assert (offsets[1:] > offsets[:-1]).all(), f"the buffered offsets of {name} do not increase"
         assert not len(offsets) or offsets[-1] < self.received_to, f"{name} buffers an offset that has not arrived"
         assert len(offsets) < max_buffered or self.paused, f"{name} buffers {len(offsets)} events but is not paused"

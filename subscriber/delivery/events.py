@@ -10,13 +10,8 @@ from totalorder.errors import Contradiction
 from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-from totalorder.subscriber.delivery.effects import (
-    Effect,
-    PauseEvents,
-    ReadEvents,
-    ResumeEvents,
-    StopEvents,
-)
+from totalorder.subscriber.delivery.budget import Budget
+from totalorder.subscriber.delivery.effects import Effect, ReadEvents, StopEvents
 from totalorder.subscriber.delivery.event_partition import (
     GONE,
     Bools,
@@ -30,6 +25,7 @@ from totalorder.subscriber.delivery.event_partition import (
     source_name,
     statuses,
 )
+from totalorder.subscriber.delivery.order import Order
 from totalorder.subscriber.delivery.partition import StampsPartition
 from totalorder.subscriber.delivery.pending import PendingOffsets
 from totalorder.subscriber.delivery.rows import BySource, Rows, among, groups
@@ -71,7 +67,7 @@ class Events:
         max_buffered: int,
     ) -> None:
         self._sets, self._effects, self._stamps, self._contradicts = sets, effects, stamps, contradicts
-        self._max_buffered = max_buffered
+        self._budget = Budget(effects, max_buffered)
         self.sources: list[Source] = []
         """The partitions by number. Numbers are stable for the life of the machine."""
         self.pending_offsets: list[PendingOffsets] = []
@@ -128,7 +124,8 @@ class Events:
             state.lost, state.compacted_to = [], 0
             self._unstamped.pop(source, None)
             state.release(state.records.count)
-            self._resume(state)
+            self._budget.resume(state)
+            state.deferred = False
         self._effects.append(ReadEvents(source=source, offset=offset))
         return state
 
@@ -161,10 +158,11 @@ class Events:
         self._unstamped.pop(source, None)
         self._effects.append(StopEvents(source=source))
 
-    def _resume(self, state: EventPartition) -> None:
-        if state.paused and state.records.count <= self._max_buffered // 2:
-            state.paused = False
-            self._effects.append(ResumeEvents(source=state.source))
+    def regulate(self, order: Order) -> None:
+        """Call Budget.regulate."""
+        self._budget.regulate(self.read.values(), order)
+        for source in [source for source, offset in self._unstamped.items() if offset >= self.read[source].received_to]:
+            del self._unstamped[source]  # it was discarded
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -190,9 +188,7 @@ class Events:
         if len(records):
             state.hold(held, records)
             self.check_first(state)
-            if state.records.count >= self._max_buffered and not state.paused:
-                state.paused = True
-                self._effects.append(PauseEvents(source=source))
+            self._budget.added(state, records)
         return True
 
     def _wants_all(self, held: Ints, state: EventPartition) -> bool:
@@ -272,7 +268,7 @@ class Events:
                 part.frontier[state.source], GONE if state.pending_offsets.next is None else state.pending_offsets.next
             )
             state.keep((offsets > offsets[0]) & ((topics != topics[0]) | (offsets >= end)))
-            self._resume(state)
+            self._budget.resume(state)
 
     def _passed_first(self, state: EventPartition) -> StampsPartition | None:
         """Return the stamps partition that is complete beyond the first buffered event without having stamped it."""
@@ -346,9 +342,10 @@ class Events:
 
     def statuses(self, rows: Rows) -> npt.NDArray[np.int8]:
         """Return the status of each row. Rows must be in g order and next in their partitions."""
-        return statuses(rows, self._state)
+        return statuses(rows, self.state)
 
-    def _state(self, number: int) -> EventPartition:
+    def state(self, number: int) -> EventPartition:
+        """Return a partition that is being read."""
         return self.read[self.sources[number]]
 
     def release(self, rows: Rows, here: Bools) -> tuple[RecordBlock, list[EventPartition]]:
@@ -356,11 +353,11 @@ class Events:
 
         Returns the records of those, and the affected partitions, which the caller passes to `go_on`.
         """
-        released = release(rows, here, self._state)
+        released = release(rows, here, self.state)
         stamped = rows.topic[here]
         if len(wrong := np.flatnonzero(released.topics != stamped)):
             topic, _, _, number, offset = rows.table[:5, here][:, wrong[0]].tolist()
-            raise self._mistaken(self._state(number), offset, topic, self._sets.names[released.topics[wrong[0]]])
+            raise self._mistaken(self.state(number), offset, topic, self._sets.names[released.topics[wrong[0]]])
         if (altered := altered_value(rows, here, released.records, self.sources)) is not None:
             raise self._contradicts(altered)
         return released.records, [state for state, _ in released.counts]
@@ -369,7 +366,7 @@ class Events:
         """Check, resume or stop partitions after some of their events were delivered."""
         for state in states:
             self.check_first(state)
-            self._resume(state)
+            self._budget.resume(state)
             self._stop_closed(state)
 
     def found_after(self, number: int, offset: int) -> int:
@@ -384,7 +381,7 @@ class Events:
             state.delivered_to = max(state.delivered_to, next_offsets.get(source, 0))
             state.closed |= self._retiring.get(source.kafka_topic, g + 1) <= g
             state.keep(self._wanted(state.held, state))
-            self._resume(state)
+            self._budget.resume(state)
             self._stop_closed(state)
 
     def retire(self, topic: KafkaTopic, g: int) -> None:
@@ -401,7 +398,7 @@ class Events:
         for state in [state for source, state in self.read.items() if source.kafka_topic in over]:
             state.closed = True
             state.keep(state.pending_offsets.has(state.held[0]))
-            self._resume(state)
+            self._budget.resume(state)
             self._stop_closed(state)
 
     def _stop_closed(self, state: EventPartition) -> None:
@@ -418,7 +415,7 @@ class Events:
             self._skipped[source].append((begin, end))
             if (state := self.read.get(source)) is not None:
                 state.keep((state.held[0] < begin) | (state.held[0] >= end))
-                self._resume(state)
+                self._budget.resume(state)
                 self.check_first(state)
         return True
 
@@ -436,7 +433,7 @@ class Events:
             assert state is None or state.pending_offsets is pending_offsets, f"{name} has two tables of pending events"
         for source, state in self.read.items():
             name = source_name(source)
-            state.check_whole(self._max_buffered)
+            state.check_whole(self._budget.max_buffered)
             assert self._wanted(state.held, state).all(), f"{name} buffers an event that no set needs"
             first = state.pending_offsets.next
             assert first is None or first >= state.delivered_to, f"{name} has a pending event before its deliveries"

@@ -16,6 +16,7 @@ from totalorder.sequencer.wire.invariants import due
 from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 from totalorder.subscriber.delivery.ack_tracker import AckTracker
+from totalorder.subscriber.delivery.budget import pieces
 from totalorder.subscriber.delivery.effects import (
     DeliverCompacted,
     Deliveries,
@@ -31,11 +32,10 @@ from totalorder.subscriber.delivery.effects import (
 from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, MissingEvent, place, runs
 from totalorder.subscriber.delivery.events import EventBlock, Events, ranges
 from totalorder.subscriber.delivery.order import Found, Line, Order, Pool
-from totalorder.subscriber.delivery.pattern_scope import if_all_match, is_open, patterns_of
 from totalorder.subscriber.delivery.rows import Rows, groups
 from totalorder.subscriber.delivery.stamp_gap import DeliveryProgress, Hole, StampsAfterGap, skip_gap
 from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
+from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, if_all_match, is_open, patterns_of
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 from totalorder.subscriber.delivery.waits import Wait, waits
 
@@ -59,7 +59,7 @@ class DeliveryMachine:
 
     `nonce` identifies the responses to this process. `position` is where to resume; without it, the machine starts at
     this process's first grant. A previous process may have delivered events up to g `delivered_through`. A partition is
-    paused when it buffers `max_buffered` events or `max_waiting` stamps.
+    paused when it buffers `max_buffered` events or `max_waiting` stamps, and `Budget` limits the bytes of all events.
 
     `pattern_of` returns the pattern with which this process requested a generation, or else its current one, or None
     for listed topics. `skips_unordered` allows a pattern to miss the first events of a topic with m = 2. `after_gap`
@@ -648,7 +648,8 @@ class DeliveryMachine:
         while self._acked.unskipped < self._limits["max_waiting"]:
             if (taken := self._order.take(through, self._events)) is None:
                 return
-            self._deliver(*taken)
+            for piece in pieces(*taken, self._events.state):
+                self._deliver(*piece)
         self._is_throttled = True
 
     def _deliver(self, rows: Rows, found: Found) -> None:
@@ -783,6 +784,8 @@ class DeliveryMachine:
         assert self._clock.keys() == self._sets.topics.keys(), "the delivery clock does not match the active set"
 
     def _flush(self) -> list[Effect]:
+        if not self._over:
+            self._events.regulate(self._order)
         if not self._dropped and due():
             self._check_whole()
         done = [effect for effect in self._effects if self._hole is None or not isinstance(effect, Reads)]

@@ -66,6 +66,10 @@ class Order(Protocol):
         """Activate another set, with this clock."""
         ...
 
+    def g_at(self, index: int) -> int:
+        """Return the g of the row with this index, or of the last one that could be taken, or 0 if there is none."""
+        ...
+
     @property
     def first_g(self) -> int | None:
         """The smallest g of all known rows."""
@@ -132,6 +136,14 @@ class Line:
     def add(self, partition: int, rows: Rows) -> None:
         """See Order."""
         self._unplaced.setdefault(partition, deque()).append(rows)
+
+    def g_at(self, index: int) -> int:
+        """See Order."""
+        for rows in self._placed:
+            if index < len(rows):
+                return rows.g.item(index)
+            index -= len(rows)
+        return self._placed[-1].g.item(-1) if self._placed else self.first_g or 0
 
     def admit(self, topic: int, clock: int) -> None:
         """Add a topic to the active set."""
@@ -251,6 +263,10 @@ class Pool:
     def add(self, partition: int, rows: Rows) -> None:  # noqa: ARG002
         """See Order."""
         self._rows = _merged([self._rows, rows])
+
+    def g_at(self, index: int) -> int:
+        """See Order."""
+        return self._rows.g.item(min(index, len(self._rows) - 1)) if len(self._rows) else 0
 
     def settle(self, complete_g: int, last: int, *, by_entries: bool) -> Rows | None:
         """Do nothing: `take` works out which rows are deliverable."""

@@ -53,6 +53,11 @@ class PendingOffsets:
         last = self._delivered + end - 1 - first
         return last < self._end and self._table.item(0, last) == end - 1
 
+    def is_due(self, offset: int, g: int) -> bool:
+        """Return whether an event at or after this offset is pending with at most this g."""
+        at = self._delivered + int(self._table[0, self._delivered : self._end].searchsorted(offset))
+        return at < self._end and self._table.item(2, at) <= g
+
     def topic_of(self, offset: int) -> int:
         """Return the topic id of a pending offset."""
         pending = self.pending

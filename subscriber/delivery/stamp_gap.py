@@ -9,8 +9,15 @@ from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import PassedOver
 from totalorder.subscriber.delivery.events import ranges
-from totalorder.subscriber.delivery.pattern_scope import PatternScope, granted, is_open, patterns_of
-from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, before_split, needed_partitions
+from totalorder.subscriber.delivery.topic_set_change import (
+    PatternScope,
+    TopicSetChange,
+    before_split,
+    granted,
+    is_open,
+    needed_partitions,
+    patterns_of,
+)
 
 
 class Hole(NamedTuple):

@@ -15,9 +15,13 @@ from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch, StampRows
 from totalorder.subscriber.delivery.effects import Effect, PauseStamps, ReadStamps, ResumeStamps, StopStamps
 from totalorder.subscriber.delivery.partition import BatchMark, StampsPartition
-from totalorder.subscriber.delivery.pattern_scope import PatternScope
 from totalorder.subscriber.delivery.rows import Rows, among, counts, groups
-from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, before_split, needed_partitions
+from totalorder.subscriber.delivery.topic_set_change import (
+    PatternScope,
+    TopicSetChange,
+    before_split,
+    needed_partitions,
+)
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 Ints = npt.NDArray[np.int64]

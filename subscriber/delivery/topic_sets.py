@@ -14,8 +14,13 @@ from totalorder.sequencer.wire.control import Link
 from totalorder.sequencer.wire.names import is_split
 from totalorder.sequencer.wire.position import Progress, partitions_of
 from totalorder.sequencer.wire.stamps import StampedBatch
-from totalorder.subscriber.delivery.pattern_scope import PatternScope, is_open
-from totalorder.subscriber.delivery.topic_set_change import TopicSetChange, needed_partitions, switch_of
+from totalorder.subscriber.delivery.topic_set_change import (
+    PatternScope,
+    TopicSetChange,
+    is_open,
+    needed_partitions,
+    switch_of,
+)
 
 Ints = npt.NDArray[np.int64]
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.event import Event, Lost, events_of
@@ -25,7 +26,7 @@ class ReadyQueue:
         self.origin: Position | None = None
         """The origin of the events' positions. None before the first grant, or if the domain has no positions."""
         self._items: deque[Deliveries | DeliverLost] = deque()
-        self._count = 0
+        self._count = self._bytes = 0
         self._at = 0
         """The number of events already taken from the first block."""
         self._events: Iterator[Event] = iter(())
@@ -39,6 +40,11 @@ class ReadyQueue:
         """Add a block or a loss at the end."""
         self._items.append(item)
         self._count += _size(item)
+        self._bytes += _bytes(item)
+
+    def is_full(self, most: int) -> bool:
+        """Return whether to stop reading events, because `most` of them are ready, or enough bytes."""
+        return self._count >= most or self._bytes > budget.BUFFER_BYTES // 4
 
     @property
     def skips_lost(self) -> bool:
@@ -53,7 +59,7 @@ class ReadyQueue:
     def clear(self) -> None:
         """Discard all items."""
         self._items.clear()
-        self._count = self._at = 0
+        self._count = self._bytes = self._at = 0
         self.made, self._events = None, iter(())
 
     @property
@@ -88,9 +94,15 @@ class ReadyQueue:
         return item.sources[item.rows.source.item(self._at)], item.rows.offset.item(self._at)
 
     def block(self, most: int) -> Deliveries | None:
-        """Return up to `most` events of the first block, which stay in the queue, or None if no event comes next."""
+        """Return up to `most` events of the first block, which stay in the queue, or None if no event comes next.
+
+        They end with the event that reaches `BATCH_BYTES`.
+        """
         item = self._items[0] if self._items else None
-        return item.part(self._at, min(len(item), self._at + most)) if isinstance(item, Deliveries) else None
+        return item.part(self._at, self._end(item, most)) if isinstance(item, Deliveries) else None
+
+    def _end(self, item: Deliveries, most: int) -> int:
+        return self._at + item.records[self._at : self._at + most].count_reaching(budget.BATCH_BYTES)
 
     def max_g(self, most: int) -> int:
         """Return the greatest g among the first `most` deliverable items, or 0 if there are none."""
@@ -114,20 +126,20 @@ class ReadyQueue:
         self._count -= 1
         self.made = following = next(self._events, None)
         if following is None:
-            self._items.popleft()
+            self._bytes -= _bytes(self._items.popleft())
             self._at = 0
         else:
             self._at = at + 1
         return event, item, at
 
     def take(self, most: int, through: int, *, events_only: bool) -> Deliveries | DeliverLost | None:
-        """Remove and return one loss, or up to `most` events of the first block, with no g above `through`."""
+        """Remove and return one loss, or events that `block` would return, with no g above `through`."""
         if not self._items:
             return None
         item = self._items[0]
         if isinstance(item, DeliverLost):
             return None if events_only or item.g > through else self.pop()[1]
-        end = min(len(item), self._at + most)
+        end = self._end(item, most)
         beyond = np.flatnonzero(item.rows.g[self._at : end] > through)
         end = self._at + int(beyond[0]) if len(beyond) else end
         return None if end == self._at else self.take_block(end - self._at)
@@ -140,13 +152,17 @@ class ReadyQueue:
         self._count -= len(taken)
         self._at, self.made = end, None
         if end == len(item):
-            self._items.popleft()
+            self._bytes -= _bytes(self._items.popleft())
             self._at = 0
         return taken
 
 
 def _size(item: Deliveries | DeliverLost) -> int:
     return len(item) if isinstance(item, Deliveries) else 1
+
+
+def _bytes(item: Deliveries | DeliverLost) -> int:
+    return len(item.records.data) if isinstance(item, Deliveries) else 0
 
 
 def lag_s(ready: ReadyQueue, machine: DeliveryMachine, hold: Hold | None, now_s: float) -> float:

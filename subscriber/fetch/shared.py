@@ -5,16 +5,14 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import NamedTuple
 
 from totalorder.kafka.block import Fetched, RecordBlock, poll_blocks
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery import budget
 
-KEPT_RECORDS, KEPT_BYTES = 200_000, 48 << 20
-"""The most that is kept across all partitions. It covers the default `max_unconfirmed` with events of 400 bytes."""
-_BLOCK_BYTES = 300
-"""The memory of a block apart from its rows."""
+KEPT_RECORDS, KEPT_BYTES = 200_000, 32 << 20
+"""The most that is kept across all partitions. It covers the default `max_unconfirmed` with events of 250 bytes."""
 GRACE_S = 0.5
 """How long stamped events may wait for the live side to fetch them."""
 _FAR = 5_000
@@ -26,11 +24,6 @@ _AHEAD_S = 1.0
 and it handles many at a time much faster than a few."""
 
 
-class _Chunk(NamedTuple):
-    records: RecordBlock
-    size: int
-
-
 class _Run:
     """All committed records of one partition from offset `start` up to `end`."""
 
@@ -38,7 +31,7 @@ class _Run:
 
     def __init__(self, offset: int) -> None:
         self.start = self.end = offset
-        self.chunks: deque[_Chunk] = deque()
+        self.chunks: deque[RecordBlock] = deque()
         self.weight = 0.0
         """The share of the limits that the chunks take."""
         self.is_used = False
@@ -78,10 +71,9 @@ class FetchedEvents:
             return
         if records.first_offset < run.end:
             records = records[records.count_below(run.end) :]
-        chunk = _Chunk(records, records.size + records.table.nbytes + _BLOCK_BYTES)
-        run.chunks.append(chunk)
+        run.chunks.append(records)
         run.end = end
-        self._count(run, len(records), chunk.size)
+        self._count(run, len(records), records.memory)
         if self._records > KEPT_RECORDS or self._bytes > KEPT_BYTES:
             self._evict()
 
@@ -103,12 +95,12 @@ class FetchedEvents:
 
     def take(self, source: Source, offset: int) -> tuple[RecordBlock, int]:
         """Remove and return the next records from `offset`, which `end_from` must accept, and the next offset."""
-        run, blocks, count = self._runs[source], [], 0
-        while run.chunks and count < self._most:
+        run, blocks, count, room = self._runs[source], [], 0, budget.BATCH_BYTES
+        while run.chunks and count < self._most and room > 0:
             records = self._pop(run)
             if run.start > offset:
                 blocks.append(records)
-                count += len(records)
+                count, room = count + len(records), room - len(records.data)
         if not run.chunks:
             run.start = run.end
         run.is_used |= bool(blocks)
@@ -122,9 +114,9 @@ class FetchedEvents:
         run.weight += records / KEPT_RECORDS + size / KEPT_BYTES
 
     def _pop(self, run: _Run) -> RecordBlock:
-        records, size = run.chunks.popleft()
+        records = run.chunks.popleft()
         run.start = records.end_offset
-        self._count(run, -len(records), -size)
+        self._count(run, -len(records), -records.memory)
         return records
 
     def _evict(self) -> None:
@@ -217,11 +209,15 @@ class SharedReader:
         if ready or any(cursor.deadline for cursor in self._cursors.values()):
             timeout_s = 0.0 if ready else min(timeout_s, _YIELD_S)
         fetched = poll_blocks(self._transport, timeout_s)  # first, because it may raise
+        room = budget.BATCH_BYTES
         for cursor in ready:
             assert cursor.offset is not None
             taken, cursor.offset = self._fetched.take(cursor.source, cursor.offset)
             if len(taken):
-                fetched.append((Partition.of(cursor.source), taken))
+                fetched.append((at := Partition.of(cursor.source), taken))
+                if (room := room - len(taken.data)) <= 0:
+                    self._cursors[at] = self._cursors.pop(at)  # the others come first next time
+                    break
         return fetched
 
     def _note_vanished(self) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from totalorder.kafka.block import RecordBlock, RecordQueue
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ResumeEvents, StopEvents
 from totalorder.subscriber.delivery.event_partition import GONE
 
@@ -22,10 +23,18 @@ class PartitionBuffer:
 
 
 class Buffers:
-    """The buffers of all partitions being read. A partition is paused while it holds `most` records."""
+    """The buffers of all partitions being read. A partition is paused while it holds `most` records.
 
-    def __init__(self, most: int) -> None:
-        self.most = most
+    With `limits_bytes`, all partitions that no slice waits for are also paused while the buffers are `full`.
+    """
+
+    def __init__(self, most: int, *, limits_bytes: bool = True) -> None:
+        self.most, self._limits_bytes = most, limits_bytes
+        self.record_bytes = 1
+        """The mean size of the records that arrived last."""
+        self.is_full = False
+        self._bytes = 0
+        """At least the bytes in all buffers. Discarded records are subtracted only when this gets large."""
         self._buffers: dict[Source, PartitionBuffer] = {}
         self._deleted: set[Source] = set()
         self._reads: list[Read] = []
@@ -73,10 +82,41 @@ class Buffers:
             return
         is_new = records.first_offset >= buffer.position
         buffer.records.append(records if is_new else records[records.count_below(buffer.position) :])
-        buffer.position = end
-        if buffer.records.count >= self.most and buffer.position >= needed and not buffer.is_paused:
+        buffer.position, self.record_bytes = end, 1 + records.size // len(records)
+        self._bytes += records.memory
+        if buffer.records.count >= self.most and buffer.position >= needed:
+            self._pause(source)
+
+    def _pause(self, source: Source) -> None:
+        if not (buffer := self._buffers[source]).is_paused:
             buffer.is_paused = True
             self._reads.append(PauseEvents(source=source))
+
+    def regulate(self, awaited: Collection[Source], in_use: Collection[Source]) -> bool:
+        """Apply the limit in bytes. Return False if the partitions `in_use` alone exceed it, and were discarded too."""
+        limit = budget.BUFFER_BYTES // 4
+        if not self._limits_bytes or (not self.is_full and self._bytes <= limit):
+            return True
+        fits = True
+        if self._measure() > 3 * limit:
+            self._discard(source for source in self._buffers if source not in in_use)
+            if not (fits := self._measure() <= 2 * limit):
+                self._discard(self._buffers)
+        self.is_full = self._bytes > (limit // 2 if self.is_full else limit)
+        for source, buffer in self._buffers.items():
+            if self.is_full and source not in awaited:
+                self._pause(source)
+            elif buffer.is_paused and buffer.records.count <= self.most // 2:
+                self.resume(source)
+        return fits
+
+    def _measure(self) -> int:
+        self._bytes = sum(buffer.records.memory for buffer in self._buffers.values())
+        return self._bytes
+
+    def _discard(self, sources: Iterable[Source]) -> None:
+        for source in [source for source in sources if self._buffers[source].records.count]:
+            self._seek(source, self._buffers[source].start)
 
     def reach(self, source: Source, position: int) -> bool:
         """Note that a partition has no further records before `position`. Return whether that is new."""
@@ -102,7 +142,7 @@ class Buffers:
             return
         buffer.records.drop_below(offset)
         buffer.start, buffer.position = offset, max(buffer.position, offset)
-        if buffer.is_paused and buffer.records.count <= self.most // 2:
+        if buffer.is_paused and buffer.records.count <= self.most // 2 and not self.is_full:
             self.resume(source)
 
     def note_deleted(self, source: Source, offset: int) -> None:

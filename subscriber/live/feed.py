@@ -133,6 +133,7 @@ class LiveFeed:
         With `is_searching`, the log is read however many slices are queued.
         """
         assert self._log is not None
+        self._machine.regulate()
         self._apply_reads()
         if (is_full := self._machine.is_full and not is_searching) != self._is_log_paused:
             self._is_log_paused = is_full

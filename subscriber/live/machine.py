@@ -15,6 +15,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import SliceLog
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
+from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.live.buffers import Buffers
@@ -56,11 +57,14 @@ class LiveMachine:
         subscriber_id: The id whose requests are barriers, or None for a Reader.
         orders: False to offer no events, and only follow the stamps through the log.
         max_buffered: The approximate maximum number of buffered records per partition.
+        limits_bytes: False to buffer that many records, however large they are.
     """
 
-    def __init__(self, *, domain: str, subscriber_id: str | None, orders: bool, max_buffered: int) -> None:
+    def __init__(
+        self, *, domain: str, subscriber_id: str | None, orders: bool, max_buffered: int, limits_bytes: bool = True
+    ) -> None:
         self._control, self._id, self._orders = DomainTopics(domain=domain).control, subscriber_id, orders
-        self.buffers = Buffers(max_buffered)
+        self.buffers = Buffers(max_buffered, limits_bytes=limits_bytes)
         self.late = LateRanges(self.buffers)
         self._selects: Callable[[str], bool] | None = None
         self._reads_control = True
@@ -99,6 +103,8 @@ class LiveMachine:
         self._slices.clear()
         self._ordered = self._overdue = Run()
         """The events of the first slices, and the late events, which go before them."""
+        self._oversized: QueuedSlice | None = None
+        """A slice whose records do not fit into the buffers. It is delivered by its stamps."""
         self._ordered_ms = -1
         """The time of the last slice that was ordered."""
         self._untrimmed: dict[Source, int] = {}
@@ -252,6 +258,17 @@ class LiveMachine:
         if self._is_stale:
             self._advance()
 
+    def regulate(self) -> None:
+        """Apply the buffers' limit in bytes. Call it before each poll."""
+        self.advance()
+        first = self._slices[0] if self._slices else None
+        is_unordered = first is not None and first.time_ms > self._ordered_ms
+        if not self.buffers.regulate(
+            {*self.awaited, *self.late.unfetched}, first.ends if first and is_unordered else ()
+        ):
+            self._oversized = first
+            self._advance()
+
     def note_deleted(self, source: Source, offset: int) -> None:
         """See Buffers.note_deleted."""
         self.buffers.note_deleted(source, offset)
@@ -294,7 +311,7 @@ class LiveMachine:
         Returns the events, their keys and the `g_bound` of each.
         """
         run, bound, times, bounds = self._ordered, self._g_bound, list[int](), list[int]()
-        last_ms = run.time_ms(min(most, run.left) - 1)
+        last_ms = run.time_ms((most := run.count_reaching(budget.BATCH_BYTES, most)) - 1)
         for queued in self._slices:
             bound += queued.positions
             if times and (queued.time_ms > last_ms or bound > g_limit):
@@ -467,7 +484,7 @@ class LiveMachine:
 
     def _may_order(self, queued: QueuedSlice) -> bool:
         """Return whether a slice is one that the machine orders, unless it holds a barrier."""
-        if not self._orders or queued.is_backlog:
+        if not self._orders or queued.is_backlog or queued is self._oversized:
             return False
         sizes = (end - queued.begins[at] for at, end in queued.ends.items() if at in self._concerned)
         return queued.size <= MAX_ORDERED or sum(sizes) <= MAX_ORDERED
@@ -490,8 +507,9 @@ class LiveMachine:
         found, size, layout = list[QueuedSlice](), 0, self._slices[0].layout
         if len(self._slices) == 1 or self._given_up or self.late.unfetched:
             return found
+        most = min(_RUN, budget.BATCH_BYTES // self.buffers.record_bytes)
         for queued in self._slices:
-            if size >= _RUN or queued.layout is not layout or CONTROL in queued.ends or not self._may_order(queued):
+            if size >= most or queued.layout is not layout or CONTROL in queued.ends or not self._may_order(queued):
                 break
             for source, end in queued.ends.items():
                 if (buffer := self.buffers.get(source)) is None:
@@ -554,7 +572,7 @@ class LiveMachine:
                 return None
             if buffer.position >= end:
                 found[source] = buffer.records, begin, end
-            elif is_whole or not buffer.is_paused:
+            elif is_whole or not buffer.is_paused or not buffer.records.count:
                 self.buffers.resume(source)
                 self.awaited[source] = None
             else:

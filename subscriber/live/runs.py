@@ -43,6 +43,10 @@ class Run:
             return self.left
         return int(self._keys[-self.left :, TIME].searchsorted(time_ms, side="right"))
 
+    def count_reaching(self, size: int, most: int) -> int:
+        """See RecordBlock. It counts at most `most` events."""
+        return self._events.records[-self.left :][:most].count_reaching(size)
+
     def _next(self, count: int) -> tuple[EventColumns, Ints]:
         if count >= self.left == len(self._keys):
             return self._events, self._keys

@@ -12,7 +12,8 @@ from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
-from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.batch import EventBatch, bytes_of
+from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import Deliveries, Tag
 from totalorder.subscriber.delivery.event_partition import GONE, place as place_at
 from totalorder.subscriber.event import Event, Lost, place
@@ -72,6 +73,7 @@ class LiveSession(Observer, ABC, Generic[S]):
             subscriber_id=options.id or None,
             orders=options.live,
             max_buffered=max(options.max_buffered, (options.max_buffered_events or 0) + 1),
+            limits_bytes=options.max_buffered_events is None,
         )
         self.ledger = Ledger(has_acks=bool(options.id))
         self._places = Places(self.ledger)
@@ -265,10 +267,11 @@ class LiveSession(Observer, ABC, Generic[S]):
         With late limits, stamps also pile up while a partition is unavailable, and live delivery must continue then.
         """
         backlog = len(self._stamped.ready) + self._stamped.machine.waiting_stamps - self.ledger.pending
-        if backlog > _BACKLOG * self._options.max_buffered and not self._is_tolerant:
+        few = min(self._options.max_buffered, 1 + budget.BATCH_BYTES // self.machine.buffers.record_bytes // 2)
+        if backlog > _BACKLOG * few and not self._is_tolerant:
             self._backlog_until = now + _BACKLOG_S
             self.machine.read_events(is_wanted=False)
-        elif backlog <= self._options.max_buffered and now >= self._backlog_until:
+        elif backlog <= few and now >= self._backlog_until:
             self.machine.read_events(is_wanted=True)
 
     def _report_waits(self, now: float) -> None:
@@ -546,8 +549,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         self.record_taken()
         lost: list[Lost] = []
         pieces: list[LivePart | Event] = []
-        ready = self._stamped.ready
-        while most > 0 and self.available:
+        ready, room = self._stamped.ready, budget.BATCH_BYTES
+        while most > 0 and room > 0 and self.available:
             is_loss = bool(ready) and ready.block(1) is None
             if is_loss and (pieces or (lost and not ready.skips_lost)):
                 break
@@ -561,6 +564,7 @@ class LiveSession(Observer, ABC, Generic[S]):
                 lost.append(item)
             else:
                 pieces.append(item)
+                room -= item.events.records.payload if isinstance(item, LivePart) else bytes_of(item)
             most -= len(item.events) if isinstance(item, LivePart) else 1
         return live_batch(lost, pieces, ready.origin)
 

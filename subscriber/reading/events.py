@@ -8,7 +8,8 @@ import numpy.typing as npt
 from totalorder.errors import Contradiction
 from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-from totalorder.subscriber.delivery.effects import Effect, PauseEvents, ReadEvents, ResumeEvents, StopEvents
+from totalorder.subscriber.delivery.budget import Budget
+from totalorder.subscriber.delivery.effects import Effect, ReadEvents, StopEvents
 from totalorder.subscriber.delivery.event_partition import (
     EventPartition,
     MissingEvent,
@@ -20,6 +21,7 @@ from totalorder.subscriber.delivery.event_partition import (
     statuses,
 )
 from totalorder.subscriber.delivery.events import NONE, EventBlock, by_source
+from totalorder.subscriber.delivery.order import Order
 from totalorder.subscriber.delivery.pending import PendingOffsets
 from totalorder.subscriber.delivery.rows import BySource, Rows
 from totalorder.subscriber.reading.stamps import CompleteBatch
@@ -33,7 +35,7 @@ class Sources:
     def __init__(
         self, effects: list[Effect], contradicts: Callable[[str], Contradiction], *, max_buffered: int
     ) -> None:
-        self._effects, self._contradicts, self._max_buffered = effects, contradicts, max_buffered
+        self._effects, self._contradicts, self._budget = effects, contradicts, Budget(effects, max_buffered)
         self.sources: list[Source] = []
         self._states: list[EventPartition] = []
         self._numbers: dict[Source, int] = {}
@@ -41,8 +43,8 @@ class Sources:
         """For each partition, stamps are known for all offsets below this one."""
         self._closed: set[KafkaTopic] = set()
         """Topics that will get no more stamps."""
-        self._over: set[Source] = set()
-        """Partitions that are no longer read."""
+        self._read: dict[Source, EventPartition] = {}
+        """The partitions that are still read."""
 
     @property
     def held(self) -> int:
@@ -73,6 +75,7 @@ class Sources:
             number = self._numbers[source] = len(self.sources)
             self.sources.append(source)
             self._states.append(EventPartition(source, offset, offset, PendingOffsets()))
+            self._read[source] = self._states[number]
             self._effects.append(ReadEvents(source=source, offset=offset))
         return number
 
@@ -85,14 +88,14 @@ class Sources:
                 f"{place(source, first)} to {last} are stamped twice, out of offset order, or "
                 f"outside their batch, which ends at offset {end}"
             )
-        if source in self._over:
+        if source not in self._read:
             raise self._contradicts(f"{place(source, first)} is stamped after its topic was retired")
 
     def _discard_unchosen(self, state: EventPartition) -> None:
         """Discard buffered events that the stamps now show are not chosen."""
         if state.records.count and not self._are_chosen(state, state.held.item(0, 0), state.received_to):
             state.keep(self._chosen(state, state.held[0]))
-            self._resume(state)
+            self._budget.resume(state)
 
     def _chosen(self, state: EventPartition, offsets: Ints) -> npt.NDArray[np.bool_]:
         """Return which offsets are chosen, or may be once their stamps are known."""
@@ -107,18 +110,15 @@ class Sources:
     def take(self, block: EventBlock) -> bool:
         """Buffer a partition's next records. Returns False if none was expected."""
         source, records, _ = block
-        number = self._numbers.get(source)
-        if number is None or source in self._over:
+        if (state := self._read.get(source)) is None:
             return False
-        state, begin, end = self._states[number], records.first_offset, records.end_offset
+        begin, end = records.first_offset, records.end_offset
         if begin < state.received_to or not self._are_chosen(state, begin, end):
             records = records.only((records.offsets >= state.received_to) & self._chosen(state, records.offsets))
         state.received_to = max(state.received_to, end)
         if len(records):
             state.hold(held_of(records, 0), records)
-            if state.records.count >= self._max_buffered and not state.paused:
-                state.paused = True
-                self._effects.append(PauseEvents(source=source))
+            self._budget.added(state, records)
         return True
 
     def note_deleted(self, source: Source, offset: int) -> bool:
@@ -137,16 +137,19 @@ class Sources:
         """Call EventPartition.remove for a partition."""
         self._states[self._numbers[source]].remove(end, is_compacted=is_compacted)
 
-    def _resume(self, state: EventPartition) -> None:
-        if state.paused and state.records.count <= self._max_buffered // 2:
-            state.paused = False
-            self._effects.append(ResumeEvents(source=state.source))
+    def regulate(self, order: Order) -> None:
+        """Call Budget.regulate."""
+        self._budget.regulate(self._read.values(), order)
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 
     def has_come(self, number: int, offset: int) -> bool:
         """See delivery.events.Events."""
         return offset < self._states[number].received_to
+
+    def state(self, number: int) -> EventPartition:
+        """See delivery.events.Events."""
+        return self._states[number]
 
     def statuses(self, rows: Rows) -> npt.NDArray[np.int8]:
         """See delivery.events.Events."""
@@ -159,7 +162,7 @@ class Sources:
             raise self._contradicts(altered)
         for state, count in released.counts:
             state.pending_offsets.acknowledge(count)
-            self._resume(state)
+            self._budget.resume(state)
             self._stop_closed(state)
         return released.records
 
@@ -178,10 +181,10 @@ class Sources:
         in_line = by_source(rows)
         for number, (source, state) in enumerate(zip(self.sources, self._states, strict=True)):
             name, stamped, pending = source_name(source), in_line.get(number, NONE), state.pending_offsets.pending
-            if source in self._over:
+            if source not in self._read:
                 assert not state.records.count, f"{name} is no longer read but has buffered events"
                 continue
-            state.check_whole(self._max_buffered)
+            state.check_whole(self._budget.max_buffered)
             assert np.array_equal(stamped, pending[:, : stamped.shape[1]]), (
                 f"the pending events of {name} differ from the queued rows"
             )
@@ -206,7 +209,6 @@ class Sources:
             self._stop(state)
 
     def _stop(self, state: EventPartition) -> None:
-        if state.source not in self._over:
-            self._over.add(state.source)
+        if self._read.pop(state.source, None) is not None:
             state.release(state.records.count)
             self._effects.append(StopEvents(source=state.source))

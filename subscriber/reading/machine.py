@@ -12,6 +12,7 @@ from totalorder.sequencer.wire.invariants import due
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
+from totalorder.subscriber.delivery.budget import pieces
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost, Effect
 from totalorder.subscriber.delivery.event_partition import HERE, LOST, MissingEvent, runs
 from totalorder.subscriber.delivery.events import EventBlock, ranges
@@ -284,7 +285,8 @@ class ReaderMachine:
         while True:
             through = self._notices[0].g if self._notices else _NEVER
             while taken := self._line.take(through, self._events):
-                self._deliver(*taken)
+                for piece in pieces(*taken, self._events.state):
+                    self._deliver(*piece)
             first = self._line.first_g
             if not self._notices or (first is not None and first < through):
                 break
@@ -373,6 +375,7 @@ class ReaderMachine:
         assert self.g <= first, f"delivery has reached g {self.g}, but g {first} is still queued"
 
     def _flush(self) -> list[Effect]:
+        self._events.regulate(self._line)
         if due():
             self._check_whole()
         done = list(self._effects)

@@ -11,6 +11,7 @@ from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effect, Reads
 from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.waits import Wait
@@ -175,7 +176,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
 
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
-        self._feed.hold(holding=len(self.ready) >= self._options.max_buffered)
+        self._feed.hold(holding=self.ready.is_full(self._options.max_buffered))
         came = self._feed.pump(timeout_s)
         self._check_end()
         return came
@@ -272,13 +273,14 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self.ready.check_next()
         lost: list[Lost] = []
         parts: list[Deliveries] = []
-        while most > 0 and (item := self.ready.take(most, _NEVER, events_only=bool(parts))) is not None:
+        room = budget.BATCH_BYTES
+        while most > 0 and room > 0 and (item := self.ready.take(most, _NEVER, events_only=bool(parts))) is not None:
             if isinstance(item, DeliverLost):
                 lost.append(Lost.of(item, self.origin))
                 most -= 1
             else:
                 parts.append(item)
-                most -= len(item)
+                most, room = most - len(item), room - item.records.payload
         batch: EventBatch[Any] = EventBatch(tuple(lost), parts, self.origin)
         if batch:
             self.delivered_g = batch.position.g

@@ -14,6 +14,7 @@ from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import (
     DeliverCompacted,
     Deliveries,
@@ -350,11 +351,13 @@ class Session(StampedSession[DeliveryMachine]):
         parts: list[Deliveries] = []
         change_g = self.reporter.through
         through = self._reservations.allowed_g if change_g is None else min(self._reservations.allowed_g, change_g)
-        while most > 0 and (item := self.ready.take(most, through, events_only=bool(parts))) is not None:
+        room = budget.BATCH_BYTES
+        while most > 0 and room > 0 and (item := self.ready.take(most, through, events_only=bool(parts))) is not None:
             if isinstance(item, DeliverLost):
                 lost.append(Lost.of(item, self.ready.origin))
             else:
                 parts.append(item)
+                room -= item.records.payload
             most -= self._note_delivered(item)
         batch = EventBatch(tuple(lost), parts, self.ready.origin)
         self._go_on_at_once(self._clock())
@@ -556,7 +559,7 @@ class Session(StampedSession[DeliveryMachine]):
 
     @property
     def _is_full(self) -> bool:
-        return self.held or len(self.ready) >= _MAX_READY * self._options.max_buffered
+        return self.held or self.ready.is_full(_MAX_READY * self._options.max_buffered)
 
     # --- positions ----------------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Retire
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Progress, SavedPosition, before_subscription
 from totalorder.subscriber.delivery.machine import DeliveryMachine
-from totalorder.subscriber.delivery.pattern_scope import if_all_match
+from totalorder.subscriber.delivery.topic_set_change import if_all_match
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.live_position import AnyPosition, LivePosition
 from totalorder.subscriber.options import Options

@@ -19,6 +19,8 @@ OFFSET, TIMESTAMP, CRC, KEY_SIZE, VALUE_SIZE, KEY_AT, VALUE_AT, HEADERS_AT, END_
 
 The last four are ascending indexes into the buffer. The headers are in Kafka's encoding, from their count to END_AT.
 """
+ROW_BYTES, _BLOCK_BYTES = 8 * WIDTH, 300
+"""The memory of a row of the table, and of a block apart from its table and buffer."""
 _MANY = 32
 """From this many records on, a conversion by column is faster."""
 _PARTITION = itemgetter(*map(Record._fields.index, ("topic", "partition", "topic_id")))
@@ -83,6 +85,27 @@ class RecordBlock:
         """Return some of the rows. They share the buffer."""
         return RecordBlock(self.table[rows], self.data)
 
+    @property
+    def sizes(self) -> Ints:
+        """The bytes of each record."""
+        return self.table[:, END_AT] - self.table[:, KEY_AT]
+
+    @property
+    def payload(self) -> int:
+        """The bytes of all records, in whatever order they are."""
+        return int(self.sizes.sum())
+
+    @property
+    def memory(self) -> int:
+        """The bytes that the block keeps alive, including those of records that it was sliced from."""
+        return len(self.data) + ROW_BYTES * len(self.table) + _BLOCK_BYTES
+
+    def count_reaching(self, size: int) -> int:
+        """Return the number of records up to and including the one with which they reach `size` bytes."""
+        if len(self.data) < size:
+            return len(self.table)
+        return min(len(self.table), int(self.sizes.cumsum().searchsorted(size)) + 1)
+
     # --- blocks in log order ------------------------------------------------------------------------------------------
 
     @property
@@ -99,6 +122,10 @@ class RecordBlock:
     def size(self) -> int:
         """The number of bytes from the first record to the last."""
         return self.table.item(-1, END_AT) - self.table.item(0, KEY_AT)
+
+    def detached(self) -> "RecordBlock":
+        """Return the block, with a buffer of its own if it uses only a small part of the present one."""
+        return self if 2 * self.size >= len(self.data) else RecordBlock.joined([self])
 
     def only(self, wanted: npt.NDArray[np.bool_]) -> "RecordBlock":
         """Return some of the rows. If they are a small part, they get a buffer of their own, to bound the memory."""
@@ -160,13 +187,13 @@ class RecordBlock:
 
 
 class RecordQueue:
-    """Blocks in log order, none of them empty. No method copies a record or takes time for each."""
+    """Blocks in log order, none of them empty. Only `compact` copies records or takes time for each."""
 
-    __slots__ = ("blocks", "count")
+    __slots__ = ("blocks", "count", "memory")
 
     def __init__(self) -> None:
         self.blocks: deque[RecordBlock] = deque()
-        self.count = 0
+        self.count = self.memory = 0
 
     @property
     def first_timestamp(self) -> int:
@@ -178,17 +205,20 @@ class RecordQueue:
         if count := len(block.table):
             self.blocks.append(block)
             self.count += count
+            self.memory += block.memory
 
     def take(self, count: int) -> list[RecordBlock]:
         """Remove and return the first records."""
         taken, blocks = [], self.blocks
         self.count -= count
+        self.memory -= ROW_BYTES * count
         while count:
             if count < (size := len(blocks[0].table)):
                 taken.append(blocks[0][:count])
                 blocks[0] = blocks[0][count:]
                 break
-            taken.append(blocks.popleft())
+            taken.append(block := blocks.popleft())
+            self.memory -= len(block.data) + _BLOCK_BYTES
             count -= size
         return taken
 
@@ -196,9 +226,15 @@ class RecordQueue:
         """Discard the records before an offset."""
         blocks = self.blocks
         while blocks and blocks[0].end_offset <= offset:
-            self.count -= len(blocks.popleft().table)
+            self.count -= len((block := blocks.popleft()).table)
+            self.memory -= block.memory
         if blocks:
             self.take(blocks[0].count_below(offset))
+
+    def compact(self) -> None:
+        """Free the bytes of the records that were taken or discarded."""
+        if len(self.blocks) > 1 or (self.blocks and self.blocks[0].size < len(self.blocks[0].data)):
+            self.append(RecordBlock.joined(self.take(self.count)))
 
     def between(self, begin: int, end: int) -> list[RecordBlock]:
         """Return the records from offset `begin` up to but excluding `end`."""

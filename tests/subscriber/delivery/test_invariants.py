@@ -9,8 +9,8 @@ from builders.sources import src
 
 from totalorder.sequencer.wire import invariants
 from totalorder.subscriber.delivery.ack_tracker import AckTracker
+from totalorder.subscriber.delivery.budget import Budget
 from totalorder.subscriber.delivery.event_partition import EventPartition
-from totalorder.subscriber.delivery.events import Events
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.order import Line
 from totalorder.subscriber.delivery.pending import PendingOffsets
@@ -81,7 +81,7 @@ FAULTS: list[tuple[type, str, str]] = [
     (PendingOffsets, "deliver", "differ from its pending events"),
     (Line, "switch", "the line's clock is"),
     (AckTracker, "switch", "the delivered clock is"),
-    (Events, "_resume", "is paused with only 0 events"),
+    (Budget, "resume", "is paused with only 0 events"),
 ]
 
 

@@ -50,7 +50,7 @@ BREAKS: dict[str, Callable[[Any], Any]] = {
     "buffers an offset that has not arrived": lambda it: setattr(held(it), "received_to", 1),
     "differ from the queued rows": lambda it: held(it).pending_offsets.deliver(1),
     "buffers an event that is not chosen": lambda it: held(it).held.__setitem__((0, 0), 0),
-    "is no longer read but has buffered events": lambda it: it._events._over.add(src("a")),
+    "is no longer read but has buffered events": lambda it: it._events._read.pop(src("a")),
     "but g 3 is still queued": lambda it: setattr(it, "g", 4),
 }
 

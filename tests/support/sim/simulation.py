@@ -33,6 +33,7 @@ from totalorder.sequencer import kernel, slice_author, working_copy
 from totalorder.sequencer.wire import stamps_codec
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.slices import log as slice_log
+from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.positions import receipts
 from totalorder.subscriber.session import session, startup
 
@@ -86,6 +87,7 @@ FAULTS = {
     "rivals": 0.6,
     "supersedes": 0.2,
     "live": 0.4,
+    "scarce": 0.4,
 }
 """The faults, each with the share of runs in which it is enabled.
 
@@ -106,6 +108,7 @@ FAULTS = {
 - `rivals`: standby samplers race the job for the slice log, with late, repeated, stale and invalid records.
 - `supersedes`: compaction removes stamped events.
 - `live`: most subscriber processes deliver live, and so do some Readers (sim/live.py).
+- `scarce`: subscribers and Readers may buffer only a few events' bytes in total, or less than one's.
 - `outruns` (with `trims`): retention also deletes stamps that are still needed.
 """
 
@@ -243,6 +246,10 @@ class Simulation:
             self._patches.enter_context(patch.object(session, "_BACKLOG", 0))
             self._patches.enter_context(patch.object(working_copy, "RENEWALS_ALWAYS_HOT", 0))
             self._patches.enter_context(patch.object(kernel, "_SPARSEST", self.rng.choice([0, 2])))
+        if self.has("scarce"):
+            rng = random.Random(f"{self.seed} budget")
+            self._patches.enter_context(patch.object(budget, "BUFFER_BYTES", rng.choice([1, 500, 1_500, 5_000])))
+            self._patches.enter_context(patch.object(budget, "BATCH_BYTES", rng.choice([1, 10, 1_000])))
         if self.has("stores"):
             self._patches.enter_context(self.stores)
         return self

@@ -11,8 +11,8 @@ from totalorder.kafka.block import END_AT, KEY_AT, Fetched, RecordBlock
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Partition
 
-KEPT_BYTES = 48 << 20
-"""While more is buffered, a partition that is paused gives up its blocks and fetches them again later."""
+KEPT_BYTES = 20 << 20
+"""While more is buffered, the partitions that were paused first give up their blocks and fetch them again later."""
 
 
 @dataclass(slots=True, eq=False)
@@ -49,6 +49,8 @@ class Buffers:
         self.flows: dict[NamedPartition, Flow] = {}
         self.ready = OrderedDict[Flow, None]()
         """The unpaused partitions with blocks, in the order in which they are served."""
+        self._paused: dict[Flow, None] = {}
+        """The paused partitions with blocks, the longest-waiting first."""
         self.failures: dict[Flow, KafkaError] = {}
         """The error that follows a partition's blocks."""
         self.changed: dict[NamedPartition, None] = {}
@@ -74,14 +76,17 @@ class Buffers:
         flow = self.flows[at]
         flow.is_paused, self.changed[at] = True, None
         self.ready.pop(flow, None)
-        if flow.blocks and self._kept_bytes > KEPT_BYTES:
-            self.rewind(flow)
+        if flow.blocks:
+            self._paused[flow] = None
+        while self._paused and self._kept_bytes > KEPT_BYTES:
+            self.rewind(next(iter(self._paused)))
 
     def resume(self, at: NamedPartition) -> None:
         """See AssignedConsumer."""
         if (flow := self.flows.get(at)) is not None and flow.is_paused:
             flow.is_paused, self.changed[at], self.has_joined = False, None, True
             if flow.blocks:
+                del self._paused[flow]
                 self.ready[flow] = None
 
     def is_paused(self, at: NamedPartition) -> bool:
@@ -110,8 +115,7 @@ class Buffers:
         if block is not None:
             flow.blocks.append(block)
             self._kept_bytes += len(block.data)
-            if not flow.is_paused:
-                self.ready[flow] = None
+            (self._paused if flow.is_paused else self.ready)[flow] = None
         elif not flow.blocks:
             self.next[flow.at] = next_offset
 
@@ -127,6 +131,7 @@ class Buffers:
         """Discards a partition's blocks and error, so that it is fetched again from its position."""
         self._kept_bytes -= sum(len(block.data) for block in flow.blocks)
         self.ready.pop(flow, None)
+        self._paused.pop(flow, None)
         self.failures.pop(flow, None)
         flow.blocks, flow.fetched, self.changed[flow.at] = [], self.next[flow.at], None
 
@@ -149,7 +154,7 @@ class Buffers:
             if flow.blocks:
                 self.ready[flow] = None
             self.next[flow.at] = block.end_offset if flow.blocks else flow.fetched
-            found.append((flow.partition, block))
+            found.append((flow.partition, block.detached()))
             total, total_bytes = total - count, total_bytes - block.size
             if total <= 0 or total_bytes <= 0:
                 break
