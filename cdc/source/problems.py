@@ -1,6 +1,6 @@
 """Finds what a source would not replicate exactly. It has no I/O, and shares the writer's rules."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from totalorder.cdc.assembly.records import topic_of
@@ -109,14 +109,27 @@ class SourceCheck:
         for root in (table for table in self.tables if self._known[table].is_partitioned):
             text = f"Table {root} is published through its root, so TRUNCATE of one partition is not sent. Use DELETE"
             yield Finding(text, is_problem=False)
-        if publication is None:
-            if self._value("publication.autocreate.mode") in ("disabled", "no_tables"):
+        mode = self._value("publication.autocreate.mode") or "all_tables"
+        others = [table for table in self._keyless(self._known) if table not in self._chosen]
+        for table in others:
+            if any(self._will_publish(each, mode) for each in self._ancestry(table)):
                 yield Finding(
-                    f"There is no publication {name}. In the source, run CREATE PUBLICATION {name} FOR ALL TABLES"
+                    f"Table {table} is not chosen, but PostgreSQL refuses its updates and deletes while it is "
+                    f"published without a replica identity. {exactness.full_identity(self._known[table])}"
                 )
+        if publication is None:
+            if mode in ("disabled", "no_tables"):
+                yield Finding(f"There is no publication {name}. In the source, run {self._creation()}")
             elif self._given is None:
                 yield Finding(
                     f"There is no publication {name} yet. If the connector uses another, give --publication", False
+                )
+            if mode == "all_tables" and others:
+                yield Finding(
+                    "By default, the connector publishes all tables. PostgreSQL then refuses the updates and deletes "
+                    f"of {few(others, _MAX_NAMED)}, for lack of a replica identity. Publish only the chosen tables "
+                    f"before it starts. In the source, run {self._creation()}",
+                    is_problem=self._given is not None,
                 )
             return
         alter = f"ALTER PUBLICATION {name}"
@@ -125,10 +138,11 @@ class SourceCheck:
                 f"Publication {name} omits each {' and '.join(omitted)}. "
                 f"In the source, run {alter} SET (publish = '{', '.join(OPERATIONS)}')"
             )
-        for table in (self._known[each] for each in self.tables if self._catalog.tables[each].is_logged):
+        for table in (self._known[each] for each in self.tables if self._is_logged(each)):
             add = f"{alter} ADD TABLE ONLY {table.sql_name}"
             if table.name not in publication.columns:
-                yield Finding(f"Table {table.name} is not in publication {name}. In the source, run {add}")
+                first = self._identities([table.name])
+                yield Finding(f"Table {table.name} is not in publication {name}. In the source, run {first}{add}")
                 continue
             published, columns = publication.columns[table.name] or table.columns, self._without_excluded(table).columns
             omitted = [
@@ -140,6 +154,37 @@ class SourceCheck:
                     f"Publication {name} omits {few(omitted, _MAX_NAMED)} of {table.name}. "
                     f"In the source, run BEGIN; {alter} DROP TABLE ONLY {table.sql_name}; {add}; COMMIT"
                 )
+
+    def _keyless(self, names: Iterable[str]) -> list[str]:
+        """Returns those of these tables and their partitions that could not be updated if they were published."""
+        logged = (self._known[name] for name in with_partitions(names, self._known) if self._is_logged(name))
+        bare = (replace(table, columns={}, heirs=()) for table in logged)  # only the identity is left to check
+        return sorted(table.name for table in bare if any(exactness.problems(table, None, None)))
+
+    def _is_logged(self, name: str) -> bool:
+        return self._catalog.tables[name].is_logged
+
+    def _will_publish(self, name: str, mode: str) -> bool:
+        """In the mode "filtered", the connector sets the publication's tables at each start."""
+        if mode == "filtered" and not is_filtered(self._settings, name):
+            return True
+        return self._catalog.publication is not None and name in self._catalog.publication.columns
+
+    def _identities(self, names: Iterable[str]) -> str:
+        """Returns the statements that must precede the publication of these tables."""
+        return "".join(
+            f"ALTER TABLE {self._known[name].sql_name} REPLICA IDENTITY FULL; " for name in self._keyless(names)
+        )
+
+    def _creation(self) -> str:
+        """Returns the statements that publish the chosen tables. Naming a parent also covers its future partitions."""
+        left_out = self._known.keys() - self._chosen
+        whole = set(self._chosen).difference(*map(self._ancestry, left_out))
+        tops = {name for name in whole if self._known[name].partition_of not in whole}
+        names = list(filter(self._is_logged, self.tables if self._via_root else sorted(tops)))
+        tables = f" FOR TABLE {', '.join(f'ONLY {self._known[name].sql_name}' for name in names)}" if names else ""
+        options = " WITH (publish_via_partition_root)" if self._via_root else ""
+        return f"{self._identities(names)}CREATE PUBLICATION {self._catalog.publication_name}{tables}{options}"
 
     def _storage(self, source: SourceTable) -> Iterator[Finding]:
         name, sql_name, user = source.table.name, source.table.sql_name, self._catalog.user

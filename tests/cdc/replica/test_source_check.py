@@ -46,8 +46,9 @@ def check(url, capsys):
     return run
 
 
-def problems(url, settings):
-    return [each.text for each in check_databases(url, None, Selection(), settings, None)[1] if each.is_problem]
+def problems(url, settings, **chosen):
+    findings = check_databases(url, None, Selection(**chosen), settings, None)[1]
+    return [each.text for each in findings if each.is_problem]
 
 
 def advised_sql(problem):
@@ -86,6 +87,59 @@ def test_the_connectors_user_and_publication_are_checked(sql, url):
     sql("SET ROLE connector; SELECT 1 / count(*) FROM t")
 
 
+KEYLESS = "CREATE TABLE log (n int); INSERT INTO log VALUES (1);"
+ONLY_T = {"table.include.list": r"public\.(t|part)"}
+
+
+@pytest.mark.parametrize(
+    ("mode", "schema", "via_root", "published"),
+    [
+        ("disabled", TABLE, "false", "t"),
+        ("all_tables", PARTS, "false", "part"),
+        ("no_tables", PARTS, "true", "t"),
+    ],
+    ids=["table", "partitions", "root"],
+)
+def test_the_advised_publication_has_only_the_chosen_tables(postgres, sql, url, mode, schema, via_root, published):
+    sql(schema + KEYLESS)
+    settings = ONLY_T | {"publication.autocreate.mode": mode, "publish.via.partition.root": via_root}
+    [problem] = problems(url, settings)
+    sql(advised_sql(problem))
+    sql("UPDATE log SET n = 2")
+    if schema == PARTS:
+        sql("ALTER TABLE t DETACH PARTITION part; DROP TABLE part; CREATE TABLE part PARTITION OF t DEFAULT")
+    with postgres.connect(SOURCE) as session:
+        assert session.execute("SELECT tablename FROM pg_publication_tables").fetchall() == [(published,)]
+    assert not problems(url, settings)
+
+
+@pytest.mark.parametrize("before", ["", PUBLISH])
+def test_the_advice_gives_a_chosen_table_an_identity_before_it_publishes_it(sql, url, before):
+    sql(KEYLESS + before)
+    settings = {"publication.autocreate.mode": "disabled"}
+    sql(advised_sql(problems(url, settings)[0]))
+    sql("UPDATE log SET n = 2")
+    assert not problems(url, settings)
+
+
+def test_a_keyless_table_that_is_not_chosen_is_reported_if_it_is_published_or_will_be(sql, url, check):
+    sql(TABLE + KEYLESS + "CREATE UNLOGGED TABLE scratch (n int)")
+    [problem] = problems(url, ONLY_T)
+    assert "updates and deletes of public.log," in problem
+    assert not problems(url, ONLY_T | {"publication.autocreate.mode": "filtered"})
+    [problem] = problems(url, {"publication.autocreate.mode": "filtered"}, tables=["t"])[:1]
+    assert "public.log" in problem
+    assert not check("--table", "t")  # The connector is unknown, so this is a warning.
+    assert "public.log" in check_databases(url, None, Selection(tables=["t"]), None, None)[1][-1].text
+    sql(f"{PUBLISH} FOR ALL TABLES")
+    with pytest.raises(Exception, match="does not have a replica identity"):
+        sql("UPDATE log SET n = 2")
+    [problem] = check("--table", "t")
+    sql(advised_sql(problem))
+    sql("UPDATE log SET n = 2")
+    assert not check("--table", "t")
+
+
 def test_another_database_and_a_slot_of_another_plugin_are_refused(postgres, sql, url):
     sql(TABLE)
     with postgres.connect(SOURCE) as session:
@@ -99,8 +153,9 @@ def test_another_database_and_a_slot_of_another_plugin_are_refused(postgres, sql
 def test_excluded_tables_and_columns_are_not_checked_except_keys(sql, url):
     sql(TABLE + "ALTER TABLE t ADD p point; CREATE TABLE keyless (n int)")
     assert len(problems(url, {})) == 2
-    assert not problems(url, {"table.include.list": "public.t", "column.exclude.list": r".*\.p"})
-    [problem] = problems(url, {"table.include.list": "public.t", "column.include.list": "public.t.n"})
+    settings = {"table.include.list": "public.t", "publication.autocreate.mode": "filtered"}
+    assert not problems(url, settings | {"column.exclude.list": r".*\.p"})
+    [problem] = problems(url, settings | {"column.include.list": "public.t.n"})
     assert "public.t.id identifies the rows" in problem
 
 
