@@ -34,6 +34,8 @@ from totalorder.errors import (
 from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.event_stream import ITERATE_S, StreamInternals
 from totalorder.subscriber.api.subscriber import Subscriber
+from totalorder.subscriber.batch import bytes_of
+from totalorder.subscriber.delivery.budget import BATCH_BYTES
 from totalorder.subscriber.event import Event, with_payload
 from totalorder.subscriber.live_position import AnyPosition, compare
 from totalorder.subscriber.monitoring.metrics import Metrics
@@ -279,7 +281,7 @@ class Transactions:
             self._internals.guard.failure = advised = self._resync.advise(lost)
             raise advised from None
         with self._internals.guard:
-            self._assembler.feed(batch, is_last=len(batch) < _FEW)
+            self._assembler.feed(batch, is_last=len(batch) < _FEW and bytes_of(batch) < BATCH_BYTES)
         if batch.sequence - self._passed > _MAX_UNSAVED:
             self._pass(batch[-1])
 

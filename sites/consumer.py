@@ -18,6 +18,7 @@ from totalorder.sites.session.runs import payload_of
 from totalorder.sites.session.stream import MergedStream, SiteWait
 from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.api.source import Source
+from totalorder.subscriber.delivery.budget import BATCH_BYTES
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.monitoring.metrics import Metrics
@@ -135,8 +136,8 @@ class FederationSource(Source):
         if self._deferred is not None:
             raise self._deferred
         found: list[SitePart] = []
-        dropped = 0
-        while most > 0 and dropped < _MAX_DROPPED:
+        dropped = size = 0
+        while most > 0 and size < BATCH_BYTES and dropped < _MAX_DROPPED:
             try:
                 lane = self._peek()
             except Error as error:
@@ -152,13 +153,14 @@ class FederationSource(Source):
                 break
             if is_lost and not self._skips_lost:
                 raise loss_error(lane.site, payload)
+            before = lane.size
             delivery, items, is_redelivered = self._take(lane, most)
             if self.selection is not None and not is_lost:
                 passed = [item for item in items if self.selection.passes(payload_of(item))]
                 items, dropped = passed, dropped + len(items) - len(passed)
             if items:
                 found.append(self._deliver(delivery, items, is_redelivered=is_redelivered))
-                most -= len(items)
+                most, size = most - len(items), size + before - lane.size
         return found
 
     def _deliver(self, delivery: Delivery, items: list[Item], *, is_redelivered: bool) -> SitePart:

@@ -8,6 +8,7 @@ from totalorder.cdc.assembly.pending import Held
 from totalorder.cdc.assembly.rows import Disk
 from totalorder.cdc.errors import RESYNC
 from totalorder.errors import LimitExceeded
+from totalorder.subscriber.batch import bytes_of
 from totalorder.subscriber.event import Event
 
 Point = tuple[Event | None, Mapping[str, int]]
@@ -97,8 +98,7 @@ class Backlog:
             tail = Events(self.after())
             self.held[tail] = None
             self.queue.append(tail)
-        size = _EVENT_BYTES + len(event.value or b"") + len(event.key or b"")
-        size += sum(len(name) + len(value or b"") for name, value in event.headers)
+        size = _EVENT_BYTES + bytes_of(event)
         tail.events.append(event)
         tail.total_bytes += size
         tail.total, tail.size, self.size = tail.total + 1, tail.size + size, self.size + size

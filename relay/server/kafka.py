@@ -12,7 +12,8 @@ from totalorder.relay.core.spans import WHOLE_DOMAIN, Entry, EventEntry, LiveSpa
 from totalorder.relay.live.chunks import LiveChunker
 from totalorder.relay.server.feed import Chunk, FeedStart
 from totalorder.subscriber import AsyncReader, Event, LivePosition, Lost, Position
-from totalorder.subscriber.batch import EventBatch, columns_of
+from totalorder.subscriber.batch import EventBatch, bytes_of, columns_of
+from totalorder.subscriber.delivery.budget import BATCH_BYTES
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS
 
 _BATCH_EVENTS = 1_000
@@ -104,7 +105,7 @@ async def _chunks(
     yield Chunk(after, after)
     while True:
         batch = await reader.poll_batch(_BATCH_EVENTS, _POLL_S, progress=True)
-        if len(batch) < _BATCH_EVENTS:
+        if len(batch) < _BATCH_EVENTS and bytes_of(batch) < BATCH_BYTES:
             drained_at = clock()
         held += _entries_of(batch)
         through = max(after, reader.frontier.g)

@@ -25,7 +25,8 @@ class Item(NamedTuple):
 
     An event before its stamp has `within` and no `g`. A loss that may affect any topic has no `topic`. A loss with
     `slice_ms` 0 belongs to no slice, and directly follows the item before it. `place` is the Kafka partition and offset
-    in a live stream. With `row`, the item is that event of a `payload` which it shares with its neighbours.
+    in a live stream. With `row`, the item is that event of a `payload` which it shares with its neighbours. `size`
+    is the event's bytes.
     """
 
     slice_ms: int
@@ -36,6 +37,7 @@ class Item(NamedTuple):
     stamp: AwaitedStamp | None = None
     within: Within | None = None
     row: int | None = None
+    size: int = 0
 
     @property
     def through_ms(self) -> int:
@@ -78,10 +80,11 @@ class Delivery(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Tolerance:
-    """The limits of the unreliable service: the paper's TTL and b."""
+    """The limits of the unreliable service: the paper's TTL and b, and the bytes of one site's waiting events."""
 
     max_wait_s: float
     max_events: int
+    max_bytes: float = float("inf")
 
 
 class Lane:
@@ -91,6 +94,8 @@ class Lane:
         self.site, self.rank, self.cursor = cursor.site, rank, cursor
         self.items: deque[tuple[Item, float]] = deque()
         """Each item with the time of its arrival."""
+        self.size = 0
+        """The bytes of the items."""
         self.frontier_ms = self.newest_ms = cursor.through_ms
         self.read_g = cursor.g
         """A new stream must start after this g."""
@@ -116,7 +121,7 @@ class Lane:
             ):
                 continue
             self.items.append((item if item.slice_ms else item._replace(slice_ms=slice_ms), now))
-            self.frontier_ms, self.newest_ms = slice_ms - 1, slice_ms
+            self.frontier_ms, self.newest_ms, self.size = slice_ms - 1, slice_ms, self.size + item.size
             if item.g is not None and item.g > self.read_g:
                 self.read_g = item.g
         self.frontier_ms = max(self.frontier_ms, frontier_ms)
@@ -337,7 +342,7 @@ class Merge:
             found.pop()  # the last live event of a slice moves the cursor, so it has another base
         if found:
             for _ in found[1:]:
-                items.popleft()
+                lane.size -= items.popleft()[0].size
             self._remove(lane)
             self._key = max(self._key, (taken.time_ms, lane.rank, found[-1].g or 0))
             lane.unstamped = found[-1] if first.g is None else None
@@ -348,7 +353,7 @@ class Merge:
 
     def _remove(self, lane: Lane) -> None:
         item, _ = lane.items.popleft()
-        lane.taken_ms = item.through_ms
+        lane.taken_ms, lane.size = item.through_ms, lane.size - item.size
         if item.g is not None:
             lane.cursor = lane.cursor._replace(g=item.g, within=None)
             stamp = lane.unstamped and lane.unstamped.stamp
@@ -392,6 +397,7 @@ class Merge:
             return None
         first = min(lanes, key=lambda lane: lane.next_ms)
         is_full = sum(len(lane.items) for lane in lanes) > self._tolerance.max_events
+        is_full = is_full or any(lane.size >= self._tolerance.max_bytes for lane in lanes)
         is_late = (first.next_ms, first.rank) <= self._key[:2]
         return first if is_full or is_late or now >= self.deadline else None
 

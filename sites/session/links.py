@@ -11,6 +11,8 @@ from totalorder.sites.core.merge import Item
 from totalorder.sites.core.position import Within
 
 T = TypeVar("T")
+SITE_BYTES = 8 << 20
+"""The bytes of one site's events at which its follower stops reading, and at which the merge takes no more."""
 
 
 class Update(NamedTuple):
@@ -22,7 +24,7 @@ class Update(NamedTuple):
 
 
 class Follower(Protocol):
-    """The stream of one site. It buffers a bounded number of updates, and then stops reading."""
+    """The stream of one site. It buffers a bounded amount, and then stops reading."""
 
     def take(self) -> Update | None:
         """Return the next update, or None. After the last one, it raises the error that ended the stream."""

@@ -49,7 +49,8 @@ class TimedRun:
                 refs = {source: topic_ref(source.topic_id) for source in set(sources)}
                 withins = map(Within._make, zip(*self.keys.T.tolist(), map(refs.get, sources), strict=True))
         gs = absent if self.g is None else self.g.tolist()
-        fields = zip(self.times_ms, gs, self.columns.topics(), repeat(self), places, awaited, withins, count())
+        topics, sizes = self.columns.topics(), self.columns.records.sizes.tolist()
+        fields = zip(self.times_ms, gs, topics, repeat(self), places, awaited, withins, count(), sizes)
         return list(map(tuple.__new__, repeat(Item), fields))
 
 

@@ -14,7 +14,8 @@ from totalorder.sites.core.merge import Lane, Merge, Tolerance
 from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition, log_digest
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory
-from totalorder.sites.session.links import Follower
+from totalorder.sites.session.links import SITE_BYTES, Follower
+from totalorder.subscriber.delivery.budget import BUFFER_BYTES
 from totalorder.subscriber.monitoring.monitor import News, Stalled, Wait
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.start import ms_of
@@ -63,8 +64,11 @@ class MergedStream:
         self.watched = tuple(directory.federation.ranks) if options.wait_for == "all" else ()
         max_events = options.max_buffered_events or 10 * options.max_buffered
         max_wait_s = (options.max_wait_ms or math.inf) / 1000
-        self._tolerance = Tolerance(max_wait_s=max_wait_s, max_events=max_events) if options.late_limits else None
-        self._capacity = max_events + 1 if options.late_limits else options.max_buffered
+        max_bytes = math.inf if options.max_buffered_events else BUFFER_BYTES
+        tolerance = Tolerance(max_wait_s=max_wait_s, max_events=max_events, max_bytes=max_bytes)
+        self._tolerance = tolerance if options.late_limits else None
+        self._capacity = (max_events + 1, max_bytes) if options.late_limits else (options.max_buffered, SITE_BYTES)
+        """The events and the bytes at which a lane is full."""
         self._feeds: dict[str, _Feed] = {}
         self.news: deque[News] = deque()
         """Notifications for the callbacks."""
@@ -197,7 +201,7 @@ class MergedStream:
             start = lane.start if lane else (UNKNOWN_G, None)
             feed.follower = self._links.follow(site, self._log(site), feed.topics, *start)
         try:
-            while (lane is None or len(lane.items) < self._capacity) and (update := feed.follower.take()) is not None:
+            while (lane is None or self._has_room(lane)) and (update := feed.follower.take()) is not None:
                 feed.moved_at = now
                 if lane is not None:
                     lane.add(*update, now)
@@ -208,6 +212,9 @@ class MergedStream:
             feed.error = None if isinstance(error, BrokerUnavailable) else error
         if lane is not None and lane.items:
             feed.moved_at = now
+
+    def _has_room(self, lane: Lane) -> bool:
+        return len(lane.items) < self._capacity[0] and lane.size < self._capacity[1]
 
     def _watch(self, now: float, *, is_blocked: bool) -> None:
         if not is_blocked or not any(lane.items and not lane.is_sealed for lane in self.merge.lanes.values()):

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing, suppress
+from operator import attrgetter
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
@@ -21,9 +22,10 @@ from totalorder.sites.core.position import UNKNOWN_G, Within
 from totalorder.sites.core.stamps import AwaitedStamps
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.client import KafkaSiteClient, reader_arguments
-from totalorder.sites.session.links import Update
+from totalorder.sites.session.links import SITE_BYTES, Update
 from totalorder.sites.session.runs import TimedRun
 from totalorder.sites.session.timed_reader import TimedReader
+from totalorder.subscriber.batch import bytes_of
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.position import Position
 
@@ -38,9 +40,9 @@ class ThreadFollower:
 
     def __init__(self, name: str, updates: Iterator[Update | None], capacity: int, news: threading.Event) -> None:
         self._updates, self._capacity, self._news = updates, capacity, news
-        self._outbox: deque[Update | BaseException] = deque()
-        self._put = self._taken = 0
-        """The sizes of all updates so far. Each counter is written by one thread only."""
+        self._outbox: deque[tuple[Update, float] | BaseException] = deque()
+        self._put = self._taken = 0.0
+        """The shares of the outbox that all updates so far have taken. Each counter is written by one thread only."""
         self._room, self._is_closed = threading.Event(), False
         self.thread = threading.Thread(target=self._run, name=name, daemon=True)
         self.thread.start()
@@ -50,10 +52,12 @@ class ThreadFollower:
             with closing(self._updates):  # type: ignore[type-var]
                 for update in self._updates:
                     if update is not None:
-                        self._put += len(update.items) or 1
-                        self._outbox.append(update)
+                        size = sum(map(attrgetter("size"), update.items))
+                        share = max((len(update.items) or 1) / self._capacity, size / SITE_BYTES)
+                        self._put += share
+                        self._outbox.append((update, share))
                         self._news.set()
-                    while self._put - self._taken >= self._capacity and not self._is_closed:
+                    while self._put - self._taken >= 1 and not self._is_closed:
                         self._room.wait(_POLL_S)
                         self._room.clear()
                     if self._is_closed:
@@ -66,11 +70,11 @@ class ThreadFollower:
         """See Follower."""
         if not self._outbox:
             return None
-        if isinstance(update := self._outbox.popleft(), BaseException):
-            raise update
-        self._taken += len(update.items) or 1
+        if isinstance(entry := self._outbox.popleft(), BaseException):
+            raise entry
+        self._taken += entry[1]
         self._room.set()
-        return update
+        return entry[0]
 
     def close(self) -> None:
         """See Follower."""
@@ -184,10 +188,11 @@ class KafkaLinks:
                 "is older than the site's slice log, so it has no place in the federation's order",
                 remedy='Use start="earliest" or start="now", or read that site on its own',
             )
+        size = bytes_of(found)
         if self._live:
             stamp = stamps.of(source, found.offset)
-            return Item(slice_ms, stamp.g or None, found.topic, found, (source, found.offset), stamp)
-        return Item(slice_ms, found.g, found.topic, found)
+            return Item(slice_ms, stamp.g or None, found.topic, found, (source, found.offset), stamp, size=size)
+        return Item(slice_ms, found.g, found.topic, found, size=size)
 
     def wait(self, timeout_s: float) -> None:
         """See Links."""

@@ -8,6 +8,8 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.session.runs import TimedRun
 from totalorder.subscriber.api.domain_reading import LiveReadingSource
 from totalorder.subscriber.api.event_stream import EventStream
+from totalorder.subscriber.batch import bytes_of
+from totalorder.subscriber.delivery.budget import BATCH_BYTES
 from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.event import Event, Handed, Lost, events_of
 from totalorder.subscriber.live.events import LivePart
@@ -68,14 +70,17 @@ class _TimedSource(LiveReadingSource):
         return self.live
 
     def take_timed(self, most: int) -> list[Timed]:
-        """Return up to `most` items."""
-        found, ready = list[Timed](), self.session.ready
-        while most > 0 and (time_ms := self.live.next_time()) is not None:
+        """Return up to `most` items. They end at about `BATCH_BYTES`."""
+        found, ready, size = list[Timed](), self.session.ready, 0
+        while most > 0 and size < BATCH_BYTES and (time_ms := self.live.next_time()) is not None:
             if found and ready and isinstance(ready.front, Lost):
                 break  # it may raise
             if (timed := self.live.deliver_timed(time_ms, most)) is not None:
                 found.append(timed)
-                most -= len(timed.times_ms) if isinstance(timed, TimedRun) else 1
+                if isinstance(timed, TimedRun):
+                    most, size = most - len(timed.times_ms), size + timed.columns.records.payload
+                else:
+                    most, size = most - 1, size + (0 if isinstance(timed[1], Lost) else bytes_of(timed[1]))
         return found
 
 

@@ -100,6 +100,26 @@ def test_memory_is_bounded_while_a_site_is_behind(shop):
     assert len(drain(subscriber)) == 2_000
 
 
+def test_large_events_are_bounded_in_bytes_while_a_site_is_behind(shop):
+    subscriber, shop.eu.event_bytes = shop.subscriber(), 1 << 20
+    shop.kill(shop.us)
+    shop.publish(*["eu/a"] * 200)
+    assert subscriber.poll(60) is None
+    assert subscriber.metrics().buffered_events <= 8 + 50
+    shop.us.is_sampling = shop.us.is_reachable = True
+    sizes = [len(batch) for batch in iter(lambda: list(subscriber.poll_batch(1_000, 5)), [])]
+    assert (sum(sizes), max(sizes)) == (200, 4)
+    assert subscriber._source.stream.merge.lanes["eu"].size == 0
+
+
+@pytest.mark.parametrize(("limits", "passed"), [({}, 69), ({"max_buffered_events": 90}, 10)])
+def test_bytes_end_the_wait_for_a_site_unless_a_number_of_events_is_given(shop, limits, passed):
+    subscriber, shop.eu.event_bytes = shop.subscriber(max_wait_ms=3_600_000, **limits), 1 << 20
+    shop.kill(shop.us)
+    shop.publish(*["eu/a"] * 100)
+    assert len(drain(subscriber, 30)) == passed
+
+
 @pytest.mark.parametrize(("wait_for", "expected"), [("all", ["eu1", "us1"]), ("own", ["us1", "eu1"])])
 def test_a_reaction_follows_its_cause_at_a_site_that_the_subscriber_waits_for(shop, wait_for, expected):
     shop.follows_clocks = False

@@ -32,6 +32,7 @@ class SimSite:
     """A domain: its events, slices, stamps and records. An event's value is its g."""
 
     def __init__(self, name, network):
+        self.event_bytes = network.event_bytes
         self.name, self.log, self._network = name, f"log-{name}", network
         self.skew_ms, self.is_sampling, self.is_stamping, self.is_reachable = 0, True, True, True
         self.events = []
@@ -88,6 +89,7 @@ class Network:
     """The sites and the time. `meanwhile` runs at each step, and may run other processes."""
 
     def __init__(self, names=("eu", "us", "ap"), seed=0, tick_s=0.1):
+        self.event_bytes = (0, 0, 3 << 20)[seed % 3]  # What an event claims to have. Large ones reach the byte limits.
         self.rng, self.now, self.moment, self._tick_s = random.Random(seed), 0.0, 0, tick_s
         self.sites = {name: SimSite(name, self) for name in names}
         sites = (Site(name=n, rank=at, domain=f"d-{n}", bootstrap_servers="sim:1") for at, n in enumerate(names, 1))
@@ -165,13 +167,14 @@ class SimFollower:
         topic, slice_ms = self.site.events[g - 1][0], self.site.sliced[g - 1][0]
         event = Event(topic, topic, "id", 0, g, None, str(g).encode(), (), 0, g, g, {}, None, 0)
         if not self.live:
-            return Item(slice_ms, g, topic, event)
+            return Item(slice_ms, g, topic, event, size=self.site.event_bytes)
         event, stamp = LiveEvent.without_stamp(event, 0), AwaitedStamp()
         if g <= self.site.stamped_g and not self.unsettled and self.rng.random() < 0.5:
             stamp.n, stamp.g, stamp.is_settled = g, g, True
-            return Item(slice_ms, g, topic, event, (topic, g), stamp)
+            return Item(slice_ms, g, topic, event, (topic, g), stamp, size=self.site.event_bytes)
         self.unsettled.append((g, stamp))
-        return Item(slice_ms, None, topic, event, (topic, g), stamp, Within(slice_ms, 0, 0, 0, g, 0))
+        within = Within(slice_ms, 0, 0, 0, g, 0)
+        return Item(slice_ms, None, topic, event, (topic, g), stamp, within, size=self.site.event_bytes)
 
     def take(self):
         if self.outbox and isinstance(self.outbox[0], Exception):
