@@ -3,6 +3,7 @@
 import contextlib
 import os
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -18,6 +19,7 @@ from totalorder.kafka.config import spark_options
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.last_error import LastError
 from totalorder.kafka.raw.connection import MIN_KAFKA, Connector
+from totalorder.kafka.raw.protocol import LIST_OFFSETS, METADATA
 from totalorder.streaming.checkpoint.directory import CheckpointFacts, read_checkpoint
 from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION
 from totalorder.streaming.checkpoint.files import FileStore
@@ -110,7 +112,9 @@ class _Checks:
         versions = set()
         for number, address in sorted(brokers.items()):
             try:
-                connector.open(address, settings.broker_timeout_s).close()
+                with closing(connector.open(address, settings.broker_timeout_s)) as wire:
+                    for api in (METADATA, LIST_OFFSETS):
+                        wire.version(api)
                 versions.add(admin.version(number))
             except Error as error:
                 self._add(

@@ -28,7 +28,7 @@ from kafka.errors import (
 from totalorder.errors import BrokerUnavailable, Error, EventsLost
 from totalorder.kafka import losses
 from totalorder.kafka.auth.history import history_of
-from totalorder.kafka.errors import TAKES, OutageTimer, is_outage, with_offset
+from totalorder.kafka.errors import TAKES, UNREACHABLE, OutageTimer, is_outage, with_offset
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.topic_ids import AssignedConsumer, NamedPartition, TopicIdGuard
 from totalorder.kafka.transport import Partition, Record
@@ -214,8 +214,13 @@ class KafkaTransport(ABC):
         except KafkaError as error:
             self._record_failure(error, asked)
             raise kafka_clients.explained(self._servers, error) from error
-        self._outage.heard()
+        self._note_response()
         return answer
+
+    def _note_response(self) -> None:
+        """A response ends an outage only if nothing is being read. It may be from a broker that serves none of it."""
+        if not any(reader.next for reader in self._readers):
+            self._outage.heard()
 
     def _record_failure(self, error: KafkaError, asked: float) -> None:
         """Records a failed request. Raises if the error is not transient or the outage has lasted too long."""
@@ -322,13 +327,20 @@ class KafkaTransport(ABC):
         """Checks the assigned topics and their leaders after a period without records."""
         with suppress(BrokerUnavailable):
             self._once(self._check_all)
+            self._outage.heard()
         self._outage.raise_if_over()
 
     def _check_all(self) -> None:
         self._check_topics()
-        self._identify(self._by_id.names)  # A response restarts the timer, so events wait for an offline partition.
-        # The broker that returned the metadata may not be the leader that serves the records.
-        self._check_answers()
+        if by_id := self._by_id.names:
+            self._identify_at = time.monotonic() + IDENTIFY_S
+            self._compare_ids(by_id)
+        try:
+            self._check_answers()  # The broker that returned the metadata may not be the leader of the records.
+        except KafkaError as error:
+            if by_id and is_outage(error) and not isinstance(error, UNREACHABLE):
+                self._outage.heard()  # The cluster reports a partition as offline, and its events wait for it.
+            raise
 
     def _check_topics(self) -> None:
         """Raises EventsLost if a topic that is read by name was deleted or recreated."""

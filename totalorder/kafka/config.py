@@ -69,6 +69,7 @@ JAVA_ONLY = frozenset(
         "buffer.memory",
         "default.api.timeout.ms",
         "metadata.max.idle.ms",
+        "metadata.recovery.strategy",
         "retry.backoff.max.ms",
         "sasl.login.connect.timeout.ms",
         "sasl.login.read.timeout.ms",

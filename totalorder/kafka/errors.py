@@ -27,7 +27,7 @@ from totalorder.kafka.throttling import THROTTLING
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _PROBE_AFTER_S = 5.0
-_SILENT = (KafkaConnectionError, KafkaTimeoutError, NodeNotReadyError, RequestTimedOutError)
+UNREACHABLE = (KafkaConnectionError, KafkaTimeoutError, NodeNotReadyError, RequestTimedOutError)
 _NO_CONTROLLER = "active controller"
 """Text of the RuntimeError that kafka-python raises when the controller changes twice in quick succession."""
 
@@ -61,7 +61,7 @@ def with_offset(write: Callable[[], int]) -> int:
 
 def unavailable(bootstrap_servers: str, error: Exception) -> BrokerUnavailable:
     """Returns the error that reports an outage."""
-    silent = isinstance(error, _SILENT)
+    silent = isinstance(error, UNREACHABLE)
     did = "did not answer in time" if silent else "returned a transient error"
     detail = str(error) if silent else f"{type(error).__name__}: {error.args[0] if error.args else 'no details'}"
     return BrokerUnavailable(

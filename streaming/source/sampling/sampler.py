@@ -19,8 +19,11 @@ from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.raw.client import MetadataClient, refresh_interval_s
 from totalorder.kafka.raw.connection import BrokerConnection, Connector, receive_all
 from totalorder.kafka.raw.protocol import (
+    EPOCH_END,
+    LIST_OFFSETS,
     Address,
     Cluster,
+    EpochEnd,
     EpochQuery,
     OffsetsRequest,
     ResponseError,
@@ -307,12 +310,16 @@ class OffsetSampler:
         try:
             if wire.is_in_flight and not self._is_late_answer_over(wire, now_s):
                 return None
-            if doubts := self._ends.take_doubts(route.places):
+            doubts = self._ends.take_doubts(route.places)
+            if doubts and wire.supports(EPOCH_END):
                 self._validating[route.address] = doubts
-                wire.send_request(epochs_request(self._queries(doubts), self._metadata.client_id))
+                request = epochs_request(self._queries(doubts), wire.version(EPOCH_END), self._metadata.client_id)
             else:
-                wire.send_request(route.question.request)
-        except Error as error:
+                for doubt in doubts:
+                    self._ends.validate(doubt, EpochEnd(error=0, epoch=-1, offset=-1))
+                request = route.question.request(wire.version(LIST_OFFSETS))
+            wire.send_request(request)
+        except (BrokerUnavailable, ResponseError) as error:
             self._lose(wire, error)
             return None
         return wire
@@ -343,7 +350,8 @@ class OffsetSampler:
             if isinstance(outcome, Error):
                 raise outcome
             if doubts := self._validating.get(route.address):
-                for doubt, epoch_end in zip(doubts, read_epochs(self._queries(doubts), outcome), strict=True):
+                epoch_ends = read_epochs(self._queries(doubts), outcome, wire.version(EPOCH_END))
+                for doubt, epoch_end in zip(doubts, epoch_ends, strict=True):
                     self._ends.validate(doubt, epoch_end)
                 return
             offsets = route.question.read(outcome)

@@ -82,6 +82,8 @@ class FakeBrokers:
         self._held: set[int] = set()
         self.throttle_ms = 0
         self.fetches: list[Any] = []
+        self.limit: Callable[[Any, list[Any]], None] = lambda _request, _topics: None
+        """Can shorten the records of a Fetch response, which otherwise has all of them."""
         self.followers: dict[tuple[str, int], int] = {}
         """The broker to which a partition's leader sends readers. Offsets after `follower_end` are out of its range."""
         self.follower_end = 0
@@ -90,14 +92,10 @@ class FakeBrokers:
         self._thawed = threading.Condition()
         self._closed = False
         self._listeners = [socket.create_server((HOST, 0)) for _ in range(count)]
+        self.bootstrap_servers = ",".join(f"{HOST}:{listener.getsockname()[1]}" for listener in self._listeners)
         self._connections: list[socket.socket] = []
         for number, listener in enumerate(self._listeners):
             threading.Thread(target=self._accept, args=(number, listener), daemon=True).start()
-
-    @property
-    def bootstrap_servers(self) -> str:
-        """The addresses of all brokers."""
-        return ",".join(f"{HOST}:{listener.getsockname()[1]}" for listener in self._listeners)
 
     def store_records(self) -> None:
         """Serve Produce and Fetch requests."""
@@ -273,7 +271,8 @@ class FakeBrokers:
         if not any(part.records for topic in found() for part in topic.partitions):
             self._thawed.wait(min(0.1, request.max_wait_ms / 1000))
             self._hold(number)
-        return FetchResponse(throttle_time_ms=self.throttle_ms, error_code=0, session_id=0, responses=found())
+        self.limit(request, topics := found())
+        return FetchResponse(throttle_time_ms=self.throttle_ms, error_code=0, session_id=0, responses=topics)
 
     def _read(self, number: int, name: str, asked: Any) -> Any:
         source = (name, asked.partition)

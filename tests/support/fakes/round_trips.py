@@ -7,6 +7,8 @@ from uuid import UUID
 
 from fakes.brokers import FakeBrokers
 from kafka import TopicPartition
+from managed.gateway import Gateway
+from waiting import wait_until
 
 from totalorder.kafka.factory import transport_of
 from totalorder.kafka.kafka_python import clients
@@ -16,12 +18,14 @@ from totalorder.kafka.librdkafka.producer import Publisher
 from totalorder.kafka.librdkafka.shared_log import SharedLog
 from totalorder.kafka.raw.client import MetadataClient
 from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.streaming.checkpoint.offset_log import SliceEnd
 from totalorder.streaming.source.reading import pool, task
 from totalorder.streaming.source.reading.fallback import PythonRangeReader
 from totalorder.streaming.source.reading.native import NativeRangeReader
 from totalorder.streaming.source.reading.ranges import Range, ReadPlan
+from totalorder.streaming.source.sampling.sampler import OffsetSampler
 
 TOPIC, ID = "orders", UUID(int=7)
 SOURCE, PARTITION = (TOPIC, 0), Partition(TOPIC, 0)
@@ -36,6 +40,14 @@ def cluster(count):
         brokers.store_records()
         brokers.ids[TOPIC], brokers.leaders[SOURCE] = ID, 0
         yield brokers
+
+
+@contextmanager
+def cluster_with_gateway(highest=None):
+    """Yields a cluster of one broker whose clients connect through a gateway, and that gateway."""
+    with cluster(1) as brokers, closing(Gateway(brokers.bootstrap_servers, highest)) as gateway:
+        brokers.bootstrap_servers = gateway.bootstrap_servers
+        yield brokers, gateway
 
 
 def failures(scenario, kinds):
@@ -161,6 +173,21 @@ def _slice_log(is_writer, brokers, kafka, bound_s=BOUND_S):
         yield write if is_writer else read
 
 
+@contextmanager
+def _sampler(brokers, kafka, bound_s=BOUND_S):
+    def use():
+        end = _added(brokers) + 1
+        wait_until(lambda: (found := sampler.newest()) and found.ends[0] == end, "a sample", bound_s=bound_s)
+
+    sampler = OffsetSampler(brokers.bootstrap_servers, kafka, on_look=lambda _: None, quiet=True)
+    sampler.watch([Source(TOPIC, str(ID), 0)])
+    sampler.start()
+    try:
+        yield use
+    finally:
+        sampler.stop()
+
+
 WRITERS = {
     "kafka-python writes": partial(_subscriber_writes, transport_of("kafka-python")),
     "librdkafka writes": partial(_subscriber_writes, transport_of("confluent")),
@@ -179,3 +206,4 @@ CLIENTS = WRITERS | {
     "slice log reads": partial(_slice_log, False),
 }
 """Each takes the brokers and the Kafka settings."""
+ALL_CLIENTS = CLIENTS | {"sampler": _sampler}

@@ -9,7 +9,15 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterable
 
-from kafka.errors import CorruptRecordError, LogTruncationError, OffsetOutOfRangeError, for_code
+from kafka.errors import (
+    CorruptRecordError,
+    KafkaConnectionError,
+    KafkaError,
+    LogTruncationError,
+    OffsetOutOfRangeError,
+    RetriableError,
+    for_code,
+)
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.base_transport import ANSWER_S, MANY_BYTES
@@ -23,7 +31,7 @@ from totalorder.kafka.fetching.routes import Route, expected_id, is_transient, n
 from totalorder.kafka.fetching.session import BY_NAME, Entry, Reply
 from totalorder.kafka.kafka_python.connections import SILENT_S
 from totalorder.kafka.raw.connection import Connector, wait_ready
-from totalorder.kafka.raw.protocol import Address, EpochQuery, read_epochs
+from totalorder.kafka.raw.protocol import EPOCH_END, Address, EpochQuery, read_epochs
 from totalorder.kafka.topic_ids import NamedPartition
 
 _MIN_SHARE_BYTES = 20 << 10
@@ -68,6 +76,11 @@ class Fetcher:
         """The links, with those for staggered fetches."""
         return [each for link in self.links.values() for each in (link, link.second) if each is not None]
 
+    @property
+    def _response_bytes(self) -> int:
+        """The limit for one broker's response."""
+        return max(1, self._budget // len(self.links))
+
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def send(self, now: float, *, is_idle: bool) -> float:
@@ -85,8 +98,13 @@ class Fetcher:
                 if (later := link.prepare(now)) is not None:
                     due_at = min(due_at, later)
                     continue
+                if link.unchecked and link.wire is not None and not link.wire.supports(EPOCH_END):
+                    for at, query in link.unchecked.items():
+                        self._known[at].checked_epoch, self.buffers.changed[at] = query.current, None
+                    link.unchecked, due_at = {}, now
+                    continue
                 hold = self.limits.hold(len(link.session.wanted), is_idle=is_idle, unchanged_s=now - self._joined_at)
-                link.send_request(now, *hold, max(1, self._budget // len(self.links)))
+                link.send_request(now, *hold, self._response_bytes)
             except BrokerUnavailable as error:
                 self._lose(link, now, error.what)
                 due_at = now
@@ -208,7 +226,9 @@ class Fetcher:
                 (self._handle_epochs if link.queries else self._handle_fetch)(link, answer, now)
 
     def _handle_epochs(self, link: Link, answer: bytes, now: float) -> None:
-        for query, end in zip(link.queries, read_epochs(link.queries, answer), strict=True):
+        assert link.wire is not None
+        ends = read_epochs(link.queries, answer, link.wire.version(EPOCH_END))
+        for query, end in zip(link.queries, ends, strict=True):
             at = NamedPartition(query.topic, query.partition)
             if link.unchecked.get(at) != query:
                 continue
@@ -249,6 +269,8 @@ class Fetcher:
             self._refuse(self._known[first.at], "is truncated")
         elif first.end - first.begin > first.entry.max_bytes:
             self._make_room(link, first.end - first.begin)
+        else:
+            self._widen_skipped(link, filled, self._response_bytes - len(answer))
         if not self._keep(answer, served) and len(answer) < MANY_BYTES:
             link.ready_at = max(link.ready_at, now + self.limits.pause_s)
 
@@ -316,6 +338,16 @@ class Fetcher:
         for at in self._behind & link.session.wanted.keys():
             self._known[at].batch_bytes, self.buffers.changed[at] = batch_bytes, None
 
+    def _widen_skipped(self, link: Link, filled: list[Reply], room: int) -> None:
+        """Lifts the limits of the partitions with a backlog that got nothing, although their shares would have fitted.
+
+        A broker may read only one partition from tiered storage for each fetch, and shares would then waste the budget.
+        """
+        most, sent = self.limits.max_partition_fetch_bytes, link.session.sent
+        for at in (self._behind & sent.keys()) - {reply.at for reply in filled}:
+            if sent[at].max_bytes < min(most, room):
+                self._known[at].batch_bytes, self.buffers.changed[at] = most, None
+
     def _handle_error(self, flow: Flow, code: int, now: float) -> None:
         is_out_of_range = code == OffsetOutOfRangeError.errno
         if is_out_of_range and not self._routes[flow.at].is_follower:
@@ -333,17 +365,17 @@ class Fetcher:
 
     # --- health -------------------------------------------------------------------------------------------------------
 
-    def trouble(self, now: float) -> str | None:
+    def trouble(self, now: float) -> KafkaError | None:
         """Returns why some partition cannot be fetched, unless that has only just begun."""
         for (host, port), link in self.links.items():
             if link.session.wanted or link.unchecked:
                 if link.failures > 1:
-                    return link.reason
+                    return KafkaConnectionError(link.reason)
                 if now > link.expected_at + ANSWER_S:
-                    return f"the broker at {host}:{port} does not respond"
+                    return KafkaConnectionError(f"the broker at {host}:{port} does not respond")
         for at, (since, reason) in self._troubles.items():
             if now > since + ANSWER_S and self.buffers.is_wanted(self._known[at]):
-                return f"{at.topic}[{at.partition}] cannot be fetched: {reason}"
+                return RetriableError(f"{at.topic}[{at.partition}] cannot be fetched: {reason}")
         return None
 
     def reset(self) -> None:

@@ -3,15 +3,16 @@
 import math
 from concurrent.futures import Future
 
-from totalorder.errors import BrokerUnavailable, EnvironmentProblem, SettingsError
+from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.fetching.background import Background
 from totalorder.kafka.fetching.limits import FetchLimits
-from totalorder.kafka.fetching.session import BY_ID, BY_NAME, FETCH, FetchSession
+from totalorder.kafka.fetching.session import BY_ID, BY_NAME, FetchSession
 from totalorder.kafka.fetching.staggering import SMALL_BYTES, Stagger
-from totalorder.kafka.raw.connection import MIN_KAFKA, BrokerConnection, Connector
-from totalorder.kafka.raw.protocol import Address, EpochQuery, epochs_request
+from totalorder.kafka.raw.connection import BrokerConnection, Connector
+from totalorder.kafka.raw.protocol import EPOCH_END, FETCH, Address, Api, EpochQuery, epochs_request
 from totalorder.kafka.topic_ids import NamedPartition
 
+_FETCH = Api("Fetch", FETCH, BY_NAME, BY_ID)
 _CONNECT_S = 10.0
 _UNUSED_S = 1.0
 """A connection that was unused for longer is tested before the next request."""
@@ -64,7 +65,6 @@ class Link:
             return self._opening.check_at(now)
         opened, self._opening = self._opening.future, None
         self.wire = opened.result()
-        self.session.version = BY_ID if self.wire.supports(FETCH, BY_ID) else BY_NAME
         return None
 
     def _open(self) -> BrokerConnection:
@@ -76,26 +76,18 @@ class Link:
             wire = self._connector.open(self.address, _CONNECT_S, check)
         except SettingsError as error:  # These settings have worked, and a starting broker refuses valid logins.
             raise BrokerUnavailable(error.what, remedy=error.remedy) from error
-        if not wire.supports(FETCH, BY_ID) and not wire.supports(FETCH, BY_NAME):
-            wire.close()
-            raise EnvironmentProblem(
-                f"The Kafka broker at {self.address.host}:{self.address.port} supports neither version {BY_NAME} nor "
-                f"version {BY_ID} of Fetch",
-                remedy=f"Use brokers of Apache Kafka {MIN_KAFKA} or newer.",
-            )
         wire.max_answer_bytes = max(self._limits.receive_message_max_bytes, 2 * self._limits.fetch_max_bytes)
         return wire
 
     def send_request(self, now: float, wait_ms: int, min_bytes: int, max_bytes: int) -> None:
         """Sends the epoch checks if there are any, and otherwise a fetch."""
         assert self.wire is not None
+        self.session.version = BY_ID if self.wire.version(_FETCH) == BY_ID else BY_NAME
         self.queries, self.asked_at, self.expected_at = list(self.unchecked.values()), now, now + wait_ms / 1000
         if self.queries:
-            self.wire.send_request(epochs_request(self.queries, self._limits.client_id))
+            self.wire.send_request(epochs_request(self.queries, self.wire.version(EPOCH_END), self._limits.client_id))
         else:
-            self.wire.send_request(
-                self.session.request(wait_ms, min_bytes, max_bytes), has_tags=self.session.version == BY_ID
-            )
+            self.wire.send_request(self.session.request(wait_ms, min_bytes, max_bytes))
 
     def repeat(self, now: float) -> float:
         """Repeats the fetch in flight on the second connection, if that is due. Returns when to call again."""

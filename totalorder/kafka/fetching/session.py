@@ -8,10 +8,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 from uuid import UUID
 
-from totalorder.kafka.raw.protocol import Cursor, ResponseError, uvarint
+from totalorder.kafka.raw.protocol import FETCH, Cursor, FixedCursor, ResponseError, uvarint
 from totalorder.kafka.topic_ids import NamedPartition
 
-FETCH = 1
 BY_NAME, BY_ID = 11, 13
 """The versions of Fetch in use. Kafka 3.1 and newer support both."""
 _READ_COMMITTED, _MAX_EPOCH = 1, (1 << 31) - 1
@@ -59,7 +58,8 @@ class FetchSession:
         self.wanted: dict[NamedPartition, Entry] = {}
         """Ordered by last change, so that without a session the partitions that were just served come last."""
         self._changed: dict[NamedPartition, None] = {}
-        self._sent: dict[NamedPartition, Entry] = {}
+        self.sent: dict[NamedPartition, Entry] = {}
+        """What the last request has asked for, including the partitions that it did not have to repeat."""
         self._topics: dict[str, tuple[str, bytes]] = {}
         """The id and the encoded form of each topic in the session."""
         self._names: dict[bytes, str] = {}
@@ -85,16 +85,16 @@ class FetchSession:
         """Returns the next request, with its length prefix."""
         if self._is_stale or not self._id:
             self._epoch, self._is_stale = 0 if self._is_incremental else -1, False
-            self._changed, self._sent, self._topics, self._names = dict.fromkeys(self.wanted), {}, {}, {}
+            self._changed, self.sent, self._topics, self._names = dict.fromkeys(self.wanted), {}, {}, {}
         added: list[tuple[bytes, list[bytes]]] = []
         removed: list[tuple[bytes, list[bytes]]] = []
         for at in self._changed:
-            if (entry := self.wanted.get(at)) == self._sent.get(at):
+            if (entry := self.wanted.get(at)) == self.sent.get(at):
                 continue
             if entry is None:
-                listed, entry, encoded = removed, self._sent.pop(at), _INT.pack(at.partition)
+                listed, entry, encoded = removed, self.sent.pop(at), _INT.pack(at.partition)
             else:
-                listed, self._sent[at], encoded = added, entry, self._entry(at.partition, entry)
+                listed, self.sent[at], encoded = added, entry, self._entry(at.partition, entry)
             topic = self._topic(at.topic, entry.topic_id)
             if not listed or listed[-1][0] != topic:  # A topic may repeat, which keeps the order of the partitions.
                 listed.append((topic, []))
@@ -110,6 +110,11 @@ class FetchSession:
                 pieces += (topic, self._length(len(entries), 4), *entries, tags)
         body = b"".join([*pieces, self._length(len(self._rack), 2), self._rack, tags])
         return _INT.pack(len(body)) + body
+
+    def last_request(self) -> bytes | None:
+        """Returns the request that closes the broker's session, or None if there is none."""
+        self.wanted, self._is_incremental, self._is_stale = {}, False, True
+        return self.request(0, 0, 0) if self._id else None
 
     def _length(self, length: int, size: int) -> bytes:
         return uvarint(length + 1) if self.version == BY_ID else length.to_bytes(size)
@@ -129,7 +134,7 @@ class FetchSession:
 
     def read(self, answer: bytes) -> Response:
         """Decodes the response to the last request, without its length prefix. Raises ResponseError."""
-        at = Cursor(answer) if self.version == BY_ID else _FixedCursor(answer)
+        at = Cursor(answer) if self.version == BY_ID else FixedCursor(answer)
         at.header(FETCH)
         throttle_ms, error, session_id = _RESPONSE.unpack_from(answer, at.skip(_RESPONSE.size))
         replies = {}
@@ -143,9 +148,9 @@ class FetchSession:
                     at.tags()
                 (replica,) = _INT.unpack_from(answer, at.skip(4))
                 begin, place = at.skip(at.count()), NamedPartition(topic, partition)
-                if place in replies or place not in self._sent:
+                if place in replies or place not in self.sent:
                     raise ResponseError("it has a duplicate partition, or one that was not requested")
-                replies[place] = Reply(place, self._sent[place], code, stable, aborted, replica, begin, at.at)
+                replies[place] = Reply(place, self.sent[place], code, stable, aborted, replica, begin, at.at)
                 at.tags()
             at.tags()
         at.tags()
@@ -155,13 +160,3 @@ class FetchSession:
         else:
             self._id, self._epoch = session_id, self._epoch % _MAX_EPOCH + 1
         return Response(throttle_ms, error, list(replies.values()))
-
-
-class _FixedCursor(Cursor):
-    """Reads the versions that have lengths of four bytes and no tagged fields."""
-
-    def count(self) -> int:
-        return max(0, self.number(">i"))
-
-    def tags(self) -> None:
-        pass

@@ -73,6 +73,7 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
         """The nodes that have kept a request waiting, and have not responded since."""
         given, silent = self.cluster.bootstrap_brokers(), self._silent
         self.cluster.bootstrap_brokers = lambda: [one for one in given if one.node_id not in silent] or given
+        self.cluster.add_listener(self._leave_moved)
         net.call_later(_WATCH_S, self._watch)
 
     def get_connection(self, node_id: Any, **options: object) -> Any:
@@ -107,20 +108,22 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
         known = [broker.node_id for broker in self.cluster.brokers()]
         if not known or not self._down.issuperset(known):
             return found
-        addresses = {(broker.host, broker.port) for broker in self.cluster.brokers()}
-        others = [
-            broker.node_id
-            for broker in self.cluster.bootstrap_brokers()
-            if (broker.host, broker.port) not in addresses and not self.connection_delay(broker.node_id)
-        ]
+        others = [node for node in self._other_bootstrap_nodes() if not self.connection_delay(node)]
         if not others:
             return found
         self.cluster.request_update()
         return random.choice(others if found is None else [found, *others])
 
+    def _other_bootstrap_nodes(self) -> list[Any]:
+        """Returns the bootstrap servers whose addresses are not those of known brokers."""
+        addresses = {(broker.host, broker.port) for broker in self.cluster.brokers()}
+        return [one.node_id for one in self.cluster.bootstrap_brokers() if (one.host, one.port) not in addresses]
+
     def _responsive_node(self) -> Any:
         """Returns a node that is not silent, preferably a connected one, or None."""
-        nodes = [broker.node_id for broker in self.cluster.brokers() or self.cluster.bootstrap_brokers()]
+        nodes = [broker.node_id for broker in self.cluster.brokers()]
+        if len(self._silent.intersection(nodes)) >= min(2, len(nodes)):  # All brokers may have new addresses.
+            nodes += self._other_bootstrap_nodes()
         usable = [node for node in nodes if node not in self._silent and not self.connection_delay(node)]
         connected = [node for node in usable if node in self._conns and self._conns[node].connected]
         return random.choice(connected or usable) if usable else None
@@ -167,6 +170,16 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
             if (host, port) not in listed or self.cluster.is_bootstrap(node):
                 self._silent.add(node)
                 connection.close(KafkaConnectionError(f"the broker at {host}:{port} does not respond"))
+
+    def _leave_moved(self, cluster: Any) -> None:
+        """Closes the connections to the former addresses of brokers. kafka-python 3.0.12 would keep using them."""
+        for broker in cluster.brokers():
+            address = self._opened.get(node := broker.node_id, [None])[0]
+            if address not in (None, (broker.host, broker.port)):
+                del self._opened[node]
+                self._silent.discard(node)
+                if node in self._conns:
+                    self._conns[node].close(KafkaConnectionError("the broker has a new address"))
 
     def record_logins(self, connection: Any) -> None:
         """Makes a new connection record its logins, and fail with LoginRefusedForNow unless a refusal is final."""

@@ -3,14 +3,13 @@
 import math
 import sys
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
 from kafka.errors import (
     CorruptRecordError,
-    KafkaConnectionError,
     KafkaTimeoutError,
     LogTruncationError,
     OffsetOutOfRangeError,
@@ -34,6 +33,7 @@ from totalorder.kafka.block import Fetched
 from totalorder.kafka.config import server_list
 from totalorder.kafka.errors import raise_for_code
 from totalorder.kafka.fetching.buffers import Buffers
+from totalorder.kafka.fetching.closing import close_sessions
 from totalorder.kafka.fetching.fetcher import Fetcher, wait
 from totalorder.kafka.fetching.leaders import Leaders
 from totalorder.kafka.fetching.limits import FetchLimits
@@ -89,22 +89,20 @@ class KafkaPythonTransport(KafkaTransport):
         self._is_interrupted = False
         self._reported: set[str] = set()
         """The topics, read by name, whose deletion has been raised."""
-        with ExitStack() as made:
-
-            def client(make: Callable[..., Any], given: Mapping[str, str], **arguments: object) -> Any:
-                one = make(bootstrap_servers, given, connect_timeout_s=connect_timeout_s, **arguments)
-                made.callback(one.close)
-                return one
-
-            admin = client(kafka_clients.admin, settings, request_timeout_ms=round(ANSWER_S * 1000))
-            self._producer = client(
-                kafka_clients.producer,
-                settings,
-                request_timeout_ms=min(30_000, max(1, round(outage_timeout_s * 500))),
-                max_block_ms=round(_BLOCK_S * 1000),
-                max_request_size=MAX_REQUEST_BYTES,
-            )
-            made.pop_all()
+        admin = kafka_clients.admin(
+            bootstrap_servers, settings, connect_timeout_s=connect_timeout_s, request_timeout_ms=round(ANSWER_S * 1000)
+        )
+        self._producer: Any = None
+        """It is made at the first write, so a Reader has none."""
+        self._make_producer = partial(
+            kafka_clients.producer,
+            bootstrap_servers,
+            settings,
+            connect_timeout_s=connect_timeout_s,
+            request_timeout_ms=min(30_000, max(1, round(outage_timeout_s * 500))),
+            max_block_ms=round(_BLOCK_S * 1000),
+            max_request_size=MAX_REQUEST_BYTES,
+        )
         super().__init__(
             bootstrap_servers,
             settings,
@@ -160,8 +158,7 @@ class KafkaPythonTransport(KafkaTransport):
 
     def _poll(self, total: int, total_bytes: int, timeout_s: float) -> Fetched:
         """Events usually wait for their stamps, so they come after the prompt topics, unless they have waited long."""
-        if self._closed:
-            raise BrokerUnavailable(f"The connections to the Kafka broker at {self._servers} are closed")
+        self._require_open()
         self._check_ids()
         self._fetch(timeout_s)
         self._raise_failed(self._first)
@@ -257,8 +254,8 @@ class KafkaPythonTransport(KafkaTransport):
         now = time.monotonic()  # Decoding one response can take long, while another waits unread.
         self._fetch(0)
         for fetcher in self._fetchers:
-            if (reason := fetcher.trouble(now)) is not None:
-                raise KafkaConnectionError(reason)
+            if (error := fetcher.trouble(now)) is not None:
+                raise error
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
@@ -273,6 +270,8 @@ class KafkaPythonTransport(KafkaTransport):
         """See KafkaTransport."""
         future: Any = None
         for wait_s in waits:
+            if self._producer is None and not self._connect_producer():
+                continue
             try:
                 if future is None:
                     future = self._producer.send(
@@ -286,6 +285,17 @@ class KafkaPythonTransport(KafkaTransport):
                 raise no_such_partition(partition) from error
         raise KafkaTimeoutError
 
+    def _connect_producer(self) -> bool:
+        """Returns False if no broker responds. The caller times the outage."""
+        self._require_open()
+        with suppress(BrokerUnavailable):
+            self._producer = self._make_producer()
+        return self._producer is not None
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise BrokerUnavailable(f"The connections to the Kafka broker at {self._servers} are closed")
+
     def close(self) -> None:
         """See Transport."""
         if self._closed:
@@ -296,4 +306,7 @@ class KafkaPythonTransport(KafkaTransport):
                 ends.callback(fetcher.reset)
             ends.callback(self._leaders.close)
             ends.callback(self._admin.close)
-            ends.callback(self._producer.close, timeout=_LAST_S)
+            if self._producer is not None:
+                ends.callback(self._producer.close, timeout=_LAST_S)
+            if not self._is_interrupted:
+                close_sessions(link for fetcher in self._fetchers for link in fetcher.connections)

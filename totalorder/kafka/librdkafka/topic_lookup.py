@@ -58,7 +58,7 @@ class TopicLookup:
         while True:
             with suppress(Empty):
                 return self._requests.get(timeout=SILENT_S)
-            if len(self._membership.listed) > 1:
+            if self._membership.has_alternative:
                 with suppress(Error):  # The transport's own requests report an outage.
                     self._client.describe(())
 

@@ -153,8 +153,10 @@ class LibrdkafkaTransport(KafkaTransport):
         noting = {"error_cb": self._client_errors.note}
         self._fetching = [reading | fetching | noting for fetching in (prompt_at_once, leisurely)]
         self._departures = Departures(bootstrap_servers, kafka or {})
+        self._producer: ReconnectingProducer | None = None
+        """It is made at the first write, so a Reader has none."""
+        self._writing = writing | noting, Departures(bootstrap_servers, kafka or {})
         try:
-            self._producer = ReconnectingProducer(writing | noting, Departures(bootstrap_servers, kafka or {}))
             consumers = [Consumer(settings) for settings in self._fetching]
         except KafkaException as error:
             raise SettingsError(
@@ -176,7 +178,8 @@ class LibrdkafkaTransport(KafkaTransport):
 
     def _failure(self) -> Exception | str | None:
         """See KafkaTransport."""
-        self._producer.poll(0)
+        if self._producer is not None:
+            self._producer.poll(0)
         return failure_of(self._admin) or self._client_errors.failure
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -298,7 +301,7 @@ class LibrdkafkaTransport(KafkaTransport):
         else:
             self._request_at = now + _PAUSE_PER_PARTITION_S * sum(topic.partitions for topic in described.values())
             self._client_errors.failure = None
-            self._outage.heard()
+            self._note_response()
 
     def _doubt(self, request: _IdRequest) -> None:
         self._request_at = time.monotonic() + _RETRY_S
@@ -337,6 +340,7 @@ class LibrdkafkaTransport(KafkaTransport):
         """See KafkaTransport."""
         outcomes: list[tuple[Any, int]] = []
         try:
+            self._producer = self._producer or ReconnectingProducer(*self._writing)
             self._producer.produce(
                 partition.topic, partition.number, key, value, headers, lambda *outcome: outcomes.append(outcome)
             )
@@ -365,7 +369,8 @@ class LibrdkafkaTransport(KafkaTransport):
         if self._closed:
             return
         self._closed = True
-        self._producer.close()
+        if self._producer is not None:
+            self._producer.close()
         self._first.close()
         self._others.close()
         self._topics.close()

@@ -6,14 +6,14 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from kafka.errors import UnknownTopicOrPartitionError, for_code
-from kafka.protocol.metadata import FindCoordinatorRequest, FindCoordinatorResponse
+from kafka.protocol import metadata, producer
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.fetching.routes import is_transient
 from totalorder.kafka.kafka_python.connections import SILENT_S
 from totalorder.kafka.raw.client import MetadataClient
 from totalorder.kafka.raw.connection import WAIT_S, BrokerConnection, Connector, receive_all
-from totalorder.kafka.raw.protocol import Address, Cluster
+from totalorder.kafka.raw.protocol import Address, Api, Cluster
 from totalorder.kafka.topic_ids import NamedPartition
 
 T = TypeVar("T")
@@ -22,6 +22,10 @@ _CONNECT_S = 5.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.5
 _CONCURRENT_TRANSACTIONS, _NOT_ATTEMPTED = 51, 55
 _TRANSACTION_KEY = 1
+PRODUCE, FIND_COORDINATOR = Api("Produce", 0, 3, 8), Api("FindCoordinator", 10, 1, 2)
+INIT_PRODUCER_ID, END_TRANSACTION = Api("InitProducerId", 22, 0, 1), Api("EndTxn", 26, 0, 1)
+ADD_PARTITIONS = Api("AddPartitionsToTxn", 24, 0, 1)
+"""The versions of each of these requests have the same fields."""
 
 
 class Refused(Exception):
@@ -46,7 +50,7 @@ def check(*codes: int, detail: str | None = None) -> None:
 
 
 class Brokers:
-    """Sends kafka-python's request objects. Use it within `retrying`, because any call may raise BrokerUnavailable."""
+    """Sends requests that kafka-python encodes. Use it within `retrying`: any call may raise BrokerUnavailable."""
 
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str], transactional_id: str) -> None:
         self._connector, self._id = Connector(bootstrap_servers, kafka), transactional_id
@@ -101,30 +105,31 @@ class Brokers:
     def _members(self) -> list[Address]:
         return sorted(self._metadata.describe((), from_next=True).brokers.values())
 
-    def request_coordinator(self, request: Any, response: Any) -> Any:
-        """Returns the coordinator's response, which has the class `response`."""
+    def request_coordinator(self, api: Api, *fields: object) -> Any:
+        """Returns the coordinator's response. See `send`."""
         if self._coordinator is None:
             members, self._turn = self._members(), self._turn + 1
-            question = FindCoordinatorRequest[2](key=self._id, key_type=_TRANSACTION_KEY)
-            found = self.receive(self.send(members[self._turn % len(members)], question), FindCoordinatorResponse[2])
+            wire = self.send(members[self._turn % len(members)], FIND_COORDINATOR, _TRANSACTION_KEY)
+            found = self.receive(wire, FIND_COORDINATOR)
             check(found.error_code)
             self._coordinator = Address(found.host, found.port)
-        return self.receive(self.send(self._coordinator, request), response)
+        return self.receive(self.send(self._coordinator, api, *fields), api)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def send(self, address: Address, request: Any, *, is_produce: bool = False) -> BrokerConnection:
-        """Starts a request. One that the broker has not answered is given up together with its connection."""
+    def send(self, address: Address, api: Api, *fields: object) -> BrokerConnection:
+        """Starts a request with the transactional id and these fields. It replaces a connection that is busy."""
         if (wire := self._wires.get(address)) is not None and (not wire.is_usable or wire.is_over()):
             self._wires.pop(address).close()
         if address not in self._wires:
             self._wires[address] = self._connector.open(address, _CONNECT_S)
+        wire = self._wires[address]
+        request = _message_class(wire, api, "Request")(self._id, *fields)
         request.with_header(client_id=self._metadata.client_id)
-        encoded = request.encode(header=True, framed=True)
-        self._wires[address].send_request(encoded, has_tags=False, ends_with_throttle=is_produce)
-        return self._wires[address]
+        wire.send_request(request.encode(header=True, framed=True), ends_with_throttle=api == PRODUCE)
+        return wire
 
-    def receive(self, wire: BrokerConnection, response: Any) -> Any:
+    def receive(self, wire: BrokerConnection, api: Api) -> Any:
         """Waits for a response, unless the broker leaves the cluster."""
         doubt_at = (started := time.monotonic()) + SILENT_S
         while (outcome := receive_all([wire], time.monotonic() + WAIT_S).get(wire)) is None:
@@ -136,7 +141,7 @@ class Brokers:
                 doubt_at = time.monotonic() + SILENT_S
         if isinstance(outcome, Error):
             raise outcome
-        return response.decode(outcome, header=True)
+        return _message_class(wire, api, "Response").decode(outcome, header=True)
 
     def _has_left(self, address: Address) -> bool:
         with suppress(BrokerUnavailable):
@@ -148,3 +153,8 @@ class Brokers:
         self._metadata.close()
         while self._wires:
             self._wires.popitem()[1].close()
+
+
+def _message_class(wire: BrokerConnection, api: Api, kind: str) -> Any:
+    """Returns kafka-python's class for the request or the response, in the negotiated version."""
+    return getattr(metadata if api == FIND_COORDINATOR else producer, api.name + kind)[wire.version(api)]

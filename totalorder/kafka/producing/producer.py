@@ -7,24 +7,23 @@ from operator import attrgetter
 from typing import Any
 
 import numpy as np
-from kafka.protocol.producer import (
-    AddPartitionsToTxnRequest,
-    AddPartitionsToTxnResponse,
-    EndTxnRequest,
-    EndTxnResponse,
-    InitProducerIdRequest,
-    InitProducerIdResponse,
-    ProduceRequest,
-    ProduceResponse,
-)
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.block import Ints
-from totalorder.kafka.producing.brokers import REQUEST_MS, Brokers, check
+from totalorder.kafka.producing.brokers import (
+    ADD_PARTITIONS,
+    END_TRANSACTION,
+    INIT_PRODUCER_ID,
+    PRODUCE,
+    REQUEST_MS,
+    Brokers,
+    check,
+)
 from totalorder.kafka.producing.encoding import Author, frame
 from totalorder.kafka.producing.queue import PartitionQueue
 from totalorder.kafka.producing.spans import Spans, concatenated
 from totalorder.kafka.raw.connection import BrokerConnection
+from totalorder.kafka.raw.protocol import Api
 from totalorder.kafka.topic_ids import NamedPartition
 
 _ALL_REPLICAS = -1
@@ -39,8 +38,8 @@ class BatchProducer:
     waits out an outage of up to `timeout_s`, and raises Refused or BrokerUnavailable.
     """
 
-    def __init__(self, brokers: Brokers, name: str, *, transaction_ms: int, batch_bytes: int, compression: str) -> None:
-        self._brokers, self._name, self._transaction_ms = brokers, name, transaction_ms
+    def __init__(self, brokers: Brokers, *, transaction_ms: int, batch_bytes: int, compression: str) -> None:
+        self._brokers, self._transaction_ms = brokers, transaction_ms
         self._batch_bytes, self._compression = batch_bytes, compression
         self._author = Author()
         self._appended: dict[str, list[tuple[Ints, Spans, Ints]]] = defaultdict(list)
@@ -56,8 +55,7 @@ class BatchProducer:
 
     def init_transactions(self, timeout_s: float) -> None:
         """Fences every earlier producer of the id, and ends its transaction."""
-        request = InitProducerIdRequest[1](transactional_id=self._name, transaction_timeout_ms=self._transaction_ms)
-        found = self._coordinate(request, InitProducerIdResponse[1], timeout_s)
+        found = self._coordinate(timeout_s, INIT_PRODUCER_ID, self._transaction_ms)
         self._author = Author(found.producer_id, found.producer_epoch)
 
     def begin_transaction(self) -> None:
@@ -111,9 +109,9 @@ class BatchProducer:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def _coordinate(self, request: Any, response: Any, timeout_s: float) -> Any:
+    def _coordinate(self, timeout_s: float, api: Api, *fields: object) -> Any:
         def attempt() -> Any:
-            found = self._brokers.request_coordinator(request, response)
+            found = self._brokers.request_coordinator(api, *fields)
             check(found.error_code)
             return found
 
@@ -121,7 +119,7 @@ class BatchProducer:
 
     def _end(self, timeout_s: float, *, commits: bool) -> None:
         if self._added:
-            self._coordinate(EndTxnRequest[1](self._name, *self._author, commits), EndTxnResponse[1], timeout_s)
+            self._coordinate(timeout_s, END_TRANSACTION, *self._author, commits)
             self._added.clear()
 
     def _exchange(self) -> None:
@@ -130,17 +128,17 @@ class BatchProducer:
         waiting = {at for at, queue in self._queues.items() if queue}
         leaders = self._brokers.leaders(waiting)
         if new := waiting - self._added:
-            request = AddPartitionsToTxnRequest[1](self._name, *self._author, _by_topic(new, attrgetter("partition")))
+            listed = _by_topic(new, attrgetter("partition"))
             topics = self._brokers.request_coordinator(
-                request, AddPartitionsToTxnResponse[1]
+                ADD_PARTITIONS, *self._author, listed
             ).results_by_topic_v3_and_below
             check(*(each.partition_error_code for topic in topics for each in topic.results_by_partition))
             self._added |= new
         for address, places in leaders.items():
             batches = self._batches(places)
-            request = ProduceRequest[8](self._name, _ALL_REPLICAS, REQUEST_MS, _by_topic(batches, batches.get))
+            data = _by_topic(batches, batches.get)
             self._unanswered.update(batches)
-            self._flights.append(self._brokers.send(address, request, is_produce=True))
+            self._flights.append(self._brokers.send(address, PRODUCE, _ALL_REPLICAS, REQUEST_MS, data))
 
     def _batches(self, places: Iterable[NamedPartition]) -> dict[NamedPartition, tuple[int, bytes]]:
         found, size = {}, 0
@@ -154,7 +152,7 @@ class BatchProducer:
     def _collect(self) -> None:
         """Takes the responses in flight. A batch without an acknowledgement stays in its queue."""
         while self._flights:
-            response = self._brokers.receive(self._flights.pop(), ProduceResponse[8])
+            response = self._brokers.receive(self._flights.pop(), PRODUCE)
             results = {
                 NamedPartition(topic.name, each.index): each
                 for topic in response.responses

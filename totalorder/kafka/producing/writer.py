@@ -44,7 +44,6 @@ class BatchWriter(TransactionalWriter):
         self._record_bytes = int(self._number("message.max.bytes"))
         return BatchProducer(
             Brokers(self._servers, self._kafka, self.topic),
-            self.topic,
             transaction_ms=int(self._number("transaction.timeout.ms")),
             batch_bytes=min(self._record_bytes, int(self._number("batch.size"))),
             compression=self._compression,

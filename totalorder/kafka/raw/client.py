@@ -4,7 +4,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
-from functools import partial
+from functools import lru_cache, partial
 from threading import RLock
 from typing import TypeVar
 
@@ -13,7 +13,7 @@ import numpy.typing as npt
 from kafka.errors import BrokerResponseError, RetriableError, for_code
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
-from totalorder.kafka.config import plain_names, server_list
+from totalorder.kafka.config import plain_names
 from totalorder.kafka.kafka_python.connections import SILENT_S
 from totalorder.kafka.raw.connection import WAIT_S, BrokerConnection, Connector, receive_all
 from totalorder.kafka.raw.membership import membership_of
@@ -21,8 +21,11 @@ from totalorder.kafka.raw.protocol import (
     CLIENT_ID,
     EARLIEST,
     LATEST,
+    LIST_OFFSETS,
+    METADATA,
     UNKNOWN_TOPIC,
     Address,
+    Api,
     Cluster,
     OffsetsRequest,
     ResponseError,
@@ -64,13 +67,14 @@ class MetadataClient:
         self._connector = Connector(bootstrap_servers, kafka)
         self._kafka, self._membership = kafka, membership_of(bootstrap_servers)
         self.client_id = plain_names(kafka).get("client.id", CLIENT_ID)
-        self._first = [Address(host.strip("[]"), int(port)) for host, _, port in _parts(bootstrap_servers)]
+        self._first = self._membership.bootstrap
         self._timeout_s = timeout_s
         self._lock = RLock()
         self._wires: dict[Address, BrokerConnection] = {}
         self._brokers: list[Address] = []
-        self._request: tuple[frozenset[str], bytes] = (frozenset(), metadata_request((), self.client_id))
-        self._answer: tuple[bytes, Cluster] | None = None
+        self._failed: set[Address] = set()
+        """The addresses that have failed to return metadata since any last did."""
+        self._encode, self._decode = lru_cache(1)(metadata_request), lru_cache(1)(read_metadata)
         self._turn = 0
         self._leaders: tuple[frozenset[str], Cluster] | None = None
         self._refresh_at_s = 0.0
@@ -106,8 +110,7 @@ class MetadataClient:
         with self._lock:
             self._turn += from_next
             try:
-                request = self._metadata_request(frozenset(names))
-                return self._listing_brokers(self._request_any(request, self._timeout_s, is_brief=True)[1])
+                return self._request_any(frozenset(names), self._timeout_s, is_brief=True)[1]
             except (_TransientError, ResponseError) as error:
                 raise self._timeout_error(_TransientError(error)) from error
 
@@ -197,11 +200,10 @@ class MetadataClient:
     def _request_ids(
         self, names: frozenset[str], whom: Callable[[Cluster], set[Address]], left_s: float
     ) -> dict[str, set[str | None]]:
-        first, answer = self._request_any(self._metadata_request(names), left_s)
-        clusters = {first: _whole(self._checked(answer))}
+        first, cluster = self._request_any(names, left_s)
+        clusters = {first: _whole(_checked(cluster))}
         while new := {address for cluster in clusters.values() for address in whom(cluster)} - clusters.keys():
-            answers = self._request_all(dict.fromkeys(new, self._metadata_request(names)), left_s)
-            clusters |= {address: _whole(self._checked(answer)) for address, answer in answers.items()}
+            clusters |= {at: _whole(_checked(each)) for at, each in self._request_metadata(new, names, left_s).items()}
         return {
             name: {
                 None if topic is None else topic.topic_id
@@ -211,51 +213,49 @@ class MetadataClient:
         }
 
     def _request_cluster(self, names: frozenset[str], left_s: float) -> Cluster:
-        return self._checked(self._request_any(self._metadata_request(names), left_s)[1])
+        return _checked(self._request_any(names, left_s)[1])
 
-    def _metadata_request(self, names: frozenset[str]) -> bytes:
-        if self._request[0] != names:
-            self._request = (names, metadata_request(names, self.client_id))
-        return self._request[1]
+    def _request_metadata(
+        self, addresses: Iterable[Address], names: frozenset[str], timeout_s: float, *, is_brief: bool = False
+    ) -> dict[Address, Cluster]:
+        requests = dict.fromkeys(addresses, lambda version: self._encode(names, version, self.client_id))
+        found = {}
+        for address, answer in self._request_all(METADATA, requests, timeout_s, is_brief=is_brief).items():
+            cluster = found[address] = self._decode(answer, self._wires[address].version(METADATA))
+            if not cluster.brokers:
+                raise _TransientError("the metadata lists no brokers")
+            self._brokers = list(cluster.brokers.values())
+            self._membership.note(self._brokers)
+        return found
 
-    def _checked(self, answer: bytes) -> Cluster:
-        cluster = self._listing_brokers(answer)
-        for name, code in cluster.errors.items():
-            if not issubclass(for_code(code), RetriableError):
-                raise refused(name, for_code(code))
-        return cluster
-
-    def _listing_brokers(self, answer: bytes) -> Cluster:
-        cluster = self._read_cluster(answer)
-        if not cluster.brokers:
-            raise _TransientError("the metadata lists no brokers")
-        self._brokers = list(cluster.brokers.values())
-        self._membership.note(self._brokers)
-        return cluster
-
-    def _read_cluster(self, answer: bytes) -> Cluster:
-        if self._answer is None or self._answer[0] != answer:
-            self._answer = (answer, read_metadata(answer))
-        return self._answer[1]
-
-    def _request_any(self, request: bytes, left_s: float, *, is_brief: bool = False) -> tuple[Address, bytes]:
-        """Returns the address and response of the first broker that responds. Each gets one share of the time.
+    def _request_any(self, names: frozenset[str], left_s: float, *, is_brief: bool = False) -> tuple[Address, Cluster]:
+        """Returns the address and metadata of the first broker that responds. Each gets one share of the time.
 
         If the time `is_brief`, a broker may use all of it, and no other broker is asked whether it is still listed.
         """
-        candidates = sorted(self._brokers) or self._first
-        turn = self._turn % len(candidates)
-        candidates = list(dict.fromkeys([*candidates[turn:], *candidates[:turn], *self._first]))
-        candidates.sort(key=self._membership.departed.__contains__)
-        each_s, until_s = left_s / (1 if is_brief else min(_SHARES, len(candidates))), time.monotonic() + left_s
-        for address in candidates[:-1]:
+        known = sorted(self._brokers) or self._first
+        turn = self._turn % len(known)
+        left = list(dict.fromkeys([*known[turn:], *known[:turn], *self._first]))
+        if self._failed.issuperset(left):
+            self._failed.clear()
+        each_s, until_s = left_s / (1 if is_brief else min(_SHARES, len(left))), time.monotonic() + left_s
+        while True:
+            left.remove(address := min(left, key=self._rank))
             try:
-                return address, self._request_all({address: request}, each_s, is_brief=is_brief)[address]
+                cluster = self._request_metadata([address], names, each_s, is_brief=is_brief)[address]
             except (_TransientError, BrokerUnavailable, ResponseError):
                 self._turn += 1  # The next request starts with the next broker too.
-                if time.monotonic() >= until_s:
+                self._failed.add(address)
+                if not left or time.monotonic() >= until_s:
                     raise
-        return candidates[-1], self._request_all({candidates[-1]: request}, each_s, is_brief=is_brief)[candidates[-1]]
+            else:
+                self._failed.clear()
+                return address, cluster
+
+    def _rank(self, address: Address) -> tuple[bool, ...]:
+        """After two failures the bootstrap servers come first, because all brokers may have new addresses (KIP-899)."""
+        waits = len(self._failed) > 1 and address not in self._first
+        return address in self._failed, address in self._membership.departed, waits
 
     def _as_transient(self, error: SettingsError) -> Error:
         """Treats a refused login as transient once a broker has responded: a starting broker refuses valid logins."""
@@ -264,16 +264,19 @@ class MetadataClient:
         return BrokerUnavailable(error.what, remedy=error.remedy)
 
     def _request_all(
-        self, requests: Mapping[Address, bytes], timeout_s: float, *, is_brief: bool = False
+        self, api: Api, requests: Mapping[Address, Callable[[int], bytes]], timeout_s: float, *, is_brief: bool = False
     ) -> dict[Address, bytes]:
-        """Sends the requests concurrently. Raises the first Error, and closes connections that have become unusable."""
+        """Encodes each request in its broker's version, and sends them concurrently.
+
+        Raises the first Error, and closes connections that have become unusable.
+        """
         began_s = time.monotonic()
         until_s, check = began_s + timeout_s, partial(self._require_listed, math.inf if is_brief else began_s)
         wires = {address: self._wire(address, timeout_s, partial(check, [address])) for address in requests}
         outcomes: dict[BrokerConnection, bytes | Error] = {}
         try:
             for address, wire in wires.items():
-                wire.send_request(requests[address])
+                wire.send_request(requests[address](wire.version(api)))
             while awaited := [wire for wire in wires.values() if wire not in outcomes]:
                 check(wire.address for wire in awaited)
                 outcomes |= receive_all(awaited, min(until_s, time.monotonic() + WAIT_S))
@@ -319,7 +322,7 @@ class MetadataClient:
             own = [asked[place] for place in places]
             epochs = [cluster.topics[name].epoch(partition) for name, partition in own]
             questions[address] = OffsetsRequest(own, time_ms, epochs=epochs, client_id=self.client_id)
-        answers = self._request_all({address: question.request for address, question in questions.items()}, left_s)
+        answers = self._request_all(LIST_OFFSETS, {at: question.request for at, question in questions.items()}, left_s)
         found = np.full(len(asked), -1, np.int64)
         for address, question in questions.items():
             offsets = question.read(answers[address])
@@ -386,6 +389,14 @@ def refresh_interval_s(cluster: Cluster) -> float:
     return min(_LONGEST_REFRESH_S, max(_REFRESH_S, partitions * _REFRESH_PER_PARTITION_S))
 
 
+def _checked(cluster: Cluster) -> Cluster:
+    """Returns the metadata unless a topic has a permanent error."""
+    for name, code in cluster.errors.items():
+        if not issubclass(for_code(code), RetriableError):
+            raise refused(name, for_code(code))
+    return cluster
+
+
 def _whole(cluster: Cluster) -> Cluster:
     """Returns the metadata if no topic has an error, and otherwise triggers a retry."""
     for name, code in cluster.errors.items():
@@ -401,10 +412,6 @@ def _leaders(cluster: Cluster) -> set[Address]:
 
 def _brokers(cluster: Cluster) -> set[Address]:
     return set(cluster.brokers.values())
-
-
-def _parts(bootstrap_servers: str) -> list[tuple[str, str, str]]:
-    return [server.rpartition(":") for server in server_list(bootstrap_servers)]
 
 
 def refused(topic: str, kind: type[BrokerResponseError]) -> Error:

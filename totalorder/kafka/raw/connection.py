@@ -18,10 +18,10 @@ from kafka.net.connection import KafkaConnection
 from kafka.net.selector import NetworkSelector
 
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error
-from totalorder.kafka.auth.history import LoginHistory, history_of
+from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.config import check_settings, client_settings
 from totalorder.kafka.kafka_python import connections, oauth
-from totalorder.kafka.raw.protocol import MAX_ANSWER_BYTES, NAMES, VERSIONS, Address, ResponseError
+from totalorder.kafka.raw.protocol import MAX_ANSWER_BYTES, Address, Api, ResponseError, is_flexible
 from totalorder.kafka.throttling import THROTTLING
 
 MIN_KAFKA = "2.8"
@@ -55,10 +55,23 @@ class BrokerConnection:
         self.versions: Mapping[int, tuple[int, int]] = {}
         """The lowest and highest version that the broker supports, by API key."""
 
-    def supports(self, key: int, version: int) -> bool:
-        """Returns whether the broker supports this version of a request."""
-        lowest, highest = self.versions.get(key, (0, -1))
-        return lowest <= version <= highest
+    def supports(self, api: Api) -> bool:
+        """Returns whether the broker supports a version of the request that we can send."""
+        lowest, highest = self.versions.get(api.key, (0, -1))
+        return max(lowest, api.lowest) <= min(highest, api.highest)
+
+    def version(self, api: Api) -> int:
+        """Returns the highest version of a request that both sides support. Raises EnvironmentProblem without one."""
+        if self.supports(api):
+            return min(self.versions[api.key][1], api.highest)
+        offered = (
+            "it supports {} to {}".format(*self.versions[api.key]) if api.key in self.versions else "in any version"
+        )
+        raise EnvironmentProblem(
+            f"The Kafka broker at {self.address.host}:{self.address.port} does not support {api.name} {api.lowest} to "
+            f"{api.highest} ({offered})",
+            remedy=f"Use brokers of Apache Kafka {MIN_KAFKA} or newer.",
+        )
 
     @property
     def is_usable(self) -> bool:
@@ -88,9 +101,10 @@ class BrokerConnection:
         """Whether a part of the request has yet to be sent."""
         return bool(self._unsent)
 
-    def send_request(self, request: bytes, *, has_tags: bool = True, ends_with_throttle: bool = False) -> None:
+    def send_request(self, request: bytes, *, ends_with_throttle: bool = False) -> None:
         """Starts sending a request. The previous response must have arrived. Raises BrokerUnavailable."""
         assert not self.is_in_flight, "only one request may be in flight"
+        has_tags = is_flexible(*struct.unpack_from(">hh", request, 4))
         # Most responses begin with the throttle time, after the correlation id and perhaps an empty list of tags.
         self._throttle_at = slice(-4, None) if ends_with_throttle else slice(4 + has_tags, 8 + has_tags)
         self.is_in_flight, self.asked_s, self._unsent = True, time.monotonic(), memoryview(request)
@@ -215,17 +229,17 @@ class Connector:
     def open(self, address: Address, timeout_s: float, check: Callable[[], None] = lambda: None) -> BrokerConnection:
         """Connects and logs in. Calls `check` while it waits, which may raise to give up.
 
-        Raises BrokerUnavailable on timeout, SettingsError for a permanent failure, and EnvironmentProblem if the broker
-        is too old or too new.
+        Raises BrokerUnavailable on timeout, and SettingsError for a permanent failure.
         """
         settings = self._settings | {
             "bootstrap_servers": [f"{address.host}:{address.port}"],
             "request_timeout_ms": max(1, round(timeout_s * 1000)),
         }
         net = NetworkSelector(**settings)
+        manager = connections.Connections(net, self._logins, **settings)
         try:
             until_s = time.monotonic() + timeout_s
-            made = net.call_soon_with_future(_connected(net, address, settings, self._logins, until_s))
+            made = net.call_soon_with_future(_connected(net, manager, address, until_s))
             while not made.is_done and (left_s := until_s - time.monotonic()) > 0:
                 check()
                 net.poll(timeout_ms=min(left_s, WAIT_S) * 1000, future=made)
@@ -235,6 +249,7 @@ class Connector:
                 raise self._explained(address, made.exception) from made.exception
             return _taken_over(made.value, address)
         finally:
+            manager.close()  # Otherwise its timers fail while the loop closes, and log tracebacks.
             net.close()
 
     def _explained(self, address: Address, error: BaseException) -> BaseException:
@@ -256,11 +271,8 @@ class Connector:
         return str(self._settings.get("security_protocol", "PLAINTEXT"))
 
 
-async def _connected(
-    net: Any, address: Address, settings: Mapping[str, Any], logins: LoginHistory, until_s: float
-) -> Any:
+async def _connected(net: Any, manager: connections.Connections, address: Address, until_s: float) -> Any:
     """Returns a kafka-python connection after the handshake and login, like KafkaConnectionManager._connect."""
-    manager = connections.Connections(net, logins, **settings)
     connection = KafkaConnection(net, **manager.config)
     manager.record_logins(connection)
     connection.connection_made(await manager._build_transport(address, timeout_at=until_s))
@@ -275,14 +287,5 @@ def _taken_over(connection: Any, address: Address) -> BrokerConnection:
     sock, transport._sock = transport._sock, None
     lifetime_ms = connection._reauth.session_lifetime_ms
     wire = BrokerConnection(sock, address, holds_s=_LOGIN_SHARE * lifetime_ms / 1000 if lifetime_ms else math.inf)
-    spoken = wire.versions = connection.broker_version_data.api_versions
-    for key, version in VERSIONS.items():
-        lowest, highest = spoken.get(key, (0, -1))
-        if not lowest <= version <= highest:
-            wire.close()
-            raise EnvironmentProblem(
-                f"The Kafka broker at {address.host}:{address.port} does not support version {version} of "
-                f"{NAMES[key]} (it supports {lowest} to {highest})",
-                remedy=f"Use brokers of Apache Kafka {MIN_KAFKA} or newer.",
-            )
+    wire.versions = connection.broker_version_data.api_versions
     return wire

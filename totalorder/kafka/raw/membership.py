@@ -2,7 +2,8 @@
 
 A frozen broker keeps its connections open, and to a client it looks like a slow one. The cluster can tell them apart:
 it removes a broker from its metadata when it moves that broker's leaders. So a client that waits asks another broker
-for the list, and gives up only on a broker that is missing from it (docs/operations/replication.md).
+for the list, and gives up only on a broker that is missing from it (docs/operations/replication.md). A broker that has
+a new address is found in the same way, through a bootstrap server.
 """
 
 import math
@@ -11,6 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import cache
 from threading import Lock, Thread
 
+from totalorder.kafka.config import server_list
 from totalorder.kafka.kafka_python.connections import SILENT_S
 from totalorder.kafka.raw.protocol import Address
 
@@ -23,18 +25,26 @@ class Membership:
     """The brokers in the latest metadata that this process has received from a cluster. Any thread may use it.
 
     Attributes:
+        bootstrap: The addresses of the bootstrap servers.
         listed: The brokers' addresses.
         departed: The addresses that were listed earlier, and are not now.
         departures: How often the list has lost a broker.
         departed_s: The monotonic time at which it last did.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, bootstrap_servers: str) -> None:
+        parts = [server.rpartition(":") for server in server_list(bootstrap_servers)]
+        self.bootstrap = [Address(host.strip("[]"), int(port)) for host, _, port in parts]
         self.listed = self.departed = frozenset[Address]()
         self.departures, self.departed_s = 0, -math.inf
         self._lock = Lock()
         self._checker: Thread | None = None
         self._wanted_s = -math.inf
+
+    @property
+    def has_alternative(self) -> bool:
+        """Whether there is another address to ask while one broker is silent."""
+        return bool(self.listed) and len(self.listed.union(self.bootstrap)) > 1
 
     def note(self, brokers: Iterable[Address]) -> None:
         """Records the brokers of a metadata response."""
@@ -52,7 +62,7 @@ class Membership:
         `check` runs in a thread, and requests metadata once for each item of its argument.
         """
         now_s = time.monotonic()
-        if now_s - waiting_since_s < SILENT_S or len(self.listed) < 2:
+        if now_s - waiting_since_s < SILENT_S or not self.has_alternative:
             return
         with self._lock:
             self._wanted_s = now_s
@@ -67,6 +77,6 @@ class Membership:
 
 
 @cache
-def membership_of(_bootstrap_servers: str) -> Membership:
+def membership_of(bootstrap_servers: str) -> Membership:
     """Returns the record that all clients of this process share for a cluster."""
-    return Membership()
+    return Membership(bootstrap_servers)

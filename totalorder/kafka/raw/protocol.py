@@ -1,8 +1,7 @@
 """Encodes ListOffsets, OffsetForLeaderEpoch and Metadata requests, and decodes the responses. Does no I/O.
 
 The same request is sent hundreds of times a second, so it is encoded once. A response with a known layout is decoded
-as arrays, because one Python object per partition costs 20 ms per sample at 1,000 partitions. Brokers from 2.8 to 4.1
-support ListOffsets 6 and Metadata 11. Older brokers have no topic ids.
+as arrays, because one Python object per partition costs 20 ms per sample at 1,000 partitions.
 """
 
 import struct
@@ -18,12 +17,23 @@ from totalorder.errors import Error
 
 Ints = npt.NDArray[np.int64]
 
-LIST_OFFSETS, METADATA = 2, 3
-VERSIONS = {LIST_OFFSETS: 6, METADATA: 11}
-"""The version of each required request, by API key."""
-EPOCH_END = 23
-"""The API key of OffsetForLeaderEpoch. It is sent only to brokers that report a change of leader epoch."""
-NAMES = {LIST_OFFSETS: "ListOffsets", METADATA: "Metadata"}
+
+class Api(NamedTuple):
+    """A request, and the versions of it that we can send. Brokers from 2.8 to 4.1 support the highest."""
+
+    name: str
+    key: int
+    lowest: int
+    highest: int
+
+
+FETCH = 1
+LIST_OFFSETS = Api("ListOffsets", 2, 2, 6)
+"""Earlier versions have no isolation level."""
+METADATA = Api("Metadata", 3, 10, 11)
+"""Earlier versions have no topic ids."""
+EPOCH_END = Api("OffsetForLeaderEpoch", 23, 2, 4)
+"""It is optional: as with Java's client, a new leader that lacks it is not checked."""
 LATEST, EARLIEST = -1, -2
 """Special timestamps that request the last stable offset and the log start offset."""
 MAX_ANSWER_BYTES = 1 << 26
@@ -31,13 +41,13 @@ UNKNOWN_TOPIC = 3
 CLIENT_ID = "totalorder-look"
 """The client id unless the user sets `client.id`."""
 
-_SENT_VERSIONS = {**VERSIONS, EPOCH_END: 4}
+_FLEXIBLE_FROM = {FETCH: 12, LIST_OFFSETS.key: 6, METADATA.key: 9, EPOCH_END.key: 4}
+"""By API key. The producer's requests are sent only in earlier versions."""
+_EPOCHS_FROM = 4
+"""The first version of ListOffsets with leader epochs."""
 _READ_COMMITTED = 1
-_NO_OPERATIONS_NO_CREATION = bytes(2)
 _NO_ID = bytes(16)
-_ENTRY = np.dtype(
-    [("partition", ">i4"), ("error", ">i2"), ("time", ">i8"), ("offset", ">i8"), ("epoch", ">i4"), ("tags", "u1")]
-)
+_FIELDS = [("partition", ">i4"), ("error", ">i2"), ("time", ">i8"), ("offset", ">i8"), ("epoch", ">i4"), ("tags", "u1")]
 
 
 class ResponseError(Error):
@@ -84,7 +94,7 @@ class OffsetsRequest:
         epochs: Sequence[int] | None = None,
         client_id: str = CLIENT_ID,
     ) -> None:
-        """Encodes a request for the distinct (topic, partition) pairs in `asked`.
+        """Prepares a request for the distinct (topic, partition) pairs in `asked`.
 
         `time_ms` selects the first offset with at least this timestamp, or is LATEST or EARLIEST. `epochs` has each
         partition's current leader epoch. A broker that knows another epoch responds with an error (KIP-320).
@@ -95,15 +105,26 @@ class OffsetsRequest:
         self._partitions = np.array([partition for _, partition in asked], np.int64)
         self._shape: _Shape | None = None
         self._last: tuple[bytes, Offsets] | None = None
-        self.request = _framed(LIST_OFFSETS, self._body(time_ms, epochs or [-1] * len(asked)), client_id)
+        self._time_ms, self._epochs, self._client_id = time_ms, epochs or [-1] * len(asked), client_id
+        self._version, self._request, self._entry = LIST_OFFSETS.highest, b"", np.dtype(_FIELDS)
 
-    def _body(self, time_ms: int, epochs: Sequence[int]) -> bytes:
-        parts = [struct.pack(">ib", -1, _READ_COMMITTED), uvarint(len(self._places) + 1)]
-        for topic, places in self._places.items():
-            parts += [_compact(topic), uvarint(len(places) + 1)]
-            parts += [struct.pack(">iiqB", partition, epochs[at], time_ms, 0) for partition, at in places.items()]
-            parts.append(b"\0")
-        return b"".join([*parts, b"\0"])
+    def request(self, version: int) -> bytes:
+        """Returns the encoded request. `read` then expects a response of this version."""
+        if version != self._version or not self._request:
+            form, has_epochs = _Form(LIST_OFFSETS, version), version >= _EPOCHS_FROM
+            topics = {
+                topic: [
+                    struct.pack(">iiq", partition, self._epochs[at], self._time_ms)
+                    if has_epochs
+                    else struct.pack(">iq", partition, self._time_ms)
+                    for partition, at in places.items()
+                ]
+                for topic, places in self._places.items()
+            }
+            self._request = form.framed(struct.pack(">ib", -1, _READ_COMMITTED) + form.topics(topics), self._client_id)
+            self._entry = np.dtype(_FIELDS[: 4 + has_epochs + len(form.tags)])
+            self._version, self._shape, self._last = version, None, None
+        return self._request
 
     def read(self, answer: bytes) -> Offsets:
         """Decodes a response without its length prefix. Repeated bytes give the same object. Raises ResponseError."""
@@ -125,32 +146,31 @@ class OffsetsRequest:
         if not np.array_equal(np.frombuffer(answer, np.uint8)[shape.fixed_at], shape.fixed):
             return None
         # This view has an entry at every byte offset, so indexing it copies each entry in one piece.
-        entries = np.ndarray((max(0, shape.size - _ENTRY.itemsize + 1),), _ENTRY, answer, strides=(1,))[
-            shape.entries_at
-        ]
-        if entries["tags"].any() or not np.array_equal(entries["partition"], self._partitions):
+        entry, names = self._entry, self._entry.names or ()
+        entries = np.ndarray((max(0, shape.size - entry.itemsize + 1),), entry, answer, strides=(1,))[shape.entries_at]
+        if ("tags" in names and entries["tags"].any()) or not np.array_equal(entries["partition"], self._partitions):
             return None
         (throttle_ms,) = struct.unpack_from(">i", answer, shape.throttle_at)
         return Offsets(
             offset=_checked(entries["offset"].astype(np.int64)),
             error=entries["error"].astype(np.int64),
-            epoch=_checked(entries["epoch"].astype(np.int64)),
+            epoch=_checked(entries["epoch"].astype(np.int64)) if "epoch" in names else np.full(len(entries), -1),
             throttle_ms=max(0, throttle_ms),
         )
 
     def _walked(self, answer: bytes) -> _Shape:
-        at = Cursor(answer)
-        at.header(LIST_OFFSETS)
+        form = _Form(LIST_OFFSETS, self._version)
+        at = form.cursor(answer)
         throttle_at = at.skip(4)
         entries_at, left = np.full(len(self._partitions), -1, np.int64), len(self._partitions)
         for _ in range(at.count()):
             places = self._places.get(at.text(), {})
             for _ in range(at.count()):
-                start = at.skip(_ENTRY.itemsize - 1)
+                start = at.skip(self._entry.itemsize)
                 place = places.get(struct.unpack_from(">i", answer, start)[0], -1)
                 if place < 0 or entries_at[place] >= 0:
                     raise ResponseError("it has a duplicate partition, or one that was not requested")
-                if at.skip(1) and answer[at.at - 1]:
+                if form.tags and answer[at.at - 1]:
                     raise ResponseError("an offset has tagged fields, which this protocol version does not define")
                 entries_at[place], left = start, left - 1
             at.tags()
@@ -158,14 +178,14 @@ class OffsetsRequest:
         at.end()
         if left:
             raise ResponseError(f"{left} of the requested partitions are missing")
-        return _shape_of(answer, throttle_at, entries_at)
+        return _shape_of(answer, throttle_at, entries_at, self._entry.itemsize)
 
 
-def _shape_of(answer: bytes, throttle_at: int, entries_at: Ints) -> _Shape:
+def _shape_of(answer: bytes, throttle_at: int, entries_at: Ints, entry_bytes: int) -> _Shape:
     data = np.frombuffer(answer, np.uint8)
     fixed = np.ones(len(data), np.bool_)
     fixed[throttle_at : throttle_at + 4] = False
-    fixed[(entries_at[:, None] + np.arange(_ENTRY.itemsize)).ravel()] = False
+    fixed[(entries_at[:, None] + np.arange(entry_bytes)).ravel()] = False
     fixed_at = np.flatnonzero(fixed)
     return _Shape(len(data), throttle_at, entries_at, fixed_at, data[fixed_at])
 
@@ -196,19 +216,18 @@ class EpochEnd(NamedTuple):
     offset: int
 
 
-def epochs_request(queries: Sequence[EpochQuery], client_id: str = CLIENT_ID) -> bytes:
+def epochs_request(queries: Sequence[EpochQuery], version: int, client_id: str = CLIENT_ID) -> bytes:
     """Encodes an OffsetForLeaderEpoch request for distinct partitions."""
     topics: dict[str, list[bytes]] = {}
     for topic, partition, current, epoch in queries:
-        topics.setdefault(topic, []).append(struct.pack(">iiiB", partition, current, epoch, 0))
-    entries = [_compact(name) + uvarint(len(parts) + 1) + b"".join(parts) + b"\0" for name, parts in topics.items()]
-    return _framed(EPOCH_END, struct.pack(">i", -1) + uvarint(len(topics) + 1) + b"".join(entries) + b"\0", client_id)
+        topics.setdefault(topic, []).append(struct.pack(">iii", partition, current, epoch))
+    form, replica_id = _Form(EPOCH_END, version), struct.pack(">i", -1) if version > EPOCH_END.lowest else b""
+    return form.framed(replica_id + form.topics(topics), client_id)
 
 
-def read_epochs(queries: Sequence[EpochQuery], answer: bytes) -> list[EpochEnd]:
+def read_epochs(queries: Sequence[EpochQuery], answer: bytes, version: int) -> list[EpochEnd]:
     """Decodes a response without its length prefix, in the order of the queries. Raises ResponseError."""
-    at = Cursor(answer)
-    at.header(EPOCH_END)
+    at = _Form(EPOCH_END, version).cursor(answer)
     at.skip(4)
     found = {}
     for _ in range(at.count()):
@@ -279,18 +298,16 @@ def merged(known: Cluster | None, reported: Cluster) -> Cluster:
     return Cluster(brokers=brokers, topics=topics, errors=reported.errors)
 
 
-def metadata_request(topics: Iterable[str], client_id: str = CLIENT_ID) -> bytes:
+def metadata_request(topics: Iterable[str], version: int, client_id: str = CLIENT_ID) -> bytes:
     """Encodes a request for the ids, partitions and leaders of these topics, with automatic creation disabled."""
-    names = sorted(set(topics))
-    entries = [_NO_ID + _compact(name) + b"\0" for name in names]
-    body = uvarint(len(names) + 1) + b"".join(entries) + _NO_OPERATIONS_NO_CREATION + b"\0"
-    return _framed(METADATA, body, client_id)
+    form = _Form(METADATA, version)
+    flags = bytes(3 if version == METADATA.lowest else 2)  # No creation, and no lists of authorized operations.
+    return form.framed(form.array([_NO_ID + form.text(name) for name in sorted(set(topics))]) + flags, client_id)
 
 
-def read_metadata(answer: bytes) -> Cluster:
+def read_metadata(answer: bytes, version: int) -> Cluster:
     """Decodes a response without its length prefix. Raises ResponseError."""
-    at = Cursor(answer)
-    at.header(METADATA)
+    at = _Form(METADATA, version).cursor(answer)
     at.skip(4)
     brokers = dict(_broker(at) for _ in range(at.count()))
     at.text()  # cluster id
@@ -305,6 +322,7 @@ def read_metadata(answer: bytes) -> Cluster:
             topics[name] = topic
         elif code != UNKNOWN_TOPIC:
             errors[name] = code
+    at.skip(4 if version == METADATA.lowest else 0)  # the cluster's authorized operations
     at.tags()
     at.end()
     return Cluster(brokers=brokers, topics=topics, errors=errors)
@@ -344,11 +362,42 @@ def _leader(at: "Cursor") -> tuple[int, tuple[int, int]]:
 # --- bytes ------------------------------------------------------------------------------------------------------------
 
 
-def _framed(key: int, body: bytes, client_id: str) -> bytes:
-    # The API key doubles as the correlation id, because only one request is in flight.
-    name = client_id.encode()
-    head = struct.pack(">hhih", key, _SENT_VERSIONS[key], key, len(name)) + name + b"\0"
-    return struct.pack(">i", len(head) + len(body)) + head + body
+def is_flexible(key: int, version: int) -> bool:
+    """Returns whether this version of a request has compact lengths and tagged fields."""
+    return key in _FLEXIBLE_FROM and version >= _FLEXIBLE_FROM[key]
+
+
+class _Form:
+    """Encodes the parts of a request in one version."""
+
+    def __init__(self, api: Api, version: int) -> None:
+        self._key, self._version = api.key, version
+        self.tags = b"\0" if is_flexible(api.key, version) else b""
+
+    def text(self, text: str) -> bytes:
+        encoded = text.encode()
+        return (uvarint(len(encoded) + 1) if self.tags else len(encoded).to_bytes(2)) + encoded
+
+    def array(self, entries: Sequence[bytes]) -> bytes:
+        length = uvarint(len(entries) + 1) if self.tags else len(entries).to_bytes(4)
+        return length + b"".join(entry + self.tags for entry in entries)
+
+    def topics(self, partitions: dict[str, list[bytes]]) -> bytes:
+        return self.array([self.text(name) + self.array(entries) for name, entries in partitions.items()])
+
+    def framed(self, body: bytes, client_id: str) -> bytes:
+        # The API key doubles as the correlation id, because only one request is in flight.
+        name = client_id.encode()
+        whole = (
+            struct.pack(">hhih", self._key, self._version, self._key, len(name)) + name + self.tags + body + self.tags
+        )
+        return struct.pack(">i", len(whole)) + whole
+
+    def cursor(self, answer: bytes) -> "Cursor":
+        """Returns a cursor after the response's header."""
+        at = Cursor(answer) if self.tags else FixedCursor(answer)
+        at.header(self._key)
+        return at
 
 
 def uvarint(number: int) -> bytes:
@@ -360,11 +409,6 @@ def uvarint(number: int) -> bytes:
         out.append(number & 0x7F | 0x80)
         number >>= 7
     return bytes([*out, number])
-
-
-def _compact(text: str) -> bytes:
-    encoded = text.encode()
-    return uvarint(len(encoded) + 1) + encoded
 
 
 class Cursor:
@@ -410,11 +454,14 @@ class Cursor:
         return count
 
     def text(self) -> str:
-        """Reads a compact string. A null string gives ""."""
+        """Reads a string. A null string gives ""."""
         try:
-            return self.bytes(max(0, self.uvarint() - 1)).decode()
+            return self.bytes(max(0, self._text_length())).decode()
         except UnicodeDecodeError:
             raise ResponseError("a name is not UTF-8") from None
+
+    def _text_length(self) -> int:
+        return self.uvarint() - 1
 
     def tags(self) -> None:
         """Skips tagged fields, which only newer clients understand."""
@@ -430,3 +477,16 @@ class Cursor:
     def end(self) -> None:
         if self.at != len(self._data):
             raise ResponseError("it is longer than it should be")
+
+
+class FixedCursor(Cursor):
+    """Reads the versions that have lengths of a fixed size and no tagged fields."""
+
+    def count(self) -> int:
+        return max(0, self.number(">i"))
+
+    def _text_length(self) -> int:
+        return self.number(">h")
+
+    def tags(self) -> None:
+        pass

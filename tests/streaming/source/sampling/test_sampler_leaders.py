@@ -341,12 +341,10 @@ def test_malformed_metadata_is_requested_from_another_broker(brokers: FakeBroker
 
 
 def test_brokers_that_are_too_old_are_an_error(brokers: FakeBrokers) -> None:
-    brokers.versions[LIST_OFFSETS] = (0, 5)
+    brokers.versions[LIST_OFFSETS] = (0, 1)
     with looking(brokers) as (looker, _):
         wait_until(lambda: looker.failure is not None, "an error")
-        with pytest.raises(
-            EnvironmentProblem, match=r"does not support version 6 of ListOffsets \(it supports 0 to 5\)"
-        ):
+        with pytest.raises(EnvironmentProblem, match=r"does not support ListOffsets 2 to 6 \(it supports 0 to 1\)"):
             looker.newest()
     assert (0, API_VERSIONS) in brokers.asked or (1, API_VERSIONS) in brokers.asked
 

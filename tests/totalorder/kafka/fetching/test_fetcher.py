@@ -1,14 +1,16 @@
 """The default transport against scripted brokers, with fetches by name and by topic id."""
 
+import threading
 from contextlib import ExitStack, closing
 from uuid import UUID
 
 import pytest
-from fakes.brokers import EPOCH_END, FETCH
+from fakes.brokers import EPOCH_END, FETCH, INIT_PRODUCER_ID
 from fakes.round_trips import BOUND_S, ID, SOURCE, TOPIC, cluster
 from waiting import wait_until
 
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, EventsLost, SettingsError
+from totalorder.kafka.factory import CLIENTS, transport_of
 from totalorder.kafka.fetching import fetcher
 from totalorder.kafka.fetching.session import BY_ID, BY_NAME
 from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
@@ -261,5 +263,60 @@ def test_an_interrupt_while_a_response_is_buffered_loses_nothing(brokers, readin
 
 @pytest.mark.parametrize("version", [10])
 def test_a_broker_that_is_too_old_is_reported(reading):
-    with pytest.raises(EnvironmentProblem, match="version 13 of Fetch"):
+    with pytest.raises(EnvironmentProblem, match="does not support Fetch 11 to 13"):
         reading()
+
+
+@pytest.mark.parametrize("is_tiered", [True, False])
+def test_partitions_share_a_response_unless_the_broker_serves_one_at_a_time(brokers, is_tiered):
+    def limit(request, topics):
+        left, sizes = request.max_bytes, []
+        for asked, topic in zip(request.topics, topics, strict=True):
+            for entry, part in zip(asked.partitions, topic.partitions, strict=True):
+                part.records = b"" if is_tiered and sizes else part.records[: min(left, entry.partition_max_bytes)]
+                left -= len(part.records)
+                sizes += [len(part.records)] if part.records else []
+        responses.append(sizes)
+
+    responses, brokers.limit = [], limit
+    brokers.leaders |= {(TOPIC, number): 0 for number in range(100)}
+    for _ in range(40):
+        brokers.add(SOURCE, bytes(30_000))
+    for source in brokers.leaders:
+        brokers._batches[source], brokers.ends[source] = brokers._batches[SOURCE], 40
+    with closing(KafkaPythonTransport(brokers.bootstrap_servers)) as transport:
+        for number in range(100):
+            transport.read(AT._replace(number=number), 0)
+        while len(responses) < 6:
+            assert values(transport)
+    share = (8 << 20) // 100
+    assert responses[1:6] == [[1 << 20] if is_tiered else [share] * 100] * 5
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_a_transport_makes_its_producer_at_the_first_write(brokers, client):
+    with closing(transport_of(client)(brokers.bootstrap_servers)) as transport:
+        transport.read(AT, brokers.add(SOURCE, b"first"))
+        assert transport.poll(BOUND_S)
+        assert transport._producer is None
+        assert INIT_PRODUCER_ID not in {key for _, key in brokers.asked}
+        assert transport.send(AT, None, b"second") == 1
+
+
+def test_a_first_write_outlasts_an_outage(brokers, reading):
+    transport, refusals = reading(connect_timeout_s=1), iter(range(12))
+    brokers.mangle = lambda _, key, answer: answer if key == FETCH or next(refusals, None) is None else None
+    assert transport.send(AT, None, b"second") == 1
+
+
+def test_closing_does_not_wait_for_a_frozen_broker(brokers, reading, monkeypatch):
+    def closers():
+        return [thread for thread in threading.enumerate() if thread.name == "totalorder-fetch-close"]
+
+    monkeypatch.setattr("totalorder.kafka.fetching.closing.LINGER_S", 3_600)
+    transport = reading()
+    brokers.freeze(0)
+    transport.close()
+    assert closers()
+    brokers.thaw(0)
+    wait_until(lambda: not closers(), "the thread ends")

@@ -1,14 +1,18 @@
 """Fetch sessions, size limits and transactions on a real broker, with both versions of Fetch."""
 
 import random
+import time
 from contextlib import closing
 
 import pytest
 from confluent_kafka import Producer
+from waiting import wait_until
 
 from totalorder.kafka.decoding.compiler import LOADER, compile_kernel
 from totalorder.kafka.fetching.session import BY_ID, BY_NAME, FetchSession
 from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
+from totalorder.kafka.raw.connection import Connector, receive_all
+from totalorder.kafka.raw.protocol import Address
 from totalorder.kafka.transport import Partition
 
 pytestmark = pytest.mark.broker
@@ -102,3 +106,26 @@ def test_committed_records_arrive_once_whatever_is_paused_or_moved(broker, new_t
             if all(transport.position(at) > log[-1][0] + 1 for at, log in logs.items()):
                 break
     assert sum(map(len, found.values())) == 800
+
+
+def test_closing_removes_the_sessions_from_the_brokers_cache(broker, new_topic):
+    def is_cached(session_id):
+        session = FetchSession("test", "", is_incremental=True)
+        session._id, session._epoch = session_id, 1 << 30
+        wire.send_request(session.request(0, 0, 0))
+        return {70: False, 71: True}[session.read(receive_all([wire], time.monotonic() + 30)[wire]).error]
+
+    topics = [new_topic("prompt"), new_topic("events")]
+    with (
+        closing(Connector(broker.bootstrap_servers, {}).open(Address("127.0.0.1", broker.port), 30)) as wire,
+        closing(KafkaPythonTransport(broker.bootstrap_servers, prompt=topics[:1])) as transport,
+    ):
+        for at in (Partition(topic, 0) for topic in topics):
+            transport.read(at, transport.send(at, None, b"value"))
+            assert transport.poll(30)
+        transport.stop(at)  # One connection is then idle, and the other has a fetch in flight.
+        assert not transport.poll(0.2)
+        ids = [link.session._id for fetcher in transport._fetchers for link in fetcher.connections]
+        assert list(map(is_cached, ids)) == [True, True]
+        transport.close()
+        wait_until(lambda: not any(map(is_cached, ids)), "the sessions are closed", bound_s=10)

@@ -61,9 +61,9 @@ def test_the_broker_accepts_every_compression(start, topic):
 def test_lost_responses_repeat_no_record(start, topic, monkeypatch):
     receive, calls = Brokers.receive, count()
 
-    def lossy(self, wire, response):
-        found = receive(self, wire, response)
-        if "FindCoordinator" not in response.name and next(calls) % 2 == 0:
+    def lossy(self, wire, api):
+        found = receive(self, wire, api)
+        if "FindCoordinator" not in api.name and next(calls) % 2 == 0:
             raise wire.lost("the response was lost")
         return found
 

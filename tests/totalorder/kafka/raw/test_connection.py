@@ -25,7 +25,7 @@ def connect():
             own = stack.enter_context(socket.socket(fileno=fcntl.fcntl(low, fcntl.F_DUPFD, lowest_descriptor)))
             own.setblocking(False)
             wire = BrokerConnection(own, Address("broker", 1), holds_s=math.inf)
-            wire.send_request(b"request")
+            wire.send_request(bytes(12))
             return wire, broker
 
         yield make

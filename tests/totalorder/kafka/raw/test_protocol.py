@@ -43,7 +43,7 @@ def unframed(request: bytes) -> bytes:
 # --- offsets ----------------------------------------------------------------------------------------------------------
 
 
-def offsets_answer(told: list[tuple[str, int, int, int, int]], throttle_ms: int = 0) -> bytes:
+def offsets_answer(told: list[tuple[str, int, int, int, int]], throttle_ms: int = 0, version: int = 6) -> bytes:
     """Encodes (topic, partition, error, offset, epoch) tuples. Topics appear in order of first occurrence."""
     topics: dict[str, list[Any]] = {}
     for topic, partition, error, offset, epoch in told:
@@ -54,11 +54,11 @@ def offsets_answer(told: list[tuple[str, int, int, int, int]], throttle_ms: int 
     listed = [
         ListOffsetsResponse.ListOffsetsTopicResponse(name=name, partitions=parts) for name, parts in topics.items()
     ]
-    return encoded(ListOffsetsResponse(throttle_time_ms=throttle_ms, topics=listed), 6, LIST_OFFSETS)
+    return encoded(ListOffsetsResponse(throttle_time_ms=throttle_ms, topics=listed), version, LIST_OFFSETS.key)
 
 
-@given(ASKED, st.one_of(st.just(LATEST), st.just(EARLIEST), INT64))
-def test_offsets_request_matches_kafka_python(asked: list[tuple[str, int]], time_ms: int) -> None:
+@given(ASKED, st.one_of(st.just(LATEST), st.just(EARLIEST), INT64), st.integers(2, 6))
+def test_offsets_request_matches_kafka_python(asked: list[tuple[str, int]], time_ms: int, version: int) -> None:
     topics: dict[str, list[Any]] = {}
     for topic, partition in asked:
         entry = ListOffsetsRequest.ListOffsetsTopic.ListOffsetsPartition(
@@ -67,7 +67,9 @@ def test_offsets_request_matches_kafka_python(asked: list[tuple[str, int]], time
         topics.setdefault(topic, []).append(entry)
     listed = [ListOffsetsRequest.ListOffsetsTopic(name=name, partitions=parts) for name, parts in topics.items()]
     twin = ListOffsetsRequest(replica_id=-1, isolation_level=1, topics=listed)
-    assert unframed(OffsetsRequest(asked, time_ms).request) == encoded(twin, 6, LIST_OFFSETS, "totalorder-look")
+    assert unframed(OffsetsRequest(asked, time_ms).request(version)) == encoded(
+        twin, version, LIST_OFFSETS.key, "totalorder-look"
+    )
 
 
 @given(ASKED, SEEDS)
@@ -75,14 +77,16 @@ def test_offsets_are_returned_in_request_order(asked: list[tuple[str, int]], see
     """This holds for any order in the response, even if the order changes between responses."""
     chance = random.Random(seed)
     question = OffsetsRequest(asked)
-    for _ in range(3):
+    for version in chance.choices(range(2, 7), k=3) * 2:
+        question.request(version)
+        epochs = 1 << 31 if version >= 4 else 0
         numbers = [
-            (chance.choice([0, 0, 6]), chance.randrange(-1, 1 << 63), chance.randrange(-1, 1 << 31)) for _ in asked
+            (chance.choice([0, 0, 6]), chance.randrange(-1, 1 << 63), chance.randrange(-1, epochs)) for _ in asked
         ]
         told = [(*source, *found) for source, found in zip(asked, numbers, strict=True)]
         if chance.random() < 0.5:
             chance.shuffle(told)
-        read = question.read(offsets_answer(told, throttle_ms=7))
+        read = question.read(offsets_answer(told, throttle_ms=7, version=version))
         assert read.throttle_ms == 7
         columns = zip(read.error.tolist(), read.offset.tolist(), read.epoch.tolist(), strict=True)
         assert list(columns) == numbers
@@ -128,7 +132,7 @@ def test_response_with_trailing_bytes_is_refused() -> None:
         with pytest.raises(ResponseError, match="longer than it should be"):
             OffsetsRequest([("orders", 0)]).read(offsets_answer([("orders", 0, 0, 5, 1)]) + longer)
         with pytest.raises(ResponseError, match="longer than it should be"):
-            read_metadata(metadata_answer({1: ("localhost", 9092)}, {}, {}) + longer)
+            read_metadata(metadata_answer({1: ("localhost", 9092)}, {}, {}) + longer, 11)
 
 
 def mutated(answer: bytes, chance: random.Random) -> bytes:
@@ -208,7 +212,7 @@ def metadata_answer(
     answer = MetadataResponse(
         throttle_time_ms=0, brokers=named, cluster_id="c", controller_id=1, topics=listed, error_code=0
     )
-    return encoded(answer, 11, METADATA)
+    return encoded(answer, 11, METADATA.key)
 
 
 def topic_of(code: int, name: str, topic_id: UUID, partitions: list[Any]) -> Any:
@@ -221,11 +225,11 @@ def topic_of(code: int, name: str, topic_id: UUID, partitions: list[Any]) -> Any
     )
 
 
-@given(st.sets(NAMES, max_size=9))
-def test_metadata_request_matches_kafka_python(names: set[str]) -> None:
+@given(st.sets(NAMES, max_size=9), st.integers(10, 11))
+def test_metadata_request_matches_kafka_python(names: set[str], version: int) -> None:
     topics = [MetadataRequest.MetadataRequestTopic(topic_id=UUID(int=0), name=name) for name in sorted(names)]
     twin = MetadataRequest(topics=topics, allow_auto_topic_creation=False, include_topic_authorized_operations=False)
-    assert unframed(metadata_request(names)) == encoded(twin, 11, METADATA, "totalorder-look")
+    assert unframed(metadata_request(names, version)) == encoded(twin, version, METADATA.key, "totalorder-look")
 
 
 @given(BROKERS, TOPICS, SEEDS)
@@ -234,7 +238,7 @@ def test_topics_are_read(
 ) -> None:
     codes = zip(topics, (3, 29, 3, 5, 17), strict=False)
     errors = {name + "?": code for name, code in codes if name + "?" not in topics}
-    cluster = read_metadata(metadata_answer(brokers, topics, errors, shuffled=random.Random(seed)))
+    cluster = read_metadata(metadata_answer(brokers, topics, errors, shuffled=random.Random(seed)), 11)
     assert cluster.brokers == brokers
     assert cluster.topics == {
         name: TopicMetadata(str(found), tuple(leaders), (3,) * len(leaders))
@@ -246,7 +250,7 @@ def test_topics_are_read(
 @pytest.mark.parametrize("port", [0, -1, 1 << 16])
 def test_a_broker_without_an_address_is_refused(port: int) -> None:
     with pytest.raises(ResponseError, match="no address"):
-        read_metadata(metadata_answer({1: ("localhost", port)}, {}, {}))
+        read_metadata(metadata_answer({1: ("localhost", port)}, {}, {}), 11)
 
 
 def test_a_topic_whose_partitions_have_gaps_is_refused() -> None:
@@ -254,7 +258,7 @@ def test_a_topic_whose_partitions_have_gaps_is_refused() -> None:
     entry = np.array([0, 1, 1], ">i4").tobytes()[2:]
     assert answer.count(entry) == 1
     with pytest.raises(ResponseError, match="gaps"):
-        read_metadata(answer.replace(entry, np.array([0, 2, 1], ">i4").tobytes()[2:]))
+        read_metadata(answer.replace(entry, np.array([0, 2, 1], ">i4").tobytes()[2:]), 11)
 
 
 @given(SEEDS)
@@ -263,7 +267,7 @@ def test_damaged_metadata_response_is_refused_or_well_formed(seed: int) -> None:
     topics = {"orders": (UUID(int=7), [1, 2, -1]), "payments": (UUID(int=8), [1])}
     right = metadata_answer({1: ("a", 1), 2: ("b", 2)}, topics, {"gone": 3})
     try:
-        cluster = read_metadata(mutated(right, chance))
+        cluster = read_metadata(mutated(right, chance), 11)
     except ResponseError:
         return
     assert all(host and 0 < port < 1 << 16 for host, port in cluster.brokers.values())
@@ -274,15 +278,15 @@ def test_damaged_metadata_response_is_refused_or_well_formed(seed: int) -> None:
 def test_random_bytes_raise_a_response_error(size: int) -> None:
     chance = random.Random(size)
     for noise in (bytes(size), b"\xff" * size, chance.randbytes(size)):
-        for head in (b"", METADATA.to_bytes(4, "big"), LIST_OFFSETS.to_bytes(4, "big")):
+        for head in (b"", METADATA.key.to_bytes(4, "big"), LIST_OFFSETS.key.to_bytes(4, "big")):
             with pytest.raises(ResponseError):
-                read_metadata(head + noise)
+                read_metadata(head + noise, 11)
             with pytest.raises(ResponseError):
                 OffsetsRequest([("orders", 0)]).read(head + noise)
 
 
 def test_response_that_declares_an_excessive_size_is_refused() -> None:
     """The response claims two billion entries in a few bytes."""
-    promise = METADATA.to_bytes(4, "big") + b"\0" + bytes(4) + b"\xff\xff\xff\xff\x07"
+    promise = METADATA.key.to_bytes(4, "big") + b"\0" + bytes(4) + b"\xff\xff\xff\xff\x07"
     with pytest.raises(ResponseError, match="is truncated"):
-        read_metadata(promise)
+        read_metadata(promise, 11)
