@@ -74,8 +74,8 @@ class Reader(EventStream[Handed]):
             publish at any site follows those that you have received.
         max_wait_ms: Stop waiting for a slow site (with `federation`) or an unavailable partition (with `live`) when an
             event has waited this long. Its late events are then tagged "out_of_order".
-        max_buffered_events: Stop waiting likewise when more than this many events wait. In a federation with only
-            `max_wait_ms`, it is ten times `max_buffered`.
+        max_buffered_events: Stop waiting likewise when more than this many events wait. Unlike `max_buffered`, it
+            gives up the order. In a federation with only `max_wait_ms`, it is ten times `max_buffered`.
         transport: Replaces the Kafka client, for tests.
         live_transport: Replaces the second Kafka client that `live` needs, for tests.
         clock: A monotonic clock in seconds, for tests.

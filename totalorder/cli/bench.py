@@ -50,7 +50,7 @@ _BENCHMARKS = {
 }
 _WRITING = ("bytes", "growth", "figures", "partitions", "order", "scribe", "replication", "epto", "sites")
 """The benchmarks that write plots and data files."""
-Quick = Annotated[bool, typer.Option("--quick", help="Use smaller sizes: one to four minutes, with rougher figures.")]
+Quick = Annotated[bool, typer.Option("--quick", help="Use smaller sizes: up to ten minutes, with rougher figures.")]
 Smoke = Annotated[bool, typer.Option("--smoke", help="Only check that it runs. The figures mean nothing.")]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 Beside = Annotated[
@@ -93,7 +93,9 @@ def _rates(
     quick: Quick = False,
     smoke: Smoke = False,
     as_json: Json = False,
-    parts: Annotated[str | None, typer.Option("--parts", metavar="NAME,…", help="Any of backlog and latency.")] = None,
+    parts: Annotated[
+        str | None, typer.Option("--parts", metavar="NAME,…", help="Any of backlog, latency and large.")
+    ] = None,
     ways: Annotated[
         str | None,
         typer.Option("--ways", metavar="NAME,…", help="Any of plain, stamps, live, subscriber, iterator and export."),
