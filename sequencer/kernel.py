@@ -3,15 +3,14 @@
 Numba compiles it on first use and caches it on disk for later processes. Call `warm` to pay that cost in advance.
 """
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple, ParamSpec, TypeVar
+from collections.abc import Sequence
+from typing import NamedTuple
 
-import numba
 import numpy as np
 import numpy.typing as npt
 
-P = ParamSpec("P")
-R = TypeVar("R")
+from totalorder._jit import compiled
+
 Ints = npt.NDArray[np.int64]
 Flags = npt.NDArray[np.bool_]
 NONE = -1
@@ -23,13 +22,6 @@ _LONGEST_WALK, _STEP_SHIFT = 64, 3
 The walk takes at most 64 steps, and at most an eighth of the group's size, because one step costs as much as scanning
 several topics.
 """
-
-
-def _compiled(function: Callable[P, R]) -> Callable[P, R]:
-    try:
-        return numba.njit(cache=True)(function)
-    except RuntimeError:  # neither the package directory nor the user's cache is writable
-        return numba.njit()(function)
 
 
 class Recency(NamedTuple):
@@ -157,7 +149,7 @@ def _grown(values: Ints, used: int, missing: int) -> Ints:
     return larger
 
 
-@_compiled
+@compiled
 def stamp_while_room(
     of_group: Ints,
     groups: Groups,
@@ -227,7 +219,7 @@ def stamp_while_room(
     return done, stamped, missing
 
 
-@_compiled
+@compiled
 def _walked(
     topic: int, held: Flags, row: int, most: int, head: int, older: Ints, found: Ints, used: int
 ) -> tuple[int, bool]:
@@ -252,7 +244,7 @@ def _walked(
     return end, True
 
 
-@_compiled
+@compiled
 def _searched(members: Ints, low: int, high: int, last_g: Ints, since: int, found: Ints, used: int) -> int:
     """Writes the topics in `members[low:high]` with an event after `since` to `found[used:]`, and returns the end."""
     end = used
@@ -262,7 +254,7 @@ def _searched(members: Ints, low: int, high: int, last_g: Ints, since: int, foun
     return end
 
 
-@_compiled
+@compiled
 def _contains(ascending: Ints, wanted: int) -> bool:
     low, high = 0, len(ascending)
     while low < high:
@@ -274,7 +266,7 @@ def _contains(ascending: Ints, wanted: int) -> bool:
     return low < len(ascending) and ascending[low] == wanted
 
 
-@_compiled
+@compiled
 def _within(part: Ints, whole: Ints) -> bool:
     for wanted in part:  # noqa: SIM110 (Numba needs an explicit loop)
         if not _contains(whole, wanted):
@@ -282,7 +274,7 @@ def _within(part: Ints, whole: Ints) -> bool:
     return True
 
 
-@_compiled
+@compiled
 def _merged(found: Ints, used: int, end: int, forced: Ints) -> int:
     """Merges `forced` into the sorted `found[used:end]` without duplicates, and returns the new end."""
     old = found[used:end].copy()
@@ -300,7 +292,7 @@ def _merged(found: Ints, used: int, end: int, forced: Ints) -> int:
     return end
 
 
-@_compiled
+@compiled
 def _unlink(topic: int, older: Ints, newer: Ints) -> None:
     before, after = newer[topic], older[topic]
     older[before] = after
@@ -315,7 +307,7 @@ def gather(order: Ints, start: Ints, values: Ints) -> Ints:
     return found
 
 
-@_compiled
+@compiled
 def gather_into(found: Ints, order: Ints, start: Ints, values: Ints) -> None:
     """Like `gather`, but writes to an existing array."""
     used = 0

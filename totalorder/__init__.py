@@ -4,7 +4,11 @@ This module exports the public API. Each name loads on first use, so `import tot
 Spark nor a Kafka client. The package also holds the settings, errors, command line, local broker and Kafka layer.
 """
 
+import sys
+import warnings
 from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -143,6 +147,34 @@ _HOMES = {
 } | dict.fromkeys(_ERRORS, "totalorder.errors")
 
 __all__ = ["__version__", *sorted(_HOMES.keys() - _OF_EXTRAS.keys())]
+
+
+class _QuietKafka(SourceFileLoader):
+    """Imports kafka-python, whichever module needs it first, without the warnings about its use of `read_text`.
+
+    Its filter lasts for that import only. `catch_warnings` would also undo other threads' changes to the filters.
+    """
+
+    @classmethod
+    def find_spec(cls, name: str, *_: object) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name) if name == "kafka" else None
+        if spec is None or not isinstance(spec.loader, SourceFileLoader):
+            return None
+        spec.loader = cls(name, spec.loader.path)
+        return spec
+
+    def exec_module(self, module: ModuleType) -> None:
+        warnings.filterwarnings("ignore", "(open|read)_text is deprecated[.] Use files", DeprecationWarning)
+        added = warnings.filters[0]
+        try:
+            super().exec_module(module)
+        finally:
+            if added in warnings.filters:
+                warnings.filters.remove(added)  # type: ignore[attr-defined]
+
+
+if sys.version_info < (3, 13) and PathFinder in sys.meta_path:  # Later versions have withdrawn the deprecation.
+    sys.meta_path.insert(sys.meta_path.index(PathFinder), _QuietKafka)
 
 
 def __getattr__(name: str) -> object:

@@ -25,6 +25,7 @@ LAYERS = {
         ),
         "kafka",
         "sequencer",
+        "_jit",
         "errors text user_input",
     ],
     "totalorder.subscriber": [

@@ -16,7 +16,7 @@ CALCULATING = {
 RECORDS = {"totalorder.kafka.block", "totalorder.kafka.transport"}
 """The value types of fetched records."""
 PACKAGES = {
-    "sequencer": {"totalorder.errors", "totalorder.sequencer"},
+    "sequencer": {"totalorder._jit", "totalorder.errors", "totalorder.sequencer"},
     "sequencer/wire": {"totalorder.errors", "totalorder.sequencer.wire"},
     "subscriber/delivery": {
         "totalorder.errors",

@@ -1,12 +1,14 @@
 """Compiles the kernel with numba, in the background, once a process reads enough to repay the time and memory."""
 
 import logging
+import os
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from threading import Lock, Thread
-from typing import Any, NamedTuple
+from threading import Lock, RLock, Thread, current_thread
+from typing import Any, NamedTuple, cast
 
 from totalorder.kafka.decoding import kernel
 
@@ -15,6 +17,9 @@ RATE, BURST = 2_000, 10_000
 """The kernel is loaded when a process has decoded BURST more records than RATE a second allows."""
 _BEHIND, _YIELD_S = 2_000, 2.0
 """A response with this many records shows a backlog. Its thread then waits up to this long for a running load."""
+_PAUSE_S = 0.0001
+_FORK_S = 120.0
+"""How long a fork waits for a running load."""
 
 
 class Compiled(NamedTuple):
@@ -31,6 +36,8 @@ def compile_kernel() -> Compiled:
     import numba
     from numba.extending import overload
 
+    from totalorder import _jit
+
     extend: Any = overload
     types: Any = numba.types
     # The kernel allocates nothing, and counting references to its arrays would take most of its time.
@@ -40,10 +47,10 @@ def compile_kernel() -> Compiled:
         extend(function, jit_options=options | {"no_cpython_wrapper": True}, strict=False)(lambda *_: body)
 
     def compiled(function: Any, *arguments: Any) -> Any:
-        try:
-            return numba.njit([arguments], cache=True, **options)(function)
-        except (RuntimeError, OSError):  # No cache directory is writable.
-            return numba.njit([arguments], **options)(function)
+        dispatcher: Any = _jit.compiled(function, **options)
+        dispatcher.compile(arguments)
+        dispatcher.disable_compile()
+        return dispatcher
 
     if vars(numba.config)["DISABLE_JIT"]:
         raise RuntimeError("NUMBA_DISABLE_JIT is set")
@@ -57,13 +64,34 @@ def compile_kernel() -> Compiled:
     )
 
 
+def _compile_cooperatively() -> Compiled:
+    """Calls `compile_kernel`. If gevent or eventlet has made this thread a greenlet, the others keep running."""
+    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+        return cast("Compiled", sys.modules["gevent"].get_hub().threadpool.apply(compile_kernel))
+    if not ((patcher := sys.modules.get("eventlet.patcher")) and patcher.is_monkey_patched("thread")):
+        return compile_kernel()
+    # eventlet's locks cannot wake a waiter in another system thread, so this one yields between numba's steps.
+    from numba.core import event
+
+    class Pause(event.Listener):
+        def on_start(self, _: object) -> None:
+            if current_thread() is loading:
+                time.sleep(_PAUSE_S)
+
+        def on_end(self, _: object) -> None: ...
+
+    loading, pause = current_thread(), Pause()
+    with event.install_listener("numba:compiler_lock", pause), event.install_listener("numba:run_pass", pause):
+        return compile_kernel()
+
+
 class Loader:
     """Watches the rate of records. `compiled` is None until the kernel is ready. Any thread may use it."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.compiled: Compiled | None = None
         self._clock, self._counted_at, self._excess = clock, clock(), 0.0
-        self._started = Lock()
+        self._started, self._loading = Lock(), RLock()
         self._thread: Thread | None = None
 
     def count(self, records: int) -> Compiled | None:
@@ -86,9 +114,29 @@ class Loader:
     def load(self) -> None:
         """Loads the kernel now. If that fails, decoding continues in Python."""
         try:
-            self.compiled = compile_kernel()
+            with self._loading:
+                self.compiled = _compile_cooperatively()
         except Exception as error:
-            _LOG.warning("records are decoded more slowly, because numba could not compile the decoder: %r", error)
+            _LOG.warning("records are decoded more slowly, because numba could not compile the decoder: %s", error)
+
+    def before_fork(self) -> None:
+        """Waits for a running load and delays a new one, because a child would inherit numba's locks for good."""
+        if self._thread is not None and self._thread is not current_thread() and self._thread.is_alive():
+            _LOG.info("the fork waits until numba has compiled the decoder")
+            self._thread.join(_FORK_S)
+        self._loading.acquire(timeout=_FORK_S)
+
+    def after_fork_in_parent(self) -> None:
+        """Allows loading again."""
+        with suppress(RuntimeError):  # The wait timed out or was interrupted.
+            self._loading.release()
+
+    def after_fork_in_child(self) -> None:
+        """Lets a child without the kernel load it."""
+        self._started, self._loading, self._thread = Lock(), RLock(), None
 
 
 LOADER = Loader()
+os.register_at_fork(
+    before=LOADER.before_fork, after_in_parent=LOADER.after_fork_in_parent, after_in_child=LOADER.after_fork_in_child
+)
