@@ -1,16 +1,19 @@
 """A source task: reads its offset ranges and packs the records into chunks."""
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import BrokerUnavailable, StateError, TopicChanged
-from totalorder.streaming.source.reading import pool
+from totalorder.streaming.source.reading import expansion, pool
 from totalorder.streaming.source.reading.chunk import MAX_EVENTS, Chunk
+from totalorder.streaming.source.reading.fallback import PythonRangeReader
 from totalorder.streaming.source.reading.ranges import Range, ReadPlan
-from totalorder.streaming.source.reading.records import NONE, Names, RangeReader, Records
+from totalorder.streaming.source.reading.records import NONE, Names, OnQuiet, RangeReader, Records
 
 Ints = npt.NDArray[np.int64]
 Verify = Callable[[ReadPlan], Mapping[str, str | None]]
@@ -47,11 +50,25 @@ def read(plan: ReadPlan, *, verify: Verify | None = None, reader: RangeReader | 
 def _read(plan: ReadPlan, names: Names, verify: Verify | None, reader: RangeReader) -> Iterator[tuple[int, Records]]:
     """Yields the reader's records. If offsets are missing, checks whether a deleted or recreated topic is the cause."""
     try:
-        yield from reader.read(plan, names, _Quiet(plan, verify, reader))
+        yield from _bounded(plan, names, _Quiet(plan, verify, reader), reader)
     except StateError as error:
         if verify is not None and (changed := _changed(plan, verify(plan))) is not None:
             raise _other(changed, reader) from error
         raise
+
+
+def _bounded(plan: ReadPlan, names: Names, on_quiet: OnQuiet, reader: RangeReader) -> Iterator[tuple[int, Records]]:
+    """Like `reader.read`, but a backlog that would expand too much gets a temporary reader with smaller fetches."""
+    topics, settings = expansion.limited(plan)
+    if not topics:
+        yield from reader.read(plan, names, on_quiet)
+        return
+    make = pool.plain if isinstance(reader, PythonRangeReader) else pool.make
+    with closing(make(settings)) as careful:
+        for one, is_limited in ((reader, False), (careful, True)):
+            indexes = [at for at, part in enumerate(plan.ranges) if (part.topic in topics) == is_limited]
+            share = replace(plan, ranges=tuple(plan.ranges[at] for at in indexes))
+            yield from ((indexes[at], records) for at, records in one.read(share, names, on_quiet))
 
 
 class _Changed(NamedTuple):
