@@ -27,13 +27,15 @@ KEPT_RECORDS, KEPT_BYTES = 30_000, 6 << 20
 """The buffer limit across all partitions. A fetch returns up to 1 MB per partition, so with a smaller buffer even a
 few partitions would have part of every fetch discarded and fetched again.
 """
+_OVERDRAFT = 3
+"""Each partition may exceed its share by a fetch. Beyond this many times KEPT_BYTES, paused ones lose their records."""
 _MIN_KEPT = 200
 _TIMES = 3
 _ALL = 1 << 62
 _LEADERS_S = 0.2
 _OFFSET = itemgetter(Record._fields.index("offset"))
-_TIME_MS = itemgetter(1)
-"""Extracts the time from the result of a message's timestamp()."""
+_TIME_MS = _VALUE = itemgetter(1)
+"""Extracts the time from the result of a message's timestamp(), and the value from a header."""
 _OF: Any = Message
 """Message, untyped, for mapping its methods over many messages. Its type stubs allow each method to return None."""
 
@@ -90,7 +92,9 @@ class _Flow:
         if self.fetched > self.confirmed:
             end = bisect_left(self.kept, self.confirmed, hi=end, key=_OFFSET)
         if self.kept_bytes > most_bytes and end > 1:
-            sizes = accumulate(_bytes_of((record.key, record.value)) for record in self.kept[:end])
+            sizes = accumulate(
+                _bytes_of((each.key, each.value, *map(_VALUE, each.headers))) for each in self.kept[:end]
+            )
             end = max(1, bisect_right(list(sizes), most_bytes))
         self.kept_bytes -= self.kept_bytes * end // len(self.kept)  # An estimate: measuring each record is slower.
         taken, self.kept = self.kept[:end], self.kept[end:]
@@ -149,8 +153,9 @@ class LibrdkafkaConsumer:
 
     @property
     def has_enough(self) -> bool:
-        """Whether an unpaused partition has several polls' worth buffered, so more can stay in librdkafka's queue."""
-        return any(len(flow.kept) > 2 * self._most and not flow.is_paused for flow in self._full.values())
+        """Whether the unpaused partitions have more than a poll buffered, so more can stay in librdkafka's queue."""
+        flows = [flow for flow in self._full.values() if not flow.is_paused]
+        return any(len(flow.kept) > 2 * self._most for flow in flows) or _kept_bytes(flows) > KEPT_BYTES
 
     def position(self, at: NamedPartition) -> int:
         """Returns the next offset to read, past any trailing gap. Sends no request."""
@@ -183,6 +188,8 @@ class LibrdkafkaConsumer:
         """Ends `pause`."""
         if (flow := self._flows.get(at)) is not None:
             flow.is_paused = False
+            if not (flow.is_requested or flow.kept or flow.failure):
+                self._start(at, flow)
 
     def is_paused(self, at: NamedPartition) -> bool:
         """Returns whether the partition is paused."""
@@ -222,6 +229,7 @@ class LibrdkafkaConsumer:
             self._note(messages, came)
         self._doubtful |= came
         self._balance(came)
+        self._shed()
         return 1 + len(more)
 
     def replenish(self) -> int:
@@ -273,7 +281,8 @@ class LibrdkafkaConsumer:
         records = records_of(at, flow.topic_id, offsets, keys, values, headers, map(_TIME_MS, times))
         if not flow.kept:
             self._full[at] = flow
-        flow.keep(records, _bytes_of(chain(keys, values)), readable[-1].leader_epoch())
+        size = _bytes_of(chain(keys, values)) + _bytes_of(map(_VALUE, chain.from_iterable(headers)))
+        flow.keep(records, size, readable[-1].leader_epoch())
 
     def _fail(self, places: Iterable[NamedPartition], error: Any, missed: int | None = None) -> None:
         for at in places:
@@ -361,6 +370,16 @@ class LibrdkafkaConsumer:
             elif flow.failure is None and not flow.is_kept_beyond(2 * share):
                 self._start(at, flow)
 
+    def _shed(self) -> None:
+        """Discards the records of paused partitions while too much is buffered. `resume` fetches them again."""
+        excess = _kept_bytes(self._full.values()) - _OVERDRAFT * KEPT_BYTES
+        for at, flow in list(self._full.items()) if excess > 0 else ():
+            if flow.is_paused and excess > 0:
+                excess -= flow.kept_bytes
+                self.read(at, flow.next)
+                self.pause(at)
+                self._stop(at, self._flows[at])
+
     def _start(self, at: NamedPartition, flow: _Flow) -> None:
         flow.is_requested = True
         self._to_start.add(at)
@@ -426,6 +445,10 @@ def at_or_after(messages: Sequence[Any], offset: int) -> Sequence[Any]:
         return messages
     reached = accumulate(offsets, max, initial=offset - 1)
     return [message for message, at, before in zip(messages, offsets, reached, strict=False) if at > before]
+
+
+def _kept_bytes(flows: Iterable[_Flow]) -> int:
+    return sum(flow.kept_bytes for flow in flows)
 
 
 def _bytes_of(payloads: Iterable[bytes | None]) -> int:

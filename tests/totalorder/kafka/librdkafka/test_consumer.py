@@ -287,6 +287,27 @@ def test_buffer_of_large_values_is_limited_by_bytes(monkeypatch: pytest.MonkeyPa
     assert consumer.assigned == {}
 
 
+@pytest.mark.parametrize("payload", [{"value": b"x" * 1_000}, {"headers": [("h", b"x" * 1_000)]}])
+def test_paused_partitions_share_one_limit_and_are_fetched_again(monkeypatch: pytest.MonkeyPatch, payload: Any) -> None:
+    monkeypatch.setattr(librdkafka_reader, "KEPT_BYTES", 1_000)
+    consumer, places = Consumer(ahead=0), [NamedPartition("named", number) for number in range(20)]
+    reader = reader_of(consumer)
+    for at in places:
+        reader.read(at, 5)
+        reader.pause(at)
+    for at in places:
+        consumer.queue.append(message(at, 5, **payload))
+        reader.receive(0)
+    assert sum(len(flow.kept) for flow in reader._flows.values()) <= 3
+    assert (reader.position(places[0]), places[0] in consumer.assigned) == (5, False)
+    reader.resume(places[0])
+    reader.receive(0)
+    assert places[0] in consumer.assigned
+    consumer.queue.append(message(places[0], 5, **payload))
+    reader.receive(0)
+    assert [(record.partition, record.offset) for record in reader.take(10)] == [(0, 5)]
+
+
 def test_large_values_are_returned_in_small_batches() -> None:
     other = NamedPartition("other", 0)
     consumer = Consumer(ahead=0)
@@ -421,7 +442,7 @@ class OneByOne:
             time_ms = one.timestamp()[1]
             self.records.append(Record(topic, number, offset, key, value, headers, time_ms, self.topic_id))
             self.fetched, self.leader_epoch = offset + 1, one.leader_epoch()
-            self.bytes += len(key or b"") + len(value or b"")
+            self.bytes += len(key or b"") + len(value or b"") + sum(len(value or b"") for _, value in headers)
 
 
 PAYLOADS = st.none() | st.binary(max_size=3)
