@@ -19,7 +19,7 @@ def compiled(function: Callable[P, R], **options: Any) -> Callable[P, R]:
         dispatcher: Any = numba.njit(cache=True, **options)(function)
     except RuntimeError:  # Neither the package directory nor the user's cache directory is writable.
         return cast("Callable[P, R]", numba.njit(**options)(function))
-    if dispatcher is function:  # NUMBA_DISABLE_JIT is set.
+    if vars(numba.config)["DISABLE_JIT"]:
         return function
     load = dispatcher.compile
 

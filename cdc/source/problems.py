@@ -111,11 +111,11 @@ class SourceCheck:
             yield Finding(text, is_problem=False)
         mode = self._value("publication.autocreate.mode") or "all_tables"
         others = [table for table in self._keyless(self._known) if table not in self._chosen]
-        for table in others:
-            if any(self._will_publish(each, mode) for each in self._ancestry(table)):
+        for other in others:
+            if any(self._will_publish(each, mode) for each in self._ancestry(other)):
                 yield Finding(
-                    f"Table {table} is not chosen, but PostgreSQL refuses its updates and deletes while it is "
-                    f"published without a replica identity. {exactness.full_identity(self._known[table])}"
+                    f"Table {other} is not chosen, but PostgreSQL refuses its updates and deletes while it is "
+                    f"published without a replica identity. {exactness.full_identity(self._known[other])}"
                 )
         if publication is None:
             if mode in ("disabled", "no_tables"):

@@ -2,6 +2,7 @@
 
 import logging
 import re
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -129,6 +130,15 @@ class _Producer(KafkaProducer):  # type: ignore[misc]
 
     kafka-python 3.0.12 raises on timeout and leaks its thread and connections. Without a timeout it waits forever.
     """
+
+    def __init__(self, **configuration: Any) -> None:
+        super().__init__(**configuration)
+        # Its exit handler would run before one that the application registered earlier to save a position.
+        self._unregister_cleanup()
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing():  # Otherwise its thread has stopped, and closing would wait for it.
+            super().__del__()
 
     def close(self, timeout: float | None = None, null_logger: bool = False) -> None:
         """See KafkaProducer."""

@@ -6,13 +6,13 @@ The code is compiled on first use and cached on disk. Caching requires passing C
 from collections.abc import Callable
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-import numba
 import numpy as np
 import numpy.typing as npt
 from llvmlite import ir
 from numba.core import types
 from numba.extending import intrinsic
 
+from totalorder._jit import compiled
 from totalorder.kafka.librdkafka.ffi import Addresses, Functions, library
 
 P = ParamSpec("P")
@@ -27,10 +27,7 @@ _POLYNOMIAL = 0xEDB88320
 
 
 def _compiled(function: Callable[P, R]) -> Callable[P, R]:
-    try:
-        return numba.njit(cache=True, nogil=True)(function)
-    except RuntimeError:  # Neither the package directory nor the user's cache directory is writable.
-        return numba.njit(nogil=True)(function)
+    return compiled(function, nogil=True)
 
 
 def _tables() -> Sums:
