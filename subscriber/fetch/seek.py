@@ -1,8 +1,9 @@
 """Finds the offsets of the stamps and events that follow a point in the order, using only Kafka."""
 
+import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import chain
 from typing import Literal, TypeVar
@@ -12,6 +13,7 @@ import numpy as np
 from totalorder.errors import BatchesMissing, EventsLost
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Link
+from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.event_partition import GONE
@@ -22,12 +24,33 @@ from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.machine import losses_in
 from totalorder.subscriber.reading.search import Search, StampsProbe
 from totalorder.subscriber.reading.stamps import UNKNOWN, CompleteBatch
-from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.reading.topic_filter import ALL_TOPICS, TopicFilter
 from totalorder.subscriber.start import ms_of
 
 T = TypeVar("T")
+_LOG = logging.getLogger("totalorder.subscriber")
+_NEVER = 2**63 - 1
 _MAX_WALKS = 5
 """The maximum number of scans for the earliest position while retention keeps deleting stamps."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Earliest:
+    """Where the events that Kafka still has of the chosen topics start."""
+
+    marks: Mapping[int, StampsMark]
+    g: int
+    """No event after this g is deleted."""
+    oldest_g: int
+    """The g before the oldest event that is not deleted, or the end of the scan if there is none."""
+    left_out: int
+    """The number of events through `g` that are not deleted."""
+
+    def __str__(self) -> str:
+        return (
+            f'"earliest" leaves out {self.left_out} events that Kafka still has: it starts after a deleted event, at g '
+            f"{self.g}, so that the order has no gap"
+        )
 
 
 class StartLocator:
@@ -44,7 +67,7 @@ class StartLocator:
         partitions: int,
         others: Others,
     ) -> None:
-        self._transport, self._choice = transport, choice
+        self._transport, self._domain, self._choice, self._others = transport, domain, choice, others
         self.log = StampsScanner(transport, domain, partitions, others)
         self._search_among(partitions)
 
@@ -63,7 +86,13 @@ class StartLocator:
         if start == "now":
             return self.log.last_marks()
         if start == "earliest":
-            return self._earliest(answers)
+            found = self.earliest(answers)
+            if found.left_out:
+                log = self._transport.topic_id(DomainTopics(domain=self._domain).stamps)
+                oldest = Position(self._domain, log, found.oldest_g)
+                remedy = f'start=parse_position("{oldest}") and on_lost="skip" (--start {oldest} --on-lost skip)'
+                _LOG.warning("%s. To get them too, use %s", found, remedy)
+            return found.marks, found.g
         if isinstance(start, Position):
             after = start.g
             searches = self._search(lambda probe: probe.g <= after)
@@ -71,7 +100,30 @@ class StartLocator:
             from_ms = ms_of(start)
             searches = self._search(lambda probe: probe.time_ms < from_ms)
             after = max((search.last.g for search in searches.values() if search.last), default=0)
-        return self.log.marks(searches, f"the data after {start}"), after
+        try:
+            return self.log.marks(searches, f"the data after {start}"), after
+        except EventsLost:
+            if isinstance(start, Position) and (batch := self._oldest_batch_with(after + 1, answers)):
+                return self.marks_after(batch - 1), after
+            raise
+
+    def _oldest_batch_with(self, g: int, answers: Sequence[Answer]) -> int | None:
+        """Return the number of the oldest remaining batch, if its events or responses show that it includes `g`."""
+        for choice in (self._choice, TopicFilter(pattern=ALL_TOPICS)):
+            oldest = StartLocator(self._transport, self._domain, choice, len(self.log.ends), self._others)._oldest()
+            if oldest is not None:
+                own = [*oldest.rows.g[:1].tolist(), *(one.g for one in answers if one.batch == oldest.batch)]
+                if min([oldest.g, *own]) <= g <= oldest.g:
+                    return oldest.batch
+        return None
+
+    def _oldest(self) -> CompleteBatch | None:
+        try:
+            return self._from_first(
+                lambda marks, _: next(self.log.walk(marks, self._choice, partitions=self.partitions, after=0), None)
+            )
+        finally:
+            self.log.stop()
 
     def marks_after(self, batch: int) -> Mapping[int, StampsMark]:
         """Return where to read each stamps partition for the later batches. Raises EventsLost if some were deleted."""
@@ -113,15 +165,15 @@ class StartLocator:
         latest = max(firsts.values())
         return latest, not any(self.log.begins[number] for number, first in firsts.items() if first == latest)
 
-    def _earliest(self, answers: Sequence[Answer]) -> tuple[Mapping[int, StampsMark], int]:
-        """Find the first point after which Kafka still has every event of the chosen topics.
+    def earliest(self, answers: Sequence[Answer], through: int = _NEVER) -> Earliest:
+        """Find the first point after which Kafka still has every event of the chosen topics, up to g `through`.
 
         A consistent cut across all topics takes a scan of all stamps. If a log starts with a stale duplicate from a
         replaced job, batches are missing after it, and the usable stamps start after those. Anything that retention
         deletes during the scan lies before the result.
         """
-        after = max((loss.g for loss in losses_in(answers, self._choice)), default=0)
-        return self._from_first(lambda marks, first: (marks, max(first, self._deleted_through(marks, first, after))))
+        after = max((loss.g for loss in losses_in(answers, self._choice) if loss.g <= through), default=0)
+        return self._from_first(lambda marks, first: self._scan_for_deleted(marks, first, after, through))
 
     def _from_first(self, scan: Callable[[Mapping[int, StampsMark], int], T]) -> T:
         """Call `scan` with the marks of the first batch after which none is missing, and a g before that batch."""
@@ -144,16 +196,25 @@ class StartLocator:
             else:
                 return found
 
-    def _deleted_through(self, marks: Mapping[int, StampsMark], first: int, after: int) -> int:
-        """Scan from `marks` and return the g of the last deleted event of the chosen topics, or at least `after`."""
-        choice, begins = self._choice, dict[Source, int]()
-        for whole in self.log.walk(marks, choice, partitions=self.partitions, after=first):
-            rows = whole.rows
+    def _scan_for_deleted(self, marks: Mapping[int, StampsMark], first: int, after: int, through: int) -> Earliest:
+        """Scan from `marks` for the last deleted event of the chosen topics. The result's g is at least `after`."""
+        begins, oldest, retained, left_out = dict[Source, int](), first, 0, 0
+        for whole in self.log.walk(marks, self._choice, partitions=self.partitions, after=first):
+            rows = whole.rows.part(0, int(np.searchsorted(whole.rows.g, through, side="right")))
             self._fetch_starts({whole.sources[at] for at in np.unique(rows.source).tolist()}, begins)
             begin = np.array([begins.get(source, 0) for source in whole.sources], dtype=np.int64)
-            gone = rows.g[rows.offset < begin[rows.source]]
+            is_deleted = rows.offset < begin[rows.source]
+            gone, kept = rows.g[is_deleted], rows.g[~is_deleted]
             after = max(after, int(gone[-1]) if len(gone) else 0)
-        return after
+            if len(rows) and after >= rows.g[0]:
+                left_out = retained + int(np.searchsorted(kept, after))
+            if not retained:
+                oldest = int(kept[0]) - 1 if len(kept) else whole.g
+            retained += len(kept)
+            if whole.g >= through:
+                self.log.stop()
+                break
+        return Earliest(marks=marks, g=max(first, after), oldest_g=oldest, left_out=left_out)
 
     def _fetch_starts(self, sources: Collection[Source], begins: dict[Source, int]) -> None:
         """Add the start offsets of new event partitions to `begins`, using GONE for deleted topics."""

@@ -76,6 +76,8 @@ class StampsScanner:
         """The partitions to search."""
         self.restarts: Mapping[int, int] = {}
         """`Batches.restarts` of the last scan."""
+        self.control_g = 0
+        """The g of the last response that the scanned batches announce."""
         self._walked: set[int] = set()
         """The partitions that scans have read, including any created by a split since construction."""
 
@@ -258,6 +260,7 @@ class StampsScanner:
                     batch = reading[record.partition].add(record.value, headers_of(record), offset=record.offset)
                     if batch is not None:
                         batches.admit(batch)
+                        self.control_g = max(self.control_g, batch.control_g)
                         while (whole := batches.take(_ALL)) is not None:
                             yield whole
                             if whole.batch == through_batch:

@@ -361,8 +361,11 @@ def test_deleted_stamps_are_never_skipped() -> None:
     sim.kafka.trim(Partition("d.stamps", 0), 3)
     sim.kafka.trim(Partition("d.stamps", 1), 2)
     assert summary(read(sim, start=everything[17].position)) == summary(everything[18:])
+    assert summary(read(sim, start=everything[11].position)) == summary(everything[12:])  # it has all three topics
     with pytest.raises(EventsLost, match="reaches back"):
-        read(sim, start=everything[16].position)
+        read(sim, start=everything[10].position)
+    with pytest.raises(EventsLost, match="reaches back"):
+        read(sim, None, pattern=".*", start=everything[16].position)
 
 
 @pytest.mark.parametrize("late", [(0,), (1,), (0, 1)])

@@ -1,6 +1,7 @@
 """A Subscriber can start at any point in the order, even long before it subscribed."""
 
 import logging
+import re
 from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Any
@@ -13,7 +14,7 @@ from sim.small_domain import Simulation, take
 
 from totalorder.errors import EventsLost, Fenced, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Partition, Record
-from totalorder.subscriber import Event, Lost, Position, Reader, Subscriber
+from totalorder.subscriber import Event, Lost, Position, Reader, Subscriber, parse_position
 
 
 def history(rounds: int = 10, **domain: object) -> Simulation:
@@ -186,6 +187,49 @@ def test_deleted_history_is_reported() -> None:
         sim.kafka.trim(Partition("d.stamps", number), 4)
     with pytest.raises(EventsLost, match="reaches back to batch"):
         sim.subscriber("ab", id="z", start=known[0].position)
+
+
+@pytest.mark.parametrize("kind", [Reader, Subscriber])
+@pytest.mark.parametrize("has_all_stamps", [True, False])
+def test_earliest_warns_of_retained_events_that_it_leaves_out_and_the_remedy_reads_them(
+    kind: type, has_all_stamps: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    def read(**settings: Any) -> list[Any]:
+        if kind is Subscriber:
+            return taken(sim.subscriber("ab", id="late", **settings))
+        return list(Reader(["a", "b"], domain="d", transport=sim.transport(), until="now", **settings))
+
+    sim = Simulation(stamps_partitions=2)
+    for topics in ("c", "caaa", "aab", "a"):
+        for topic in topics:
+            sim.publish(topic)
+        sim.tick(1)
+    known = everything(sim, "ab")
+    for number in range(2):
+        sim.kafka.trim(Partition("d.stamps", number), 0 if has_all_stamps else 1)
+    assert (len(read(start="earliest")), "leaves out" in caplog.text) == (7, False)
+    (deleted,) = (event for event in known if event.topic == "b")
+    sim.kafka.trim(Partition("b", deleted.partition), 1)
+    assert summary(read(start="earliest")) == summary(known[6:])
+    (position,) = re.findall(r'leaves out 5 events.*parse_position\("(.*?)"\)', caplog.text)
+    got = read(start=parse_position(position), on_lost="skip")
+    assert [(event.g, type(event)) for event in got] == [(one.g, Lost if one is deleted else Event) for one in known]
+
+
+@pytest.mark.parametrize("following", ["a", "ca", "request"])
+def test_position_directly_before_the_oldest_stamps_is_no_loss(following: str) -> None:
+    sim = history(2)
+    last = Reader(["a"], domain="d", transport=sim.transport(), start="now").position
+    for number in range(2):
+        sim.kafka.trim(Partition("d.stamps", number), sim.kafka.end(Partition("d.stamps", number)))
+    if following == "request":
+        sim.subscriber("c", id="new")
+    for topic in "a" if following == "request" else following:
+        sim.publish(topic)
+        sim.tick(1)
+    assert [event.n for event in taken(sim.subscriber("a", id="next", start=last))] == [3]
+    with pytest.raises(EventsLost, match="Stamps deleted"):
+        sim.subscriber("a", id="early", start=last.at(last.g - 1))
 
 
 def test_invalid_start_positions_are_refused_before_any_request() -> None:
