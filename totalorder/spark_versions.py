@@ -29,5 +29,10 @@ def check_session(spark: "SparkSession") -> None:
     """Raises EnvironmentProblem for a session of Spark Connect or of Spark 3."""
     if any(kind.__module__.startswith("pyspark.sql.connect") for kind in type(spark).__mro__):
         raise connect_refused("the session is a remote one")
+    check_version()
+
+
+def check_version() -> None:
+    """Raises EnvironmentProblem for Spark 3."""
     if () < spark_version() < OLDEST:
         raise EnvironmentProblem(f"Unsupported Spark: {pyspark_version()}", remedy="Use Spark 4.0 to 4.3")

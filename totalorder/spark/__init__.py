@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from totalorder.spark_versions import check_session
+from totalorder.spark_versions import check_version
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -14,12 +14,12 @@ def register(spark: "SparkSession") -> None:
     """Make `spark.read.format("totalorder")` and `spark.readStream.format("totalorder")` available in a session.
 
     Args:
-        spark: The session. Its executors need this package too.
+        spark: The session. Its executors, and the server of Spark Connect, need this package too.
 
     Raises:
-        EnvironmentProblem: The session is one of Spark 3 or of Spark Connect.
+        EnvironmentProblem: The session is one of Spark 3.
     """
-    check_session(spark)
+    check_version()
     from totalorder.spark.source import OrderSource
 
     spark.dataSource.register(OrderSource)

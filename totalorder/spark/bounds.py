@@ -1,69 +1,191 @@
-"""Finds the positions at which a query starts and ends. It runs on the driver and reads no events."""
+"""Finds the positions at which queries and micro-batches start and end. It reads stamps and grants, but no events."""
 
+import logging
 import time
+from dataclasses import dataclass
 
-from totalorder.errors import EventsLost, SettingsError
+from totalorder.errors import EventsLost, SequencerUnavailable, SettingsError
 from totalorder.kafka.compacted import unread_yet
+from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
-from totalorder.kafka.transport import Record
+from totalorder.kafka.scan import read_range
+from totalorder.kafka.transport import Partition, Record
+from totalorder.sequencer.wire.control import Answer, Grant, Retired, decode_answer
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.spark.options import SourceOptions
 from totalorder.subscriber.fetch.seek import StartLocator
-from totalorder.subscriber.fetch.stamps_scanner import StampsScanner
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.reading.machine import losses_in
 from totalorder.subscriber.start import Start
+
+_LOG = logging.getLogger("totalorder.spark")
+_NEVER = 2**63 - 1
+_RETRY_S = 0.05
+_PARTLY_WRITTEN_S = 10
+"""How long the stamps partitions may differ in whether they have the first batch after all stamps expired."""
+
+
+@dataclass(kw_only=True)
+class Idle:
+    """A range of the order in which the chosen topics have no event and no loss."""
+
+    after: Position
+    g: int
+    since_s: float | None = None
+    """When the range's first batch was stamped, in seconds since the Unix epoch. It is 0 once retention has run."""
 
 
 class Bounds:
     """Keeps its connections until `close`, because a stream asks for the newest position at every trigger."""
 
     def __init__(self, options: SourceOptions) -> None:
-        self._options, self._stamps = options, DomainTopics(domain=options.domain).stamps
+        names = DomainTopics(domain=options.domain)
+        self._options, self._stamps, self._grants = options, names.stamps, Partition(names.grants, 0)
         self._transport = KafkaPythonTransport(
-            options.servers, options.kafka, prompt={self._stamps}, outage_timeout_s=options.timeout_s
+            options.servers, options.kafka, prompt={names.stamps, names.grants}, outage_timeout_s=options.timeout_s
         )
         self._newest: tuple[object, int] = None, 0
         """The id and end offsets of the stamps topic, and the last g below them."""
         self._heard_s = 0.0
+        self._answers: dict[bytes | None, Answer] = {}
+        """The grants topic, compacted, up to `_grants_end`."""
+        self._grants_end = 0
+        self._begins: dict[int, int] = {}
+        self._idle: Idle | None = None
+        self._warning = ""
 
     def newest(self) -> Position:
         """Returns the position of the last stamp. Its g is 0 if Kafka has no stamps."""
-        scanner, log = self._scanner(), self._transport.topic_id(self._stamps)
+        scanner, log = self._locator().log, self._transport.topic_id(self._stamps)
         if (ends := (log, scanner.ends)) != self._newest[0]:
             self._newest = ends, scanner.last_marks()[1]
         return Position(self._options.domain, log, self._newest[1])
 
     def require_stamps(self) -> None:
         """Raises EventsLost if retention has deleted all stamps, so that the newest position is unknown."""
-        if any(self._scanner().begins.values()) and not self.newest().g:
+        if any(self._locator().log.begins.values()) and not self.newest().g:
             raise EventsLost(
                 f"Stamps deleted: {self._stamps} is empty, so the order has no position to start at",
                 remedy="Start the query after the next event is stamped, and increase that topic's retention",
             )
 
-    def locate(self, point: Start) -> Position:
-        """Returns a point's position. Raises SettingsError if it is in another order or after the last stamp."""
+    def check_topics(self) -> None:
+        """Raises SettingsError for a topic that the domain does not read, unless it has retired that topic."""
+        options = self._options
+        if options.topics is None:
+            return
+        self._locator()
+        answers = self._read_grants()
+        listed = DomainTopicList(options.domain, options.servers, options.kafka).look_up(self._transport)
+        topic_by = next((one.topic_by for one in answers if isinstance(one, Grant)), listed and listed.topic_by)
+        retired = {one.topic for one in answers if isinstance(one, Retired)}
+        if topic_by not in (None, "topic"):
+            return  # Any key or header can name a topic.
+        for name in sorted(set(options.topics) - retired - (listed.names if listed else set())):
+            if not (exists := self._transport.partitions(name)) or listed:
+                cause = f"domain {options.domain!r} does not read" if exists else "Kafka has no topic"
+                error = SettingsError(
+                    f"Unknown topic: {cause} {name!r}",
+                    remedy="Check the option subscribe and the sequencer's topics. It admits a new topic within "
+                    "topic_poll_s. To wait for a topic, use subscribePattern",
+                )
+                if topic_by or exists:
+                    raise error
+                _LOG.warning("%s", error)  # It may be a key or a header.
+
+    def locate(self, point: Start, through: int = _NEVER) -> Position:
+        """Returns a point's position. Raises SettingsError if it is in another order or after the last stamp.
+
+        "earliest" takes only the events up to g `through` into account.
+        """
         if isinstance(point, Position):
             check_reached(point, self.newest())
             return point
         if point == "now":
             return self.newest()
-        with self._options.reader(start=point) as reader:
-            found = reader.position
-        if point == "earliest" and any((scanner := self._scanner()).begins.values()):
-            # A task can start only where the stamps before it show that none is missing.
-            firsts = scanner.firsts(scanner.searched).values()
-            return found.at(max([found.g, *(first.g for first in firsts if first)]))
-        return found
+        if point != "earliest":
+            with self._options.reader(start=point) as reader:
+                return reader.position
+        found, g = self._locator().earliest(self._read_grants(), through), 0
+        if self._options.fails_on_loss:
+            g = found.g
+            self._warning = f"{found}. To read them too, set failOnDataLoss=false" if found.left_out else ""
+        return self.newest().at(min(max(g, found.oldest_g), through))
 
-    def _scanner(self) -> StampsScanner:
+    def warn_of_left_out(self) -> None:
+        """Logs a warning, once, if the last "earliest" lies after events that Kafka still has."""
+        if self._warning:
+            _LOG.warning("totalorder: %s", self._warning)
+        self._warning = ""
+
+    def reaches(self, position: Position) -> bool:
+        """Returns whether Kafka has all stamps after a position."""
+        try:
+            self._locator().find(position, self._read_grants())
+        except EventsLost:
+            return False
+        return True
+
+    def idle_after(self, after: Position, through: int) -> Idle:
+        """Returns the idle range that follows a position. It scans only new stamps, up to g `through`."""
+        if self._idle is None or self._idle.after != after:
+            self._idle = Idle(after=after, g=after.g)
+        idle, deadline = self._idle, time.monotonic() + _PARTLY_WRITTEN_S
+        while idle.g < through:
+            locator = self._locator()
+            try:
+                self._extend(idle, locator, through)
+                break
+            except EventsLost:
+                if time.monotonic() > deadline or all(self._begins[at] < end for at, end in locator.log.ends.items()):
+                    raise
+                time.sleep(_RETRY_S)
+            finally:
+                locator.log.stop()
+        return idle
+
+    def _extend(self, idle: Idle, locator: StartLocator, through: int) -> None:
+        choice, log = self._options.choice, locator.log
+        marks, _ = locator.find(idle.after.at(idle.g), self._read_grants())
+        for whole in log.walk(marks, choice, partitions=locator.partitions, after=idle.g, through_batch=_NEVER):
+            if idle.since_s is None and whole.g > idle.g:
+                idle.since_s = whole.time_ms / 1000
+            if len(whole.rows) or whole.g >= through:
+                break
+        log.stop()
+        losses = [one.g for one in losses_in(self._read_grants(log.control_g), choice) if one.g > idle.after.g]
+        idle.g = min([through, *(g - 1 for g in (*whole.rows.g[:1].tolist(), *losses))])
+
+    def _read_grants(self, needed_g: int = 0) -> list[Answer]:
+        """Returns all responses. It waits for the one at `needed_g`, which the job may write after its stamps."""
+        transport, at, deadline = self._transport, self._grants, time.monotonic() + self._options.timeout_s
+        while True:
+            if (end := transport.end_offsets([at])[at]) > self._grants_end:
+                begin, self._heard_s = max(self._grants_end, transport.beginning_offsets([at])[at]), time.monotonic()
+                records = read_range(transport, at, begin, end, lambda came: self._polled(came, bool(came)))
+                self._answers |= {one.key: decode_answer(one.value) for one in records if one.value is not None}
+                self._grants_end = end
+            if not needed_g or any(one.g >= needed_g for one in self._answers.values()):
+                return list(self._answers.values())
+            if time.monotonic() > deadline:
+                raise SequencerUnavailable(
+                    f"No progress for {self._options.timeout_s:g} s: {at.topic} lacks the response at g {needed_g}",
+                    remedy="Check that `totalorder sequence` is running, or increase kafkaConsumer.pollTimeoutMs",
+                )
+            time.sleep(_RETRY_S)
+
+    def _locator(self) -> StartLocator:
         options, self._heard_s = self._options, time.monotonic()
         if not (partitions := self._transport.partitions(self._stamps)):
             raise SettingsError(
                 f"Domain not found: {options.domain!r} has no topic {self._stamps} on this broker",
                 remedy="Check the options domain and kafka.bootstrap.servers",
             )
-        return StartLocator(self._transport, options.domain, options.choice, partitions, self._polled).log
+        locator = StartLocator(self._transport, options.domain, options.choice, partitions, self._polled)
+        if self._idle is not None and self._idle.since_s and locator.log.begins != self._begins:
+            self._idle.since_s = 0
+        self._begins = locator.log.begins
+        return locator
 
     def _polled(self, _: list[Record], came: bool) -> None:
         if came:

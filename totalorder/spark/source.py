@@ -1,11 +1,13 @@
 """The source's interface to Spark. It divides the order into micro-batches and tasks, which are ranges of g."""
 
 import importlib.util
+import logging
 import platform
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import cached_property
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any
@@ -17,6 +19,7 @@ from pyspark.sql.types import StructType
 from totalorder.errors import EventsLost, SettingsError, StateError
 from totalorder.spark.bounds import Bounds, check_reached
 from totalorder.spark.options import SourceOptions
+from totalorder.spark.tables import comment_clause, own_options
 from totalorder.spark.task import read_range, schema_of
 from totalorder.subscriber.position import Position
 
@@ -28,9 +31,12 @@ else:
 VERSION = 1
 """The format of the offsets in a query's checkpoint."""
 Offset = dict[str, Any]
+_LOG = logging.getLogger("totalorder.spark")
 _PER_TASK = 500_000
 _IDLE_S = 0.05
 """Spark would ask an idle source for its offset a hundred times a second."""
+_SAVE_IDLE_S = 600
+"""An idle stream runs an empty batch once it has skipped stamps this old, so that its checkpoint outlives them."""
 
 
 class _Shipped:
@@ -57,36 +63,64 @@ class OrderSource(_Shipped, DataSource):
         return "totalorder"
 
     def schema(self) -> str:
-        return schema_of(has_headers=SourceOptions.parse(self.options, is_stream=False).has_headers)
+        options = SourceOptions.parse(own_options(self.options), is_stream=False)
+        return schema_of(has_headers=options.has_headers) + comment_clause(self.options)
 
-    def reader(self, schema: StructType) -> "BatchReader":  # noqa: ARG002
-        return BatchReader(SourceOptions.parse(self.options, is_stream=False))
+    def reader(self, schema: StructType) -> "BatchReader":
+        return BatchReader(SourceOptions.parse(own_options(self.options, schema), is_stream=False))
 
-    def streamReader(self, schema: StructType) -> "StreamReader":  # noqa: ARG002, N802
-        return StreamReader(SourceOptions.parse(self.options, is_stream=True))
+    def streamReader(self, schema: StructType) -> "StreamReader":  # noqa: N802
+        return StreamReader(SourceOptions.parse(own_options(self.options, schema), is_stream=True))
 
 
 class _Ranges(_Shipped):
     def __init__(self, options: SourceOptions) -> None:
         self._options = options
 
-    def _split(self, start: Position, end: Position) -> list[InputPartition]:
+    def _split(self, start: Position, end: Position) -> list[tuple[Position, Position]]:
         if (size := end - start) < 0:
             raise SettingsError(f"The end {end} is before the start {start}", remedy="Swap them")
         count = max(1, -(-size // _PER_TASK), min(size, self._options.min_partitions))
-        cuts = (start.at(start.g + size * number // count) for number in range(count + 1))
-        return list(map(InputPartition, pairwise(cuts)))
-
-    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        return read_range(self._options, *partition.value)
+        return list(pairwise(start.at(start.g + size * number // count) for number in range(count + 1)))
 
 
 class BatchReader(_Ranges, DataSourceReader):
-    """Reads between two points."""
+    """Reads between two points.
+
+    Spark plans the tasks of a DataFrame once, and runs them for each query. So the last task finds "latest" again, and
+    the first one "earliest".
+    """
 
     def partitions(self) -> list[InputPartition]:
         with closing(Bounds(self._options)) as bounds:
-            return self._split(bounds.locate(self._options.start), bounds.locate(self._options.end))
+            bounds.check_topics()
+            start = None if self._options.start == "earliest" else bounds.locate(self._options.start)
+            end = bounds.locate(self._options.end)
+            ranges = self._split(start or bounds.locate("earliest", end.g), end)
+            bounds.warn_of_left_out()
+        return [InputPartition((*each, each is ranges[0], each is ranges[-1])) for each in ranges]
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        options, (start, end, is_first, is_last) = self._options, partition.value
+        is_earliest, is_open = options.start == "earliest", is_last and options.end == "now" != options.start
+        if is_open or (is_earliest and (is_first or not options.fails_on_loss)):
+            with closing(Bounds(options)) as bounds:
+                if is_open:
+                    start.check_order(end := bounds.newest())
+                if not is_earliest:
+                    bounds.require_stamps()
+                    check_reached(start, end)
+                elif is_first if options.fails_on_loss else not bounds.reaches(start):
+                    if (earliest := bounds.locate("earliest", end.g)).g > start.g:
+                        bounds.warn_of_left_out()
+                    start = start.at(min(max(start.g, earliest.g), end.g))
+        try:
+            yield from read_range(options, start, end)
+        except EventsLost as error:
+            if not is_earliest:
+                raise
+            remedy = 'Retention has moved "earliest": load the DataFrame again, or set failOnDataLoss=false'
+            raise EventsLost(error.what, remedy=remedy) from None
 
 
 class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow):
@@ -94,11 +128,16 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
 
     Spark does not log the initial offset, and "latest" or "earliest" would mean another point after a restart. So the
     initial offset is empty, and each later one has the start of its batch as well as the end.
+
+    An offset also has the chosen topics, and under "idle" the g through which they have no event in its batch. Offsets
+    of release 0.4.0 have neither.
     """
 
     _available: Position | None = None
     _end: Offset | None = None
     """The end of the last batch that this process has seen."""
+    _latest: Offset | None = None
+    _warned: Offset | None = None
 
     @cached_property
     def _bounds(self) -> Bounds:
@@ -116,21 +155,35 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
     def latestOffset(self, start: Offset | None = None, limit: "ReadLimit | None" = None) -> Offset:  # noqa: N802
         """Returns the end of the next batch. Spark passes the arguments from version 4.2."""
         start = self._end if start is None else start
+        begin = self._position(start, "end") if start else None
+        if self._latest is None:
+            self._bounds.check_topics()
         if start is None:
-            self._end = self._whole_backlog()
+            self._end = self._latest = self._whole_backlog()
             return self._end
-        begin = self._position(start, "end") if start else self._first()
+        begin = begin or self._first()
         newest = self._bounds.newest()
         if newest.g or newest.log != begin.log:  # Retention may delete all stamps of an idle domain.
             check_reached(begin, newest)
-        end = max(begin.g, (newest if self._available is None else self._available).g)
+        idle = self._bounds.idle_after(begin, target := (self._available or newest).g)
+        end = max(idle.g, target)
         if limit is None or not isinstance(limit, ReadAllAvailable):
-            end = min(end, begin.g + self._options.max_per_trigger)
-        if start and end == begin.g:
+            end = min(end, idle.g + self._options.max_per_trigger)
+        is_due = idle.since_s is not None and idle.since_s + _SAVE_IDLE_S <= time.time()
+        if end == idle.g and not is_due and self._chosen.items() <= start.items():
             time.sleep(_IDLE_S)
+            self._latest = start
             return start
-        self._end = {"v": VERSION, "start": str(begin), "end": str(begin.at(end))}
+        self._end = {"v": VERSION, "start": str(begin), "end": str(begin.at(end)), "idle": idle.g} | self._chosen
+        self._latest = self._end | {"end": str(begin.at(max(end, newest.g)))}
         return self._end
+
+    def reportLatestOffset(self) -> Offset | None:  # noqa: N802
+        return self._latest
+
+    @property
+    def _chosen(self) -> Offset:
+        return {"topics": self._options.topics and sorted(self._options.topics), "pattern": self._options.pattern}
 
     def _first(self) -> Position:
         self._bounds.require_stamps()
@@ -139,7 +192,7 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
     def _whole_backlog(self) -> Offset:
         """Plans a batch without knowing the checkpoint. Any end but the newest could lie before the checkpoint's."""
         self._bounds.require_stamps()
-        offset: Offset = {"v": VERSION}
+        offset: Offset = {"v": VERSION} | self._chosen
         with suppress(EventsLost):  # An expired start time does not matter to a query that has a checkpoint.
             offset["start"] = str(self._bounds.locate(self._options.start))
         return offset | {"end": str(self._bounds.newest())}
@@ -147,8 +200,26 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
     def partitions(self, start: Offset, end: Offset) -> list[InputPartition]:
         last, self._end = self._position(end, "end"), end
         if start:
-            return self._split(self._position(start, "end"), last)
-        return self._split(self._position(end, "start") if "start" in end else self._first(), last)
+            first = self._position(start, "end")
+        else:
+            first = self._position(end, "start") if "start" in end else self._first()
+            if "_bounds" in vars(self):
+                self._bounds.warn_of_left_out()
+        options = self._options_of(end)
+        if "topics" in start and start != self._warned:
+            self._warned = start
+            _warn_of_added(self._options_of(start), options, first)
+        if end.get("start") == str(first):
+            first = first.at(end.get("idle", first.g))
+        return [InputPartition((options.topics, options.pattern, *each)) for each in self._split(first, last)]
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        topics, pattern, start, end = partition.value
+        return read_range(replace(self._options, topics=topics, pattern=pattern), start, end)
+
+    def _options_of(self, offset: Offset) -> SourceOptions:
+        """Returns the options with the topics of an offset's batch, so that a replay has the same rows."""
+        return replace(self._options, **{name: offset[name] for name in self._chosen if name in offset})
 
     def _position(self, offset: Offset, name: str) -> Position:
         remedy = (
@@ -164,3 +235,16 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
     def stop(self) -> None:
         if "_bounds" in vars(self):
             self._bounds.close()
+
+
+def _warn_of_added(before: SourceOptions, after: SourceOptions, at: Position) -> None:
+    selects = before.choice.selects
+    added = [repr(name) for name in after.topics or () if not selects(name)]
+    if after.pattern not in (None, before.pattern):
+        added = [f"any new topics that match {after.pattern!r}"]
+    if added:
+        _LOG.warning(
+            "totalorder: this restart adds %s, whose events through g %d are left out. To get them, run a batch query "
+            "of the added topics with endingOffsets=%s",
+            *(", ".join(added), at.g, at),
+        )

@@ -1,19 +1,29 @@
 """Reads one range of the order as Arrow batches, on an executor."""
 
 import logging
+import threading
 import time
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from kafka.admin import ConfigResource, ConfigResourceType
 
 from totalorder.errors import EventsLost, SequencerUnavailable
+from totalorder.kafka.block import END_AT, KEY_AT
+from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE
+from totalorder.kafka.retry import retry_until
 from totalorder.spark.options import SourceOptions
 from totalorder.subscriber import EventBatch, Position
+from totalorder.subscriber.batch import columns_of
 
 _LOG = logging.getLogger("totalorder.spark")
 _ROWS, _POLL_S = 10_000, 0.5
+_BYTES = 8 << 20
+"""The most bytes of keys, values and headers in an Arrow batch of several events. The JVM holds a batch as a whole."""
 
 
 def schema_of(*, has_headers: bool) -> str:
@@ -27,8 +37,9 @@ def schema_of(*, has_headers: bool) -> str:
 
 def read_range(options: SourceOptions, start: Position, end: Position) -> Iterator[pa.RecordBatch]:
     """Yields the events after `start`, through `end`."""
-    if start == end:
+    if start.g >= end.g:
         return
+    types: dict[str, int | None] = {}
     with options.reader(start=start, until=end, on_lost="skip", max_buffered=_ROWS, warn_unseen=False) as reader:
         reached, moved_s, losses = start, time.monotonic(), 0
         while not reader.finished:
@@ -40,8 +51,9 @@ def read_range(options: SourceOptions, start: Position, end: Position) -> Iterat
                     remedy="Increase the topic's retention. To continue without such events, set failOnDataLoss=false",
                 )
             losses += len(batch.lost)
-            if len(batch):
-                yield from _table(batch, start, has_headers=options.has_headers).to_batches()
+            for piece in _pieces(batch):
+                kinds = _timestamp_types(piece, types, options)
+                yield from _table(piece, start, kinds, has_headers=options.has_headers).to_batches()
             if batch or reader.frontier != reached:
                 reached, moved_s = reader.frontier, time.monotonic()
             elif time.monotonic() > moved_s + options.timeout_s:
@@ -53,7 +65,36 @@ def read_range(options: SourceOptions, start: Position, end: Position) -> Iterat
         _LOG.warning("skipped %d losses between %s and g %d, because failOnDataLoss is false", losses, start, end.g)
 
 
-def _table(batch: EventBatch[Any], origin: Position, *, has_headers: bool) -> pa.Table:
+def _pieces(batch: EventBatch[Any]) -> Iterator[EventBatch[Any]]:
+    if not (tables := [part.records.table for part in columns_of(batch)]):
+        return
+    totals = np.concatenate([[0], *(table[:, END_AT] - table[:, KEY_AT] for table in tables)]).cumsum()
+    begin = 0
+    while begin < len(totals) - 1:
+        end = max(begin + 1, int(totals.searchsorted(totals[begin] + _BYTES, side="right")) - 1)
+        yield batch[begin:end]
+        begin = end
+
+
+def _timestamp_types(batch: EventBatch[Any], known: dict[str, int | None], options: SourceOptions) -> pa.Array:
+    """Returns the timestamp type that each event's Kafka topic is set to, and adds new topics to `known`."""
+    parts = [(part.sources, *np.unique(part.source, return_inverse=True)) for part in columns_of(batch)]
+    topics = [([sources[number].topic for number in numbers], places) for sources, numbers, places in parts]
+    if new := {name for names, _ in topics for name in names} - known.keys():
+        known |= retry_until(lambda: _described(new, options), options.timeout_s, threading.Event())
+    return pa.concat_arrays([pa.array(map(known.get, names), pa.int32()).take(places) for names, places in topics])
+
+
+def _described(topics: set[str], options: SourceOptions) -> dict[str, int | None]:
+    """The type is None if ACLs hide a topic's settings."""
+    resources = [ConfigResource(ConfigResourceType.TOPIC, name, [TIMESTAMP_TYPE]) for name in topics]
+    with clients.admin(options.servers, options.kafka) as admin, clients.kafka_errors(options.servers):
+        found = admin.describe_configs(resources, config_filter="all")["topic"]
+    settings = {name: found.get(name, {}).get(TIMESTAMP_TYPE) for name in topics}
+    return {name: int(each["value"] == APPEND_TIME) if each else None for name, each in settings.items()}
+
+
+def _table(batch: EventBatch[Any], origin: Position, timestamp_types: pa.Array, *, has_headers: bool) -> pa.Table:
     table = batch.to_arrow(headers=has_headers)
     columns = {
         "key": table["key"],
@@ -62,7 +103,7 @@ def _table(batch: EventBatch[Any], origin: Position, *, has_headers: bool) -> pa
         "partition": table["partition"].cast(pa.int32()),
         "offset": table["offset"],
         "timestamp": table["timestamp"].cast(pa.timestamp("us", "UTC")),
-        "timestampType": pa.nulls(len(batch), pa.int32()),
+        "timestampType": timestamp_types,
     }
     if has_headers:  # The Kafka source has null for a record without headers.
         columns["headers"] = pc.if_else(pc.equal(pc.list_value_length(table["headers"]), 0), None, table["headers"])
