@@ -6,25 +6,27 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
-from py4j.protocol import Py4JJavaError
 from pyspark.sql import (
-    DataFrame,
     SparkSession,
     functions as F,  # noqa: N812
 )
 
+from totalorder.errors import EventsLost
+from totalorder.kafka.block import VALUE_SIZE
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking
-from totalorder.sinks.decode import PLACE, event_ranges, matched, with_reads
+from totalorder.sinks.decode import PLACE, SCHEMAS, event_ranges, event_times, matched, with_reads
 from totalorder.sinks.settings import LineageSettings
-from totalorder.sinks.source import read_range, read_range_by_hand
+from totalorder.sinks.source import read_blocks, read_range
 from totalorder.streaming.driver.preflight import TopicFacts
 
 _HEAD_BYTES = 200
 """The approximate memory of an event's location, timestamp and checksum."""
 _NAMED_PLACE = ("kafka_topic", "partition", "offset")
 """The PLACE columns that Spark's Kafka source provides."""
-_TIME_TOO_LARGE = "java.lang.ArithmeticException"
+_READ = pa.schema(
+    [*map(SCHEMAS["events"].field, (*_NAMED_PLACE, "event_time", "read_crc32", "payload")), ("bytes", pa.int64())]
+)
 Ranges = dict[Source, tuple[int, int]]
 
 
@@ -48,56 +50,61 @@ class EventLog:
         large, parts = [], list(self._in_parts(event_ranges(events)))
         offsets = sum(end - first for ranges in parts for first, end in ranges.values())
         for ranges in parts:
-            heads = self._heads(ranges, chunking.AT_ONCE_BYTES // offsets)
+            heads = self._read(ranges, chunking.AT_ONCE_BYTES // offsets)
             events = with_reads(events, heads.drop_columns("bytes"))
             large.append(heads.filter(pc.greater(heads.column("bytes"), 0)).select([*PLACE, "bytes"]))
         sizes = _sizes(events, large)
         for start, end in chunking.runs(sizes, chunking.AT_ONCE_BYTES):
             part = events.slice(start, end - start)
             places = part.select(list(PLACE)).filter(pa.array(sizes[start:end] > 0))
-            yield with_reads(part, self._values(places)) if len(places) else part
+            for ranges in self._in_parts(event_ranges(places)) if len(places) else ():
+                part = with_reads(part, self._read(ranges, int(sizes.max()), places).select([*PLACE, "payload"]))
+            yield part
 
-    def _heads(self, ranges: Ranges, most_bytes: int) -> pa.Table:
-        """Reads the ranges, except for values larger than `most_bytes`. The `bytes` column gives the size of those."""
+    def _read(self, ranges: Ranges, most_bytes: int, only: pa.Table | None = None) -> pa.Table:
+        """Returns the `_READ` columns and topic_id of the records in the ranges, or of those that `only` lists.
+
+        A value larger than `most_bytes` is left out, and the column `bytes` gives its size. No two ranges may belong to
+        different topics with the same name.
+        """
+        try:
+            rows = self._read_here(ranges, most_bytes, only)
+        except EventsLost:  # Spark's client accepts header names that are not UTF-8, and a truncated log.
+            rows = self._read_on_spark(ranges, most_bytes, only)
+        return _of_topics(rows, self._still_same(ranges))
+
+    def _read_here(self, ranges: Ranges, most_bytes: int, only: pa.Table | None) -> pa.Table:
+        parts = [_READ.empty_table()]
+        for (topic, _, partition), found in read_blocks(self._settings, ranges):
+            block = found
+            if only is not None:
+                wanted = only.filter((pc.field("kafka_topic") == topic) & (pc.field("partition") == partition))
+                block = found[np.isin(found.offsets, wanted.column("offset").to_numpy())]
+            count, sizes = len(block), block.table[:, VALUE_SIZE]
+            payloads, large = pa.nulls(count), np.zeros(count, np.int64)
+            if self._settings.payload:
+                payloads = [None if len(value or b"") > most_bytes else value for value in block.values()]
+                large = np.where(sizes > most_bytes, sizes, 0)
+            place = pa.repeat(topic, count), pa.repeat(partition, count), block.offsets.copy()
+            columns = [*place, event_times(block.timestamps), block.crcs.copy(), payloads, large]
+            parts.append(pa.table(columns, schema=_READ))
+        return pa.concat_tables(parts).combine_chunks()
+
+    def _read_on_spark(self, ranges: Ranges, most_bytes: int, only: pa.Table | None) -> pa.Table:
+        by_name = {(topic, partition): ends for (topic, _, partition), ends in ranges.items()}
+        found = read_range(self._spark, self._settings, by_name).withColumnRenamed("topic", "kafka_topic")
+        if only is not None:
+            wanted = F.broadcast(self._spark.createDataFrame(only.select(list(_NAMED_PLACE))))
+            found = found.join(wanted, list(_NAMED_PLACE), "left_semi")
         size = F.coalesce(F.octet_length("value"), F.lit(0)).cast("bigint")
         is_large = (size > most_bytes) & F.lit(self._settings.payload)
-        value = F.when(F.lit(self._settings.payload) & ~is_large, F.col("value"))
-        columns = (
+        return found.select(
+            *_NAMED_PLACE,
             F.col("timestamp").alias("event_time"),
             F.coalesce(F.crc32("value"), F.lit(0)).alias("read_crc32"),
-            value.alias("payload"),
+            F.when(F.lit(self._settings.payload) & ~is_large, F.col("value")).alias("payload"),
             F.when(is_large, size).otherwise(0).alias("bytes"),
-        )
-        return self._read(ranges, lambda found: found.select(*_NAMED_PLACE, *columns))
-
-    def _values(self, places: pa.Table) -> pa.Table:
-        wanted = F.broadcast(self._spark.createDataFrame(places.select(list(_NAMED_PLACE))))
-
-        def values(found: DataFrame) -> DataFrame:
-            chosen = found.join(wanted, list(_NAMED_PLACE), "left_semi")
-            return chosen.select(*_NAMED_PLACE, F.col("value").alias("payload"))
-
-        parts = [self._read(ranges, values) for ranges in self._in_parts(event_ranges(places))]
-        none = places.slice(0, 0).append_column("payload", pa.array([], pa.binary()))
-        return pa.concat_tables([none, *(part.select(none.column_names) for part in parts)])
-
-    def _read(self, ranges: Ranges, shaped: Callable[[DataFrame], DataFrame]) -> pa.Table:
-        """Reads the ranges and returns `_NAMED_PLACE`, the columns that `shaped` selects, and topic_id.
-
-        No two ranges may belong to different topics with the same name.
-        """
-        by_name = {(topic, partition): ends for (topic, _, partition), ends in ranges.items()}
-
-        def collected(found: DataFrame) -> pa.Table:
-            return shaped(found.withColumnRenamed("topic", "kafka_topic")).toArrow()
-
-        try:
-            rows = collected(read_range(self._spark, self._settings, by_name))
-        except Py4JJavaError as error:
-            if _TIME_TOO_LARGE not in str(error):
-                raise
-            rows = pa.concat_tables(map(collected, read_range_by_hand(self._spark, self._settings, by_name)))
-        return _of_topics(rows, self._still_same(ranges))
+        ).toArrow()
 
     def _still_same(self, ranges: Ranges) -> dict[str, str]:
         """Returns the ids of the topics that still exist. Spark reads by name, so it may have read a recreated one."""

@@ -2,11 +2,11 @@
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from kafka import TopicPartition
 from pyspark.sql import (
     DataFrame,
     SparkSession,
@@ -14,9 +14,13 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import RUN_UPGRADE, EventsLost, PreflightFailed, StateError
+from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.config import spark_options
-from totalorder.kafka.kafka_python import ranges as reading
+from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
+from totalorder.kafka.retry import OUTAGE_S
+from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking
 from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
 from totalorder.sinks.settings import LineageSettings
@@ -26,17 +30,7 @@ from totalorder.streaming.spark.kafka_timeouts import java_timeouts
 
 Offsets = dict[str, dict[int, int]]
 """Maps topic to partition to offset."""
-_BY_HAND = pa.schema(
-    {
-        "topic": pa.string(),
-        "partition": pa.int32(),
-        "offset": pa.int64(),
-        "timestamp": pa.timestamp("us", tz="UTC"),
-        "value": pa.binary(),
-    }
-)
-_ROW_BYTES, _HAND_BYTES = 500, 16_000_000
-"""The memory of a record in Python excluding its value, and the number of bytes passed to Spark at once."""
+_POLL_S = 0.2
 _IN_TOPIC = ("partition", "offset")
 _BYTES_SQL = (
     "bigint(coalesce(octet_length(value), 0) + coalesce("
@@ -228,24 +222,30 @@ def read_range(
     )
 
 
-def read_range_by_hand(
-    spark: SparkSession, settings: LineageSettings, ranges: Mapping[tuple[str, int], tuple[int, int]]
-) -> Iterator[DataFrame]:
-    """Like `read_range`, but reads on the driver, in one or more pieces and without keys or headers.
+def read_blocks(
+    settings: LineageSettings, ranges: Mapping[Source, tuple[int, int]]
+) -> Iterator[tuple[Source, RecordBlock]]:
+    """Like `read_range`, but reads on the driver, by topic id, and holds a bounded number of bytes.
 
-    Spark's Kafka source fails on a timestamp that overflows 64 bits in microseconds. Here such a timestamp is null.
+    Spark's Kafka source holds 500 decompressed records of each partition, whatever their size. Raises EventsLost for a
+    record that this client cannot decode, and for a truncated log.
     """
     of_job = settings.of_sequencer()
-    wanted = {TopicPartition(*at): ends for at, ends in ranges.items()}
-    with reading.reader(of_job) as consumer:
-        rows = map(_row_of, reading.records(consumer, wanted, of_job.broker_timeout_s, trimmed=True))
-        for piece in chunking.chunks(rows, lambda row: _ROW_BYTES + len(row["value"] or b""), _HAND_BYTES):
-            yield spark.createDataFrame(pa.Table.from_pylist(piece, _BY_HAND))
-    # The caller needs the columns even if all records were deleted.
-    yield spark.createDataFrame(pa.Table.from_pylist([], _BY_HAND))
-
-
-def _row_of(record: Any) -> dict[str, Any]:
-    micros = record.timestamp * 1000
-    row = {name: getattr(record, name) for name in _BY_HAND.names}
-    return row | {"timestamp": micros if abs(micros) < 1 << 63 else None}
+    ends = {Partition.of(source): end for source, (_, end) in ranges.items()}
+    with closing(KafkaPythonTransport(of_job.bootstrap_servers, of_job.kafka, connect_timeout_s=OUTAGE_S)) as transport:
+        for at in ends:
+            transport.read(at, ranges[at.source][0])
+        while ends:
+            try:
+                for at, block in transport.poll_blocks(_POLL_S):
+                    if count := block.count_below(ends[at]):
+                        yield at.source, block[:count]
+            except EventsLost as error:
+                if not error.gone:
+                    raise
+                for source, begin in error.gone.items():
+                    transport.read(Partition.of(source), begin)
+            vanished = transport.vanished()
+            for at in [at for at, end in ends.items() if at in vanished or transport.position(at) >= end]:
+                transport.stop(at)
+                del ends[at]

@@ -24,10 +24,9 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import RUN_UPGRADE, SettingsError, StateError
-from totalorder.sinks import chunking, delta_api, delta_log, local_reader, resume
+from totalorder.sinks import chunking, delta_api, local_reader, resume
 from totalorder.sinks.decode import SCHEMAS
-from totalorder.sinks.delta_api import DELTA_ERRORS, in_sql
-from totalorder.sinks.delta_log import LOG
+from totalorder.sinks.delta_api import DELTA_ERRORS, LOG, in_sql
 from totalorder.sinks.groups import Interval
 from totalorder.sinks.local_reader import TableState
 from totalorder.sinks.schema import DOMAIN_PROPERTY, RETENTION, TABLES, VERSION, VERSION_PROPERTY, Table, check_version
@@ -125,7 +124,7 @@ class LineageTables:
     def _state(self, name: str) -> TableState:
         """Reads the number before the rest, so that anything stale implies a stale number, which fences this job."""
         version = delta_api.version(self._spark, self.path(name))
-        number = delta_log.last_number(self._files, name, version, APP_ID)
+        number = delta_api.last_number(self._files, name, version, APP_ID)
         return TableState(version, number, *delta_api.details(self._spark, self.path(name)))
 
     def _properties(self, name: str) -> Mapping[str, str]:
@@ -314,10 +313,10 @@ class LineageTables:
     def _version_with(self, name: str, mark: str) -> int:
         """Returns the version that this job has just committed. Raises StateError if Delta skipped the append."""
         known = self._versions[name]
-        if mark in (delta_log.commit(self._files, name, known + 1) or ""):
+        if mark in (delta_api.commit(self._files, name, known + 1) or ""):
             return known + 1
         newest = delta_api.version(self._spark, self.path(name))  # There was another commit, such as a compaction.
-        for version, text in delta_log.commits(self._files, name, after=known, through=newest):
+        for version, text in delta_api.commits(self._files, name, after=known, through=newest):
             if mark in text:
                 return version
         raise self._fenced(name)

@@ -8,11 +8,8 @@ import pyarrow as pa
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking, decode
 from totalorder.sinks.bulk.plan import EventsTask, Ranges
-from totalorder.sinks.decode import TIME, Ints, LoggedBatch, LogRecord
+from totalorder.sinks.decode import Ints, LoggedBatch, LogRecord
 from totalorder.streaming.source.reading.chunk import Chunk
-
-_MAX_MS = np.iinfo(np.int64).max // 1000
-"""The largest timestamp that fits a column of microseconds."""
 
 
 class _Reads:
@@ -39,7 +36,7 @@ class _Reads:
         at = np.searchsorted(self._known, keys)
         missing, times = self._known[at] != keys, self._times[at]
         read = {
-            "event_time": pa.array(times * 1000, mask=missing | (times > _MAX_MS) | (times < -_MAX_MS)).cast(TIME),
+            "event_time": decode.event_times(times, missing),
             "read_crc32": pa.array(self._crcs[at], mask=missing),
         }
         rows = decode.event_rows(batches)

@@ -5,6 +5,7 @@ import signal
 import sys
 import threading
 import time
+import tracemalloc
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +24,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 import pytest
 from builders.lineage_log import PARTITIONS, Anew, CrashedHere, DomainWorld, MemoryTables, busy_world, run_once
+from builders.odd_headers import NotUtf8
 from chispa import assert_df_equality
 from deltalake import DeltaTable as OutsideTable
 from harness.spark_process import SequencerProcess
@@ -209,14 +211,13 @@ def test_the_tables_match_the_log(make_world: MakeWorld, spark: SparkSession) ->
 
 @pytest.mark.long
 def test_an_event_whose_time_spark_cannot_hold_is_on_record_without_one(
-    make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
+    make_world: MakeWorld, spark: SparkSession
 ) -> None:
     """An example is nanoseconds instead of milliseconds. Kafka 4 itself rejects only future timestamps."""
     kafka = make_world()
     now_ms = time.time_ns() // 1_000_000
     kafka.times_ms = chain([-1_700_000_000_000_000_000, -1, -1_700_000_000_000_000], repeat(now_ms))
     kafka.push()
-    monkeypatch.setattr("totalorder.sinks.source._HAND_BYTES", 1_000)
     kafka.run(spark, payload=True)
     events = kafka.frame(spark, "events").where("read_crc32 = crc32")
     rows = events.selectExpr("unix_millis(event_time) AS ms", "payload").collect()
@@ -315,11 +316,7 @@ def test_records_of_a_topic_recreated_during_the_read_are_discarded(
     """The topic may be recreated before the record metadata is read, or between that and the values."""
     kafka = make_world()
     kafka.push()
-    memory = MemoryTables(kafka.world.domain)
-    run_once(kafka.world, memory)
-    empty = [pa.nulls(len(memory.rows("events")), pa.int64())]
-    events = memory.rows("events")
-    events = events.set_column(events.schema.get_field_index("read_crc32"), events.schema.field("read_crc32"), empty)
+    events = unread_events(kafka)
     with closing(TopicAdmin(kafka.settings.of_sequencer())) as topics:
         name = kafka.world.topics["a"]
         facts = topics.facts(kafka.world.topics.values())
@@ -330,6 +327,60 @@ def test_records_of_a_topic_recreated_during_the_read_are_discarded(
             rows = filled.to_pylist()
             assert {row["read_crc32"] is not None for row in rows if row["kafka_topic"] == name} == {has_checksum}
             assert {row["read_crc32"] is not None for row in rows if row["kafka_topic"] != name} == {True}
+
+
+def unread_events(kafka: KafkaWorld) -> pa.Table:
+    """Return the world's rows of `events`, without the columns that come from the event records."""
+    memory = MemoryTables(kafka.world.domain)
+    run_once(kafka.world, memory)
+    events = memory.rows("events")
+    for field in map(events.schema.field, ("read_crc32", "payload")):
+        events = events.set_column(events.schema.get_field_index(field.name), field, pa.nulls(len(events), field.type))
+    return events
+
+
+@pytest.mark.parametrize("payload", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_large_compressed_events_are_read_in_bounded_memory(make_world, payload):
+    """They are 180 MB. Spark's Kafka source would hold them all, so the log gets no session."""
+    kafka = make_world(DomainWorld)
+    values = [b"x" * 900_000, b"small"] * 200
+    kafka.world.batch(Change("r", frozenset("a")), *(("a", value) for value in values))
+    with kafka_clients.producer(kafka.settings.bootstrap_servers, compression_type="zstd") as producer:
+        KafkaWorld(kafka.world, kafka.settings.bootstrap_servers, Path(), producer).push()
+    events, sizes = unread_events(kafka), []
+    with closing(TopicAdmin(kafka.settings.of_sequencer())) as topics:
+        log = EventLog(None, kafka.settings.model_copy(update={"payload": payload}), topics.facts)
+        tracemalloc.start()
+        try:
+            for part in log.filled(events):
+                assert part.column("read_crc32").equals(part.column("crc32"))
+                assert part.nbytes < 1.1 * chunking.AT_ONCE_BYTES
+                sizes += pc.binary_length(part.column("payload")).to_pylist()
+            assert tracemalloc.get_traced_memory()[1] < 120_000_000
+        finally:
+            tracemalloc.stop()
+    assert sizes == [len(value) if payload else None for value in values]
+
+
+@pytest.mark.parametrize("change", ["trimmed", "recreated", "odd header"])
+def test_events_that_the_driver_cannot_read_do_not_stop_the_job(make_world, spark, kafka_admin, change):
+    """The topic changes after the job has looked up its offsets. Only Spark reads a header name that is not UTF-8."""
+    kafka = make_world(DomainWorld)
+    kafka.world.batch(Change("r", frozenset("a")), *(("a", b"%d" % number) for number in range(3)))
+    name, servers = kafka.world.topics["a"], kafka.settings.bootstrap_servers
+    with kafka_clients.producer(servers) as producer:
+        for value in kafka.world.events[name]:
+            producer.send(name, value, headers=[(NotUtf8("name"), b"")] if change == "odd header" else []).get(30)
+    with closing(TopicAdmin(kafka.settings.of_sequencer())) as topics:
+        facts = topics.facts([name])
+    if change == "trimmed":
+        kafka_admin.delete_records({TopicPartition(name, 0): 2})
+    elif change == "recreated":
+        kafka.make_anew("a", kafka_admin)
+    log = EventLog(spark, kafka.settings.model_copy(update={"payload": True}), lambda _: facts)
+    (filled,) = log.filled(unread_events(kafka))
+    expected = {"trimmed": [None, None, b"2"], "recreated": [None] * 3, "odd header": [b"0", b"1", b"2"]}
+    assert filled.column("payload").to_pylist() == expected[change]
 
 
 def next_answer(answers: Iterator[dict[str, TopicFacts]], _: object) -> dict[str, TopicFacts]:
