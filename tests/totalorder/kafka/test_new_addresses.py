@@ -12,6 +12,7 @@ from waiting import wait_until
 from totalorder import Reader, Subscriber
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka import factory
+from totalorder.kafka.librdkafka.transactions import TransactionalWriter
 from totalorder.kafka.raw.client import MetadataClient
 from totalorder.kafka.transport import Partition
 
@@ -92,3 +93,16 @@ def test_a_subscriber_a_reader_and_an_export_continue_at_the_new_address(broker,
                 gateway.move()
         assert [record.value for record in shop.exported()] == values
     assert not tracebacks(caplog)
+
+
+@pytest.mark.long
+def test_a_transaction_of_librdkafka_is_committed_at_the_new_address(broker, unique_name):
+    with (
+        closing(Gateway(broker.bootstrap_servers)) as gateway,
+        closing(TransactionalWriter(unique_name("position"), gateway.bootstrap_servers, {})) as writer,
+    ):
+        writer.take_over()
+        writer.commit({"at": 1})
+        gateway.move()
+        writer.commit({"at": 2})
+        assert writer.take_over() == {"at": 2}

@@ -3,6 +3,7 @@
 The library's own errors report only a timeout.
 """
 
+import logging
 import random
 import ssl
 import time
@@ -42,6 +43,16 @@ _OAUTH_REMEDY = "Check that the broker accepts the token's issuer, audience and 
 SILENT_S = 1.5
 """How long a client waits for a response before it checks that the cluster still lists the broker."""
 _WATCH_S = 1.0
+
+
+def _without_traceback(record: logging.LogRecord) -> bool:
+    """kafka-python logs a traceback for each connection that is reset. Its next message has the reason."""
+    if record.exc_info and isinstance(record.exc_info[1], OSError):
+        record.exc_info = None
+    return True
+
+
+logging.getLogger("kafka.net.transport").addFilter(_without_traceback)
 
 
 class LoginRefusedForNow(KafkaConnectionError):  # type: ignore[misc]

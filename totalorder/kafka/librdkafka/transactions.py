@@ -46,6 +46,9 @@ _DEFAULTS = {
     "retry.backoff.ms": "2",
     "reconnect.backoff.max.ms": "1000",
     "queue.buffering.max.kbytes": "32768",
+    # The client returns to the bootstrap servers only after both timeouts, which must be within OUTAGE_S.
+    "socket.timeout.ms": "10000",
+    "socket.connection.setup.timeout.ms": "5000",
 }
 _DECIDED = {
     "partitioner": "murmur2_random",
