@@ -1,10 +1,13 @@
 """Measures the CPU time and memory with which each way of reading takes a stamped backlog."""
 
+import os
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
+import numpy as np
 import psutil
 from kafka import TopicPartition
 from kafka.admin import OffsetSpec
@@ -12,14 +15,16 @@ from kafka.admin import OffsetSpec
 from totalorder.bench.outcome import ProgressCallback
 from totalorder.bench.rates.deployment import Deployment
 from totalorder.bench.rates.plan import SPARSE_PARTITIONS, Plan
-from totalorder.bench.rates.producer import JavaProducer
+from totalorder.bench.rates.producer import VALUE, JavaProducer
 from totalorder.bench.rates.readers import SUBSCRIBING, Cost, Reading, read_backlog
 from totalorder.bench.usage import cpu_seconds, peak_mb
 from totalorder.bench.worker import Worker
 from totalorder.errors import Error
-from totalorder.kafka.kafka_python.clients import admin
+from totalorder.kafka.kafka_python.clients import admin, producer as producer_of
 
 _STALL_S, _CHECK_S = 300.0, 0.05
+LARGE_PARTITIONS, _LARGE_BYTES = 8, 150_000
+_LARGE_WAYS = ("plain", "stamps-subscriber", "subscriber", "export")
 
 
 def measure(
@@ -30,12 +35,7 @@ def measure(
     events, rate = plan.backlog(partitions)
     baselines = dict.fromkeys(map(_baseline, plan.ways))
     readings = {way: deployment.reading(way, plan.client, events) for way in (*baselines, *plan.ways)}
-    for way, reading in readings.items():  # Events from before a subscription would cost no receipts.
-        if way in SUBSCRIBING:
-            deployment.subscribe(reading.id)
-        elif way == "export":
-            with deployment.exporting(reading):
-                pass
+    _subscribe(deployment, readings)
     on_progress(f"Publishing a backlog of {events:,} events")
     with JavaProducer(deployment.servers, compression, batched=partitions < SPARSE_PARTITIONS) as producer:
         producer.start(deployment.topics, deployment.each, rate, events)
@@ -49,6 +49,34 @@ def measure(
         costs[way] = trials[repeats // 2]
         on_progress(f"{way}: {costs[way].cpu_s / events * 1e6:.2f} µs per event, {costs[way].peak_mb:.0f} MB")
     return figures(costs, events)
+
+
+def measure_large(deployment: Deployment, plan: Plan, on_progress: ProgressCallback) -> list[dict[str, Any]]:
+    """Does the same for large events that fill one partition after another."""
+    events, costs = plan.large_events, {}
+    readings = {way: replace(deployment.reading(way, plan.client, events), is_large=True) for way in _LARGE_WAYS}
+    _subscribe(deployment, readings)
+    on_progress(f"Publishing {events:,} large events")
+    places, noise = list(product(deployment.topics, range(deployment.each))), os.urandom(_LARGE_BYTES - VALUE.itemsize)
+    with producer_of(deployment.servers) as producer:
+        for number in range(events):
+            topic, partition = places[number * len(places) // events]
+            producer.send(topic, np.array((0, number), VALUE).tobytes() + noise, partition=partition).get(_STALL_S)
+    deployment.wait_until_stamped()
+    for way, reading in readings.items():
+        costs[way] = (_export if way == "export" else _read)(deployment, reading)
+        on_progress(f"{way}: {costs[way].peak_mb:.0f} MB")
+    return figures(costs, events)
+
+
+def _subscribe(deployment: Deployment, readings: Mapping[str, Reading]) -> None:
+    """Events from before a subscription would cost no receipts."""
+    for way, reading in readings.items():
+        if way in SUBSCRIBING:
+            deployment.subscribe(reading.id)
+        elif way == "export":
+            with deployment.exporting(reading):
+                pass
 
 
 def _baseline(way: str) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 from totalorder.bench.outcome import Outcome, Request, Size, Table
 from totalorder.bench.rates import backlog, ramp
 from totalorder.bench.rates.deployment import deployed
-from totalorder.bench.rates.plan import Plan
+from totalorder.bench.rates.plan import PARTS, Plan
 from totalorder.java import SHORT_RUN
 
 Columns = Sequence[tuple[str, str, int]]
@@ -39,8 +39,8 @@ def run(request: Request) -> Outcome:
     flags = [] if plan.trigger_ms is None else ["--trigger-ms", str(plan.trigger_ms)]
     if request.size is Size.SMOKE:
         flags += ["--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}"]
-    data: dict[str, Any] = {"client": plan.client, "trigger_ms": plan.trigger_ms, "backlog": [], "latency": []}
-    for partitions, compression in product(plan.partitions, plan.compression):
+    data: dict[str, Any] = {"client": plan.client, "trigger_ms": plan.trigger_ms} | {part: [] for part in PARTS}
+    for partitions, compression in () if plan.parts == ("large",) else product(plan.partitions, plan.compression):
         request.on_progress(f"Starting a broker and the job: {partitions:,} partitions, compression {compression}")
         case = {"partitions": partitions, "compression": compression}
         with deployed(partitions) as deployment:
@@ -53,6 +53,12 @@ def run(request: Request) -> Outcome:
                 data["latency"] += [
                     case | row for row in ramp.measure(deployment, plan, compression, request.on_progress)
                 ]
+    if "large" in plan.parts:
+        request.on_progress("Starting a broker and the job for large events")
+        case = {"partitions": backlog.LARGE_PARTITIONS, "compression": "none"}
+        with deployed(backlog.LARGE_PARTITIONS) as deployment:
+            deployment.start_job(*flags)
+            data["large"] = [case | row for row in backlog.measure_large(deployment, plan, request.on_progress)]
     return Outcome(data=data, tables=tables(data))
 
 
@@ -62,6 +68,7 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
         ("Backlog, with ratios to plain, or for the iterator to poll", _BACKLOG, data["backlog"]),
         ("Latency, ms", _STEPS, [row | step for row in data["latency"] for step in row["steps"]]),
         ("Highest rate, events/s", _HIGHEST, data["latency"]),
+        ("Backlog of large events, with ratios to plain", _BACKLOG, data.get("large")),
     )
     return [_table(title, columns, rows) for title, columns, rows in parts if rows]
 

@@ -8,7 +8,7 @@ from totalorder.bench.outcome import Size
 from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS
 
-PARTS = ("backlog", "latency")
+PARTS = ("backlog", "latency", "large")
 WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "export")
 COMPRESSIONS = ("lz4", "none")
 SPARSE_PARTITIONS = 100
@@ -23,13 +23,14 @@ _ONLY_FOR = {"rates": "latency", "seconds": "latency", "events": "backlog", "bac
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """The size of a run. The fields after the first three are the command's flags."""
+    """The size of a run. The fields after the first four are the command's flags."""
 
     warm_up_s: float
     backlog_s: float
     """The time for which a backlog of the default size and rate is published."""
     baseline_trials: int = 3
     """Every ratio of a backlog depends on a plain consumer's short trial, so the median of several is used."""
+    large_events: int = 5_600
     seconds: float
     parts: tuple[str, ...] = PARTS
     ways: tuple[str, ...] = WAYS
@@ -44,9 +45,11 @@ class Plan:
     @classmethod
     def of(cls, size: Size, flags: Mapping[str, Any]) -> "Plan":
         """Applies the flags that were given. Raises SettingsError for an invalid one, or one without an effect."""
-        small = cls(warm_up_s=10, backlog_s=10, seconds=5, partitions=(4,), compression=("lz4",))
+        small = cls(warm_up_s=10, backlog_s=10, seconds=5, parts=PARTS[:2], partitions=(4,), compression=("lz4",))
         plan = size.pick(
-            smoke=replace(small, warm_up_s=0.5, backlog_s=0.1, baseline_trials=1, seconds=1, rates=(200,)),
+            smoke=replace(
+                small, warm_up_s=0.5, backlog_s=0.1, baseline_trials=1, large_events=80, seconds=1, rates=(200,)
+            ),
             quick=replace(small, ways=("stamps", "live"), rates=(200, 5_000, 20_000, 50_000)),
             full=cls(warm_up_s=60, backlog_s=40, seconds=10),
         )

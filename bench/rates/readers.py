@@ -45,6 +45,8 @@ class Reading:
     """The Kafka client, or None for the library's default."""
     backlog: int = 0
     """The number of events to read from the start. With 0, only new events are read."""
+    is_large: bool = False
+    """Whether the values are large. Only their start is checked then, and only memory counts, so nothing warms up."""
 
     @property
     def options(self) -> dict[str, Any]:
@@ -161,13 +163,14 @@ def read_backlog(pipe: Connection, reading: Reading) -> None:
 
     The cost includes opening and closing, because a client that has been opened has already fetched ahead.
     """
-    _warm_up(reading)
+    if not reading.is_large:
+        _warm_up(reading)
     tally, cpu_s = Tally(), time.process_time()
     started = reported = time.monotonic()
     with _opened(reading) as read:
         while tally.events < reading.backlog:
             if len(values := read()):
-                tally.add(values)
+                tally.add([value[: VALUE.itemsize] for value in values] if reading.is_large else values)
                 if (now := time.monotonic()) > reported + 1:
                     reported = now
                     pipe.send(tally.events)

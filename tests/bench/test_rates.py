@@ -9,12 +9,15 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from harness.thread_sequencer import ThreadSequencer
 from kafka.record import MemoryRecords
 
 from totalorder.bench.live.load import Receiver
 from totalorder.bench.outcome import Size
 from totalorder.bench.rates import backlog, ramp
+from totalorder.bench.rates.backlog import LARGE_PARTITIONS, measure_large
 from totalorder.bench.rates.command import tables
+from totalorder.bench.rates.deployment import DOMAIN, deployed
 from totalorder.bench.rates.plan import WAYS, Plan
 from totalorder.bench.rates.producer import JavaProducer, Published
 from totalorder.bench.rates.readers import Cost, Reading, Tally, read_backlog, receive
@@ -119,6 +122,16 @@ def test_a_failed_producer_reports_its_cause(broker):
         producer.start(["a"], 1, 1, 1)
         with pytest.raises(Error, match=r"compression\.type"):
             producer.finish()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_large_events_are_read_and_exported_in_bounded_memory():
+    with deployed(LARGE_PARTITIONS) as deployment, ThreadSequencer(deployment.servers, DOMAIN, deployment.topics):
+        rows = measure_large(deployment, Plan.of(Size.FULL, {"parts": "large"}), print)
+    assert [(row["way"], row["peak_mb"] < 350) for row in rows] == [
+        (way, True) for way in ("plain", "stamps-subscriber", "subscriber", "export")
+    ]
 
 
 @pytest.mark.spark

@@ -9,6 +9,7 @@ from sim.kafka import SimTransport
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.delivery import budget
 
+pytestmark = pytest.mark.slow
 BUDGET, EVENT = 2 << 20, 20_000
 SHAPES = {
     "one partition after another": [at for at in range(8) for _ in range(120)],
