@@ -22,7 +22,7 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak mutants vectors reference api surface docs bench-smoke checks lint format typecheck fuzz audit-deps lock-jars clean
+.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak mutants vectors reference api surface docs bench-smoke checks links lint format typecheck fuzz audit-deps lock-jars clean
 
 help:
 	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
@@ -128,16 +128,20 @@ smoke-%:
 checks: setup
 	@$(MAKE) --no-print-directory -k -j 2 lint typecheck docs $(addprefix smoke-,$(SMOKED) $(SMOKED_WITH_FILES))
 
-lint: setup
+# A tree of links that has each package under its import name, for tools that follow directories.
+links: setup
+	@$(VENV)/python scripts/link_tree.py
+
+lint: links
 	@$(VENV)/ruff check .
 	@$(VENV)/ruff format --check .
+	@cd build/typing && ../../$(VENV)/lint-imports --no-cache --no-logo ../../pyproject.toml
 
 format: setup
 	@$(VENV)/ruff check --fix .
 	@$(VENV)/ruff format .
 
-typecheck: setup
-	@$(VENV)/python scripts/link_tree.py
+typecheck: links
 	@$(VENV)/mypy
 
 # Feeds malformed input to every decoder. The tests include a short run.

@@ -18,15 +18,8 @@ print('\n'.join(p['dependencies'] + extras))" > requirements.txt \
 # All folders that pyproject.toml lists.
 COPY totalorder ./totalorder
 COPY sequencer ./sequencer
-COPY subscriber ./subscriber
 COPY streaming ./streaming
 COPY sinks ./sinks
-COPY relay ./relay
-COPY edge ./edge
-COPY sites ./sites
-COPY monitoring ./monitoring
-COPY cdc ./cdc
-COPY upgrade ./upgrade
 COPY bench ./bench
 COPY conf ./conf
 RUN pip install --no-cache-dir --no-build-isolation --no-deps .

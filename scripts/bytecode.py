@@ -16,10 +16,7 @@ from pathlib import Path
 from zipfile import ZipFile
 
 ROOT = Path(__file__).resolve().parent.parent
-_FOLDERS = (
-    *("bench", "edge", "monitoring", "relay", "sequencer", "sinks", "sites", "streaming", "subscriber", "totalorder"),
-    *("cdc", "upgrade", "tests/support"),
-)
+_FOLDERS = ("bench", "sequencer", "sinks", "streaming", "totalorder", "tests/support")
 
 
 def add_bytecode(archive: Path) -> None:

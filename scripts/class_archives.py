@@ -1,6 +1,6 @@
 """Records the classes that the broker and Spark load in a short run, so that later JVMs start sooner.
 
-See totalorder/class_archives.py. It does nothing if the archives are from this Java and these jars.
+See totalorder/local/class_archives.py. It does nothing if the archives are from this Java and these jars.
 """
 
 import hashlib
@@ -14,10 +14,10 @@ from typing import get_args
 
 import structlog
 
-from totalorder.class_archives import QUIET, Program, archive_path
 from totalorder.errors import Error
-from totalorder.jars import jar_paths, spark_home
-from totalorder.java import SHORT_RUN, find_java
+from totalorder.local.class_archives import QUIET, Program, archive_path
+from totalorder.local.jars import jar_paths, spark_home
+from totalorder.local.java import SHORT_RUN, find_java
 
 _STAMP = archive_path("spark").with_name("stamp")
 _TIMEOUT_S = 300.0
@@ -32,14 +32,14 @@ def fingerprint() -> str:
 
 def record(folder: Path) -> None:
     """Orders one event and writes its lineage. Each JVM writes its archive to `folder` when it exits."""
-    from totalorder.broker import LocalBroker
     from totalorder.config import make_settings
+    from totalorder.jobs.spark.session import stop_session
     from totalorder.kafka.kafka_python import clients
+    from totalorder.local.broker import LocalBroker
     from totalorder.sinks.runner import SPARK, Lineage
     from totalorder.sinks.session import QUICK, start_delta_session
     from totalorder.sinks.settings import LineageSettings
     from totalorder.streaming.runner import Sequencer
-    from totalorder.streaming.spark.session import stop_session
     from totalorder.subscriber import Subscriber
 
     os.environ["JDK_JAVA_OPTIONS"] = f'"-XX:ArchiveClassesAtExit={folder / "broker"}" {QUIET}'

@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from totalorder.config import make_settings
-from totalorder.jars import cache_dir
+from totalorder.local.jars import cache_dir
 from totalorder.sinks.session import end_session, start_delta_session
 from totalorder.upgrade.checkpoint import Checkpoint
 

@@ -1,6 +1,6 @@
 """Creates build/typing/totalorder, a tree of symlinks that has each package under its import name.
 
-mypy follows directories and ignores setuptools' package-dir, so it must find `sequencer` at `totalorder/sequencer`.
+mypy and import-linter ignore setuptools' package-dir, so they must find `sequencer` at `totalorder/sequencer`.
 """
 
 import shutil

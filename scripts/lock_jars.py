@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pyspark
 
-from totalorder.jars import JAR_SETS, run_ivy, sha256_of
+from totalorder.local.jars import JAR_SETS, run_ivy, sha256_of
 
 ROOTS = {
     "spark": [

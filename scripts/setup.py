@@ -151,7 +151,7 @@ def pip(*words: str) -> None:
 def ensure_java() -> None:
     """Finds Java 17 or 21, or installs it if that is possible without a prompt."""
     from totalorder.errors import EnvironmentProblem
-    from totalorder.java import find_java
+    from totalorder.local.java import find_java
 
     try:
         find_java()

@@ -35,9 +35,10 @@ PACKAGES = (
     "totalorder.edge",
     "totalorder.cdc",
     "totalorder.spark",
+    "totalorder.broker",
 )
 """Everything that these export is public."""
-MODULES = ("totalorder.errors", "totalorder.config", "totalorder.broker", "totalorder.subscriber.payloads")
+MODULES = ("totalorder.errors", "totalorder.config", "totalorder.subscriber.payloads")
 """Every class and function that these define is public."""
 NAMES = (
     "totalorder.streaming.recover:recover",

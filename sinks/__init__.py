@@ -5,4 +5,4 @@ The lineage job (`runner`) is a Spark streaming query over the domain's cuts, st
 `schema` defines. The tables also serve as the job's checkpoint. `audit` runs SQL queries over them to verify the order.
 """
 
-import totalorder.streaming  # noqa: F401 (which looks at pyspark's version)
+import totalorder.jobs  # noqa: F401 (checks pyspark's version)

@@ -17,8 +17,8 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
 from totalorder.errors import EnvironmentProblem
+from totalorder.jobs.storage.files import HadoopStore
 from totalorder.sinks.schema import Table
-from totalorder.streaming.checkpoint.files import HadoopStore
 
 LOG = "_delta_log"
 DELTA_ERRORS = (PySparkException, Py4JJavaError)

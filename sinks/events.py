@@ -12,13 +12,13 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import EventsLost
+from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.kafka.block import VALUE_SIZE
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking
 from totalorder.sinks.decode import PLACE, SCHEMAS, event_ranges, event_times, matched, with_reads
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.source import read_blocks, read_range
-from totalorder.streaming.driver.preflight import TopicFacts
 
 _HEAD_BYTES = 200
 """The approximate memory of an event's location, timestamp and checksum."""

@@ -20,7 +20,18 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.errors import Contradiction, Error, SettingsError, StateError
+from totalorder.jobs.spark.process_io import configure_logging, end_process, listen
+from totalorder.jobs.spark.session import StartStopped, is_hosted, is_local, prepare
+from totalorder.jobs.spark.stall_detector import StallDetector
+from totalorder.jobs.spark.supplied import isolated
+from totalorder.jobs.spark.watchdog import Status, Watchdog, ask
+from totalorder.jobs.spark.worker_errors import error_from, explained, is_no_room, is_refused_for_now, log_trace
+from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
+from totalorder.jobs.topics.facts import TopicFacts
+from totalorder.jobs.topics.output_tail import read_written
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.retry import OUTAGE_S, RetryDeadline, retry_until
+from totalorder.local.spark_versions import check_session
 from totalorder.sinks import delta_api, source, tables
 from totalorder.sinks.audit import retention
 from totalorder.sinks.audit.continuous import ContinuousAudit
@@ -34,17 +45,6 @@ from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.source import CatchUpProgress
 from totalorder.sinks.tables import LineageTables, Stopped
 from totalorder.sinks.writer import LineageWriter, RowCounts
-from totalorder.spark_versions import check_session
-from totalorder.streaming.checkpoint.directory import CheckpointLock
-from totalorder.streaming.checkpoint.output_tail import read_written
-from totalorder.streaming.driver.preflight import TopicFacts
-from totalorder.streaming.driver.topic_admin import TopicAdmin
-from totalorder.streaming.spark.process_io import configure_logging, end_process, listen
-from totalorder.streaming.spark.session import StartStopped, is_hosted, is_local, prepare
-from totalorder.streaming.spark.stall_detector import StallDetector
-from totalorder.streaming.spark.supplied import isolated
-from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
-from totalorder.streaming.spark.worker_errors import error_from, explained, is_no_room, is_refused_for_now, log_trace
 from totalorder.wait_notice import while_long
 
 T = TypeVar("T")

@@ -10,8 +10,8 @@ import structlog
 from pyspark.sql import SparkSession
 
 from totalorder.config import make_settings
-from totalorder.java import SHORT_RUN
-from totalorder.streaming.spark.session import start_session, stop_session
+from totalorder.jobs.spark.session import start_session, stop_session
+from totalorder.local.java import SHORT_RUN
 
 INTERPRETED = {"spark.sql.codegen.wholeStage": "false", "spark.sql.codegen.factoryMode": "NO_CODEGEN"}
 """Spark settings for small inputs, where compiling a query takes longer than interpreting it."""

@@ -14,6 +14,8 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import RUN_UPGRADE, EventsLost, PreflightFailed, StateError
+from totalorder.jobs.spark.kafka_timeouts import java_timeouts
+from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.config import spark_options
 from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
@@ -25,8 +27,6 @@ from totalorder.sinks import chunking
 from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.writer import Marks
-from totalorder.streaming.driver.preflight import TopicFacts
-from totalorder.streaming.spark.kafka_timeouts import java_timeouts
 
 Offsets = dict[str, dict[int, int]]
 """Maps topic to partition to offset."""

@@ -24,6 +24,9 @@ from pyspark.sql import (
 )
 
 from totalorder.errors import RUN_UPGRADE, SettingsError, StateError
+from totalorder.jobs.spark.supplied import isolated
+from totalorder.jobs.storage.commit_lock import commit_lock
+from totalorder.jobs.storage.files import HadoopStore
 from totalorder.sinks import chunking, delta_api, local_reader, resume
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.delta_api import DELTA_ERRORS, LOG, in_sql
@@ -31,9 +34,6 @@ from totalorder.sinks.groups import Interval
 from totalorder.sinks.local_reader import TableState
 from totalorder.sinks.schema import DOMAIN_PROPERTY, RETENTION, TABLES, VERSION, VERSION_PROPERTY, Table, check_version
 from totalorder.sinks.writer import CHANGE, Marks
-from totalorder.streaming.checkpoint.commit_lock import commit_lock
-from totalorder.streaming.checkpoint.files import HadoopStore
-from totalorder.streaming.spark.supplied import isolated
 
 APP_ID = "totalorder-lineage"
 _ROWS_PER_FILE = 100_000

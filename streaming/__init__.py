@@ -4,12 +4,8 @@ A custom data source (`source`) divides the topics into batches. The query (`que
 runs the pure `sequencer.step` on the shard's state and writes the result to Kafka. This package only moves data and
 stores state: the order itself is decided in `totalorder.sequencer`.
 
-`runner.Sequencer` runs the job, with the start-up checks and background tasks in `driver` and the Spark support in
-`spark`. `checkpoint` defines what the job stores, and `recover` rebuilds a lost checkpoint from Kafka.
+`runner.Sequencer` runs the job, with the start-up checks and background tasks in `driver`. `checkpoint` defines what
+the job stores, and `recover` rebuilds a lost checkpoint from Kafka.
 """
 
-from totalorder.streaming.spark.environment import check_pyspark
-from totalorder.streaming.spark.host import keep_kernels
-
-check_pyspark()
-keep_kernels()  # numba reads its settings when it is first imported.
+import totalorder.jobs  # noqa: F401 (checks pyspark's version)

@@ -8,11 +8,11 @@ import socket
 
 from pyspark import daemon
 
+from totalorder.jobs.reading import pool
+from totalorder.jobs.spark.host import forget_zip_importers
+from totalorder.jobs.spark.log_forwarding import log_through_java
 from totalorder.sequencer import kernel
 from totalorder.streaming.query import operators  # noqa: F401 (with pandas, so that gc.freeze covers them)
-from totalorder.streaming.source.reading import pool
-from totalorder.streaming.spark.host import forget_zip_importers
-from totalorder.streaming.spark.log_forwarding import log_through_java
 
 _worker = daemon.worker
 

@@ -25,22 +25,23 @@ from pyspark.errors import PySparkException
 from totalorder.config import Settings
 from totalorder.control_keys import read_keys, read_signatures
 from totalorder.errors import BrokerUnavailable, Error, PreflightFailed, SettingsError, StateError
+from totalorder.jobs.spark.session import prepare, start_session, stop_session
+from totalorder.jobs.spark.worker_errors import explained
+from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
+from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
+from totalorder.jobs.topics.facts import TopicFacts
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python.ranges import Ranges
 from totalorder.sequencer.recovery import ControlLog, Keys, Recovery, StampsLog, Verdicts, require_all
 from totalorder.sequencer.snapshot import Snapshot, SnapshotMark, cut_of
 from totalorder.sequencer.state import EngineConfig
 from totalorder.sequencer.wire.cuts import Cut
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.checkpoint.directory import QUERY, RECORD, CheckpointLock
+from totalorder.streaming.checkpoint.directory import QUERY, RECORD
 from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION, FIXED, DomainRecord
-from totalorder.streaming.checkpoint.files import FileStore, HadoopStore, LocalStore
 from totalorder.streaming.driver import claims, log_reader, preflight
-from totalorder.streaming.driver.preflight import TopicFacts
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.recovery import checkpoint_writer
 from totalorder.streaming.recovery.last_batch import AGAIN, LastBatch, LastBatchRepair, write
-from totalorder.streaming.spark.session import prepare, start_session, stop_session
-from totalorder.streaming.spark.worker_errors import explained
 from totalorder.text import few
 
 SETTLE_S = 5.0

@@ -20,25 +20,26 @@ from pyspark.sql.streaming.query import StreamingQuery
 from totalorder.config import Settings
 from totalorder.control_keys import read_signatures
 from totalorder.errors import Error, StateError
+from totalorder.jobs.spark.session import is_hosted, is_local, prepare, start_session, stop_session
+from totalorder.jobs.spark.stall_detector import StallDetector
+from totalorder.jobs.spark.watchdog import Status, Watchdog, ask
+from totalorder.jobs.spark.worker_errors import error_from, explained, failure_message, text_of
+from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
+from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.version import require_supported
 from totalorder.kafka.retry import BrokerMonitor, retry_until
+from totalorder.local.spark_versions import check_session
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.spark_versions import check_session
-from totalorder.streaming.checkpoint.directory import CheckpointLock, settle
-from totalorder.streaming.checkpoint.files import FileStore, HadoopStore, LocalStore
+from totalorder.streaming.checkpoint.directory import settle
 from totalorder.streaming.driver.batch_log import BatchLog
 from totalorder.streaming.driver.query_runner import QueryRunner, query_checkpoint
 from totalorder.streaming.driver.record_keeper import RecordKeeper
 from totalorder.streaming.driver.snapshots import Snapshots
 from totalorder.streaming.driver.startup import Startup
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.driver.truncation_guard import TruncationGuard
 from totalorder.streaming.query.progress import BatchProgress
-from totalorder.streaming.spark.session import is_hosted, is_local, prepare, start_session, stop_session
-from totalorder.streaming.spark.stall_detector import StallDetector
-from totalorder.streaming.spark.watchdog import Status, Watchdog, ask
-from totalorder.streaming.spark.worker_errors import error_from, explained, failure_message, text_of
 
 _ALIVE_POLL_S = 0.25
 _OUTAGE_POLL_S = 2.0

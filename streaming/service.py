@@ -3,8 +3,8 @@
 from contextlib import ExitStack
 
 from totalorder.config import Settings
+from totalorder.jobs.spark.process_io import configure_logging, end_process, listen
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.spark.process_io import configure_logging, end_process, listen
 
 _WAIT_S = 0.5
 

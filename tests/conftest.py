@@ -12,8 +12,8 @@ from tiers import markers_of
 from waiting import wait_until
 
 from totalorder import wait_notice
-from totalorder.broker import LocalBroker
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire import invariants
 
 NewTopic = Callable[..., str]

@@ -1,7 +1,7 @@
 """Total notification ordering on Kafka: any two subscribers deliver their common events in one order.
 
 This module exports the public API. Each name loads on first use, so `import totalorder` is fast and needs neither
-Spark nor a Kafka client. The package also holds the settings, errors, command line, local broker and Kafka layer.
+Spark nor a Kafka client.
 """
 
 import sys
@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from totalorder import cdc as cdc, spark as spark
-    from totalorder.broker import LocalBroker as LocalBroker
-    from totalorder.demo.domain import LocalDomain as LocalDomain
     from totalorder.edge import (
         EdgeEvent as EdgeEvent,
         EdgeGroup as EdgeGroup,
@@ -46,7 +44,9 @@ if TYPE_CHECKING:
         UpgradeNeeded as UpgradeNeeded,
         WireError as WireError,
     )
-    from totalorder.local_cluster import LocalCluster as LocalCluster
+    from totalorder.local.broker import LocalBroker as LocalBroker
+    from totalorder.local.cluster import LocalCluster as LocalCluster
+    from totalorder.local.domain import LocalDomain as LocalDomain
     from totalorder.monitoring.subscribers import SubscriberCollector as SubscriberCollector
     from totalorder.relay import (
         AccessDenied as AccessDenied,
@@ -122,9 +122,9 @@ _HOMES = {
     "AsyncSubscriber": "totalorder.subscriber",
     "Event": "totalorder.subscriber",
     "EventBatch": "totalorder.subscriber",
-    "LocalBroker": "totalorder.broker",
-    "LocalCluster": "totalorder.local_cluster",
-    "LocalDomain": "totalorder.demo.domain",
+    "LocalBroker": "totalorder.local.broker",
+    "LocalCluster": "totalorder.local.cluster",
+    "LocalDomain": "totalorder.local.domain",
     "LiveEvent": "totalorder.subscriber",
     "LivePosition": "totalorder.subscriber",
     "Lost": "totalorder.subscriber",

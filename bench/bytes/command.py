@@ -13,7 +13,7 @@ from totalorder.bench.domain import Domain
 from totalorder.bench.outcome import Outcome, Request, Table
 from totalorder.bench.plots import line_plot
 from totalorder.bench.workload import SHAPES, Workload
-from totalorder.broker import LocalBroker
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
 

@@ -8,6 +8,7 @@ import numpy as np
 from totalorder.bench.bytes.stamps_log import log_bytes
 from totalorder.bench.domain import EVENT_PARTITIONS
 from totalorder.config import make_settings
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.librdkafka.producer import Publisher
 from totalorder.sequencer.batch import Batch
@@ -15,7 +16,6 @@ from totalorder.sequencer.wire.cuts import Cut, CutEncoder
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.driver.preflight import own_topics
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 
 SAMPLE_MS = 5
 _TIMEOUT_S = 60.0

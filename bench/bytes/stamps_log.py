@@ -7,10 +7,10 @@ from typing import Self
 from kafka import KafkaAdminClient
 
 from totalorder.config import make_settings
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.streaming.driver.preflight import own_topics
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.query.plan import sink_options
 
 _DECIDED_BY_CLIENTS = {"kafka.bootstrap.servers", "kafka.acks", "kafka.enable.idempotence"}

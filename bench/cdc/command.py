@@ -19,11 +19,11 @@ from confluent_kafka import Producer
 from totalorder.bench.cdc import assembler
 from totalorder.bench.cdc.row_by_row import apply_row_by_row, batches
 from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
-from totalorder.broker import LocalBroker
 from totalorder.demo.cdc.deployment import APPLIER_READY, SOURCE, Deployment, deployed
 from totalorder.demo.cdc.postgres import TIMEOUT_S, find_programs
 from totalorder.demo.cdc.worker import records
 from totalorder.errors import Error
+from totalorder.local.broker import LocalBroker
 
 RATE = 100
 _CLIENTS = 4

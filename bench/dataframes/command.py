@@ -12,8 +12,8 @@ from pyspark.sql import DataFrame, Observation, SparkSession, functions as F  # 
 from totalorder.bench.outcome import Outcome, Request, Table
 from totalorder.bench.rates.deployment import DOMAIN, deployed
 from totalorder.errors import Error
-from totalorder.jars import jar_paths
-from totalorder.java import find_java
+from totalorder.local.jars import jar_paths
+from totalorder.local.java import find_java
 from totalorder.spark import register
 from totalorder.spark.bounds import Bounds
 from totalorder.spark.options import SourceOptions

@@ -11,10 +11,10 @@ import numpy as np
 
 from totalorder.bench.peers.nats import NatsServer
 from totalorder.bench.usage import CpuMeter, resident_mb
-from totalorder.demo.processes import Process, Processes
 from totalorder.edge.demo.check import check, first_deliveries
 from totalorder.edge.demo.cluster import MEMBER_PROGRAM, TIMEOUT_S, Cluster
 from totalorder.edge.demo.history import Entry, History, HistoryReader
+from totalorder.local.processes import Process, Processes
 
 VALUE_BYTES = 200
 LOSS = 0.1

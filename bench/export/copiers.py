@@ -12,8 +12,8 @@ from pathlib import Path
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, Consumer, Producer, TopicPartition
 
 from totalorder.bench.live.load import note_arrivals
-from totalorder.jars import jar_paths
-from totalorder.java import find_java
+from totalorder.local.jars import jar_paths
+from totalorder.local.java import find_java
 from totalorder.subscriber import Reader
 
 COMMIT_MS = 100

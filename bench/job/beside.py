@@ -26,9 +26,9 @@ from totalorder.bench.live.load import READY_TIMEOUT_S, Floats, fill, publish_pa
 from totalorder.bench.live.progress import WHOLE, BatchTime, events_per_s, whole_batches
 from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
 from totalorder.bench.worker import Worker
-from totalorder.broker import LocalBroker
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 
 _READY = "sequencer ready"
 _CHECK_S = 0.2

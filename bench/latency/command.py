@@ -22,10 +22,10 @@ from totalorder.bench.rates.producer import JavaProducer
 from totalorder.bench.rates.ramp import arrivals
 from totalorder.bench.rates.readers import receive
 from totalorder.bench.usage import cpu_seconds
-from totalorder.demo.processes import Process
 from totalorder.errors import Error
-from totalorder.java import SHORT_RUN
 from totalorder.kafka.factory import CLIENTS, Client
+from totalorder.local.java import SHORT_RUN
+from totalorder.local.processes import Process
 from totalorder.streaming.standby import READY as SAMPLER_READY
 
 _PARTITIONS = 4

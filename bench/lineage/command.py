@@ -19,10 +19,10 @@ from totalorder.bench.outcome import Outcome, Request, Table
 from totalorder.bench.rates.deployment import DOMAIN, Deployment, deployed
 from totalorder.config import make_settings
 from totalorder.errors import Error
+from totalorder.jobs.spark.process_io import configure_logging
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.sinks.runner import SPARK
 from totalorder.sinks.session import end_session, start_delta_session
-from totalorder.streaming.driver.topic_admin import TopicAdmin
-from totalorder.streaming.spark.process_io import configure_logging
 
 CORES = 100
 _PARTITIONS, _RATE = 8, 200_000

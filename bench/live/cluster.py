@@ -15,16 +15,16 @@ import structlog
 from pyspark.sql import SparkSession, functions as F  # noqa: N812
 from pyspark.sql.streaming.query import StreamingQuery
 
-from totalorder.broker import LocalBroker
 from totalorder.config import Settings, make_settings
+from totalorder.jobs.spark import session
+from totalorder.jobs.spark.process_io import configure_logging
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.streaming.driver.preflight import own_topics
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.query.plan import sink_options
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.spark import session
-from totalorder.streaming.spark.process_io import configure_logging
 
 _COPIES = "copy."
 _CHECKPOINT_FILES = {"spark.sql.streaming.checkpointFileManagerClass"}

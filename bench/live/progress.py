@@ -12,9 +12,9 @@ from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.errors import Error
+from totalorder.jobs.spark.worker_errors import error_from
 from totalorder.streaming.query.processor import FIGURES
 from totalorder.streaming.query.progress import OBSERVED, Trigger, progress_after
-from totalorder.streaming.spark.worker_errors import error_from
 
 _CHECK_S = 0.25
 PARTS = ("latestOffset", "queryPlanning", "walCommit", "addBatch", "commitOffsets")

@@ -11,7 +11,7 @@ from totalorder.bench.peers.judge import Figures
 from totalorder.bench.peers.load import CLOCKS_MS, PAYLOAD_BYTES, STALL_EVERY_S, STALL_S, TOPICS
 from totalorder.bench.peers.nats import nats_server_program
 from totalorder.bench.peers.turn import Measured, Peer, Plan, measure
-from totalorder.broker import LocalBroker
+from totalorder.local.broker import LocalBroker
 
 PEERS = (
     Peer(name="single-partition", label="one partition", kind="single", producers_changed="topic"),

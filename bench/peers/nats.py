@@ -15,9 +15,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from totalorder import _reaper
 from totalorder.bench.peers.load import topic_name
 from totalorder.errors import EnvironmentProblem, Error
+from totalorder.local import _reaper
 
 STREAM = "bench"
 HOST = "127.0.0.1"

@@ -12,10 +12,10 @@ from totalorder.bench.peers.judge import Figures, Heard, judge
 from totalorder.bench.peers.kafka import StampCount, domain_of, kafka_topics
 from totalorder.bench.peers.load import CLOCKS_MS, Load, subscriptions
 from totalorder.bench.peers.nats import NatsServer
-from totalorder.demo.processes import Process, Processes
 from totalorder.demo.run import SEQUENCER_READY
-from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python.clients import admin, kafka_errors
+from totalorder.local.java import SHORT_RUN
+from totalorder.local.processes import Process, Processes
 
 _WORKER = "totalorder.bench.peers.worker"
 _SEQUENCER_TIMEOUT_S = 300.0

@@ -22,8 +22,8 @@ from totalorder.bench.peers.kafka import (
 )
 from totalorder.bench.peers.load import CLOCKS_MS, Load, Made, parse_payload, payload, topic_name
 from totalorder.bench.peers.nats import NatsPublisher, NatsSource
-from totalorder.demo.link import Link
 from totalorder.demo.worker import sequence
+from totalorder.local.link import Link
 
 _POLL_S = 0.1
 

@@ -8,7 +8,7 @@ from totalorder.bench.outcome import Outcome, Request, Size, Table
 from totalorder.bench.rates import backlog, ramp
 from totalorder.bench.rates.deployment import deployed
 from totalorder.bench.rates.plan import PARTS, Plan
-from totalorder.java import SHORT_RUN
+from totalorder.local.java import SHORT_RUN
 
 Columns = Sequence[tuple[str, str, int]]
 """The heading, JSON key and decimal places of each column."""

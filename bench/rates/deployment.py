@@ -10,11 +10,11 @@ from itertools import count
 from totalorder import Subscriber
 from totalorder.bench.rates.producer import JavaProducer
 from totalorder.bench.rates.readers import Reading
-from totalorder.broker import LocalBroker
-from totalorder.demo.processes import Process, Processes
 from totalorder.demo.run import SEQUENCER_READY
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python.clients import admin
+from totalorder.local.broker import LocalBroker
+from totalorder.local.processes import Process, Processes
 
 EXPORT_PARTITIONS = 12
 DOMAIN = "bench"
@@ -25,7 +25,7 @@ _START_S, _END_S, _CHECK_S = 600.0, 120.0, 0.01
 @contextmanager
 def deployed(partitions: int) -> Iterator["Deployment"]:
     """Starts a broker whose topics have this many partitions in total. All processes end with the block."""
-    with LocalBroker() as broker, Processes("totalorder.demo.command") as processes:
+    with LocalBroker() as broker, Processes("totalorder.local.command") as processes:
         deployment = Deployment(broker.bootstrap_servers, processes, partitions)
         with admin(deployment.servers) as client:
             client.create_topics({name: {"num_partitions": deployment.each} for name in deployment.topics})

@@ -15,8 +15,8 @@ import numpy as np
 
 from totalorder.bench.live.load import VALUE_BYTES
 from totalorder.errors import Error
-from totalorder.jars import jar_paths, spark_home
-from totalorder.java import SHORT_RUN, find_java
+from totalorder.local.jars import jar_paths, spark_home
+from totalorder.local.java import SHORT_RUN, find_java
 
 VALUE = np.dtype({"names": ["sent_s", "number"], "formats": ["<f8", "<u8"], "itemsize": VALUE_BYTES})
 """The start of a value. A producer numbers its events from 0, and gives each a different send time."""

@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from aiohttp import WSMsgType, web
 
-from totalorder import _reaper
 from totalorder.bench.peers.nats import nats_server_program
 from totalorder.bench.relay.feed import TOPIC, VALUE, Schedule
 from totalorder.bench.relay.processes import Report, until
+from totalorder.local import _reaper
 from totalorder.relay.mesh.settings import MeshSettings
 from totalorder.relay.mesh.source import MeshSource
 from totalorder.relay.server.feed import Feed

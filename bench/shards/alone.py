@@ -11,17 +11,16 @@ import numpy as np
 
 from totalorder.bench.live.load import BACKLOG_RATE
 from totalorder.bench.workload import Ints
+from totalorder.jobs.reading import pool, task
+from totalorder.jobs.reading.chunk import MAX_EVENTS, Chunk, decode, encode
+from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import EngineConfig, State, initial_state, step
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
-from totalorder.streaming.checkpoint.offset_log import SliceEnd
-from totalorder.streaming.source.reading import pool, task
-from totalorder.streaming.source.reading.batches import to_batch
-from totalorder.streaming.source.reading.chunk import MAX_EVENTS, Chunk, decode, encode
-from totalorder.streaming.source.reading.ranges import Range, ReadPlan
+from totalorder.streaming.source.batches import to_batch
 
 TOPIC_BY = "key"
 _DOMAIN, _ID = "engine", "AAAAAAAA-AAAA-AAAA-AAAA-AAAAAAAAAAAA"

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from totalorder.bench.soak.usage import live_heap_mb, size_of, usage_of
-from totalorder.broker import HOST, LocalBroker, free_port
-from totalorder.demo.processes import Process, Processes
 from totalorder.kafka.kafka_python import clients
+from totalorder.local.broker import HOST, LocalBroker, free_port
+from totalorder.local.processes import Process, Processes
 from totalorder.sequencer.wire.names import DomainTopics
 
 DOMAIN = "soak"

@@ -9,7 +9,7 @@ from itertools import cycle
 from typing import Any
 
 from totalorder.bench.soak.usage import own_allocations
-from totalorder.demo.link import Link
+from totalorder.local.link import Link
 from totalorder.subscriber import Event, Subscriber
 
 _PAUSE_S = 0.5

@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from totalorder.errors import StateError
+from totalorder.jobs.storage.files import FileStore
 from totalorder.sinks.audit.window import Boundary
 from totalorder.sinks.schema import RETENTION
-from totalorder.streaming.checkpoint.files import FileStore
 
 PLACED_BY = {
     "deliveries": ("g",),

@@ -13,6 +13,8 @@ import structlog
 from pyspark.sql import SparkSession
 
 from totalorder.errors import Error, SettingsError, StateError
+from totalorder.jobs.storage.commit_lock import LOCK_FILE, CommitLock, FileLock, TicketLock
+from totalorder.jobs.storage.files import HadoopStore, LocalStore
 from totalorder.sinks.audit import auditor as auditors, boundary
 from totalorder.sinks.audit.auditor import READ_ORDER, Auditor, StepReporter, open_table, words_used
 from totalorder.sinks.audit.embedded import EmbeddedAuditor
@@ -21,8 +23,6 @@ from totalorder.sinks.audit.progress import FOLDER, ProgressFiles, files_of
 from totalorder.sinks.audit.window import Boundary, Window
 from totalorder.sinks.local_reader import open_local
 from totalorder.sinks.schema import TABLES
-from totalorder.streaming.checkpoint.commit_lock import LOCK_FILE, CommitLock, FileLock, TicketLock
-from totalorder.streaming.checkpoint.files import HadoopStore, LocalStore
 
 EMBEDDED_ROWS = 10_000_000
 """The most rows of a window in a local directory that DuckDB audits. Spark takes larger ones."""

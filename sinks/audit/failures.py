@@ -8,7 +8,7 @@ from py4j.protocol import Py4JError, Py4JJavaError
 from pyspark.errors import PySparkException
 
 from totalorder.errors import Error, SettingsError, StateError
-from totalorder.streaming.spark.worker_errors import explained, text_of
+from totalorder.jobs.spark.worker_errors import explained, text_of
 
 _CAUSE = re.compile(r"^(?:: |Caused by: )(.+)", re.MULTILINE)
 _EXHAUSTED = re.compile(r"OutOfMemoryError|No space left on device|Disk quota exceeded|Python worker exited")

@@ -13,8 +13,8 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 
 from totalorder.errors import StateError
+from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
 from totalorder.sinks.audit.window import WHOLE, Boundary, Window, baseline_of
-from totalorder.streaming.checkpoint.files import FileStore, HadoopStore, LocalStore
 
 FOLDER = "_audit"
 VERSION = 1

@@ -11,6 +11,10 @@ import pyarrow as pa
 import structlog
 from pyspark.sql import SparkSession
 
+from totalorder.jobs.reading import task as reading
+from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
+from totalorder.jobs.reading.topic_ids import present_ids
+from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.sinks.bulk import plan, rows
 from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, Ranges, ReceiptsPlan
 from totalorder.sinks.delta_api import DELTA_ERRORS
@@ -18,11 +22,6 @@ from totalorder.sinks.schema import TABLES
 from totalorder.sinks.session import quietly
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables
-from totalorder.streaming.checkpoint.offset_log import SliceEnd
-from totalorder.streaming.driver.preflight import TopicFacts
-from totalorder.streaming.source.reading import task as reading
-from totalorder.streaming.source.reading.ranges import Range, ReadPlan
-from totalorder.streaming.source.reading.topic_ids import present_ids
 
 T = TypeVar("T")
 _RAISED = re.compile(r"^[\w.]+: .+$", re.MULTILINE)

@@ -5,11 +5,11 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 import pyarrow as pa
 
+from totalorder.jobs.reading.chunk import Chunk
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking, decode
 from totalorder.sinks.bulk.plan import EventsTask, Ranges
 from totalorder.sinks.decode import Ints, LoggedBatch, LogRecord
-from totalorder.streaming.source.reading.chunk import Chunk
 
 
 class _Reads:

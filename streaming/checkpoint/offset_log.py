@@ -13,16 +13,10 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.errors import StateError
+from totalorder.jobs.reading.ranges import SliceEnd
 from totalorder.sequencer.wire.limits import MAX_COUNT
 
 Ints = npt.NDArray[np.int64]
-
-
-class SliceEnd(NamedTuple):
-    """The end of a slice in one partition. The slice runs from the previous slice's end up to `end`, exclusive."""
-
-    slice: int
-    end: int
 
 
 VERSION = 2

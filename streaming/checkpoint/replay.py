@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 from totalorder.config import Settings
 from totalorder.errors import StateError
+from totalorder.jobs.topics.output_tail import OutputTail, read_written
 from totalorder.sequencer.wire.control import Answer, encode_answer
 from totalorder.sequencer.wire.stamps import StampedBatch
-from totalorder.streaming.checkpoint.output_tail import OutputTail, read_written
 
 _REMEDY = (
     "Log compaction may have removed its records, or a topic was deleted. Set min.compaction.lag.ms of compacted event "

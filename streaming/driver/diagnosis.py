@@ -14,6 +14,10 @@ from confluent_kafka.admin import AdminClient
 from totalorder.config import Settings
 from totalorder.control_keys import read_signatures
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
+from totalorder.jobs.storage.files import FileStore
+from totalorder.jobs.topics import own_topics, permissions
+from totalorder.jobs.topics.output_tail import read_written
+from totalorder.jobs.topics.topic_admin import TopicAdmin, creation_problems
 from totalorder.kafka.auth.history import LoginHistory
 from totalorder.kafka.config import spark_options
 from totalorder.kafka.librdkafka.config import consumer_settings
@@ -22,10 +26,7 @@ from totalorder.kafka.raw.connection import MIN_KAFKA, Connector
 from totalorder.kafka.raw.protocol import LIST_OFFSETS, METADATA
 from totalorder.streaming.checkpoint.directory import CheckpointFacts, read_checkpoint
 from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION
-from totalorder.streaming.checkpoint.files import FileStore
-from totalorder.streaming.checkpoint.output_tail import read_written
-from totalorder.streaming.driver import claims, own_topics, permissions, preflight
-from totalorder.streaming.driver.topic_admin import TopicAdmin, creation_problems
+from totalorder.streaming.driver import claims, preflight
 from totalorder.text import did_you_mean, few
 
 Status = Literal["ok", "warning", "failed", "skipped"]

@@ -9,38 +9,24 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
 from totalorder.config import Settings
-from totalorder.errors import RUN_UPGRADE, PreflightFailed, StateError
-from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.checkpoint.directory import CheckpointFacts
-from totalorder.streaming.checkpoint.domain_record import FIXED, GO_ON_WITHOUT, DomainRecord, EventTopic
-from totalorder.streaming.checkpoint.output_tail import OutputTail
-from totalorder.streaming.driver.claims import FirstClaim, is_anothers
-from totalorder.streaming.driver.own_topics import (
+from totalorder.errors import RUN_UPGRADE, StateError
+from totalorder.jobs.topics.facts import TopicFacts, refuse
+from totalorder.jobs.topics.output_tail import OutputTail
+from totalorder.jobs.topics.own_topics import (
     NewTopic as NewTopic,
     own_problems,
     own_topics as own_topics,
     replaceable,
 )
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.streaming.checkpoint.directory import CheckpointFacts
+from totalorder.streaming.checkpoint.domain_record import FIXED, GO_ON_WITHOUT, DomainRecord, EventTopic
+from totalorder.streaming.driver.claims import FirstClaim, is_anothers
 from totalorder.text import did_you_mean
 
 _RECOVER = "rebuild the checkpoint from Kafka by running `totalorder recover` with an empty directory"
 MIN_COMPACTION_LAG_MS = 3_600_000
 """The job warns about a compacted event topic with a shorter min.compaction.lag.ms."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class TopicFacts:
-    """A Kafka topic as the broker describes it; `earliest` and `latest` are offsets by partition."""
-
-    topic_id: str
-    earliest: Mapping[int, int]
-    latest: Mapping[int, int]
-    configs: Mapping[str, str]
-
-    @property
-    def has_records(self) -> bool:
-        """Whether anything was ever written to it."""
-        return any(offset > 0 for offset in self.latest.values())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,13 +61,6 @@ def check(settings: Settings, facts: Facts) -> None:
     problems = [*_event_topics(settings, facts), *own_problems(settings, facts.topics)]
     problems += _first_start(settings, facts) if record is None else _later_start(settings, facts, record)
     refuse(problems)
-
-
-def refuse(problems: list[str]) -> None:
-    """Raises PreflightFailed when there are problems."""
-    if problems:
-        count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
-        raise PreflightFailed(f"The sequencer cannot run, {count}:\n" + "\n".join(f"  - {text}" for text in problems))
 
 
 def check_own(settings: Settings, topics: Mapping[str, TopicFacts]) -> None:

@@ -12,19 +12,19 @@ from structlog.typing import FilteringBoundLogger
 
 from totalorder.config import Settings
 from totalorder.errors import Error
+from totalorder.jobs.spark.watchdog import Watchdog
+from totalorder.jobs.spark.worker_errors import has_timed_out, is_refused_for_now, is_transient_failure, log_trace
+from totalorder.jobs.storage.files import FileStore, HadoopStore
 from totalorder.kafka.retry import RetryDeadline
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.directory import QUERY, logged_end, read_seeds
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
-from totalorder.streaming.checkpoint.files import FileStore, HadoopStore
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.replay import EarlierOutput
 from totalorder.streaming.driver.record_keeper import RecordKeeper, first_names
 from totalorder.streaming.query.plan import start_query
 from totalorder.streaming.query.progress import BatchProgress, ProgressReader
 from totalorder.streaming.query.warmup import await_worker
-from totalorder.streaming.spark.watchdog import Watchdog
-from totalorder.streaming.spark.worker_errors import has_timed_out, is_refused_for_now, is_transient_failure, log_trace
 
 READY = "sequencer ready"
 """The log event that announces that the job can process its first batch."""

@@ -6,14 +6,14 @@ from typing import Any
 from structlog.typing import FilteringBoundLogger
 
 from totalorder.config import Settings
+from totalorder.jobs.storage.files import FileStore
+from totalorder.jobs.topics.facts import TopicFacts
+from totalorder.jobs.topics.output_tail import OutputTail, read_written
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.streaming.checkpoint.directory import QUERY, RECORD, CheckpointFacts, read_checkpoint
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, changed
-from totalorder.streaming.checkpoint.files import FileStore
-from totalorder.streaming.checkpoint.output_tail import OutputTail, read_written
 from totalorder.streaming.driver import preflight
-from totalorder.streaming.driver.preflight import TopicFacts
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 
 _MAX_NAMES = 20
 

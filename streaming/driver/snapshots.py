@@ -13,13 +13,13 @@ from typing import Any
 
 from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, Error, StateError
+from totalorder.jobs.storage.files import FileStore
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import ranges, writer
 from totalorder.sequencer.snapshot import SnapshotMark, encode_mark
 from totalorder.streaming.checkpoint.directory import newest_planned, offsets_at, planned_end
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
-from totalorder.streaming.checkpoint.files import FileStore
 from totalorder.streaming.driver import claims
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.query.progress import BatchProgress
 
 FIRST_S, EVERY_S = 60.0, 600.0

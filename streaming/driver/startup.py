@@ -7,10 +7,10 @@ from structlog.typing import FilteringBoundLogger
 
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed
+from totalorder.jobs.topics.output_tail import read_written
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.directory import RECORD, CheckpointFacts, read_checkpoint
 from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION, DomainRecord
-from totalorder.streaming.checkpoint.output_tail import read_written
 from totalorder.streaming.driver import claims, log_reader, preflight
 from totalorder.streaming.driver.claims import FirstClaim
 from totalorder.streaming.driver.preflight import Facts

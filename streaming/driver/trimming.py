@@ -10,10 +10,10 @@ from dataclasses import dataclass
 
 from totalorder.config import Settings
 from totalorder.errors import SettingsError, StateError
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import ranges
 from totalorder.sequencer.wire.control import claim_in
 from totalorder.streaming.driver import claims, log_reader
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 
 _MAX_SNAPSHOTS = 4
 """Recovery may fall back on this many snapshots."""

@@ -13,10 +13,10 @@ from collections.abc import Mapping
 import structlog
 
 from totalorder.config import Settings
+from totalorder.jobs.storage.files import FileStore
 from totalorder.kafka.raw.client import MetadataClient
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
-from totalorder.streaming.checkpoint.files import FileStore
 from totalorder.streaming.source.sampling.policy import Mark
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
 

@@ -11,12 +11,12 @@ from pyspark.sql.streaming.stateful_processor import StatefulProcessor, Stateful
 from pyspark.sql.types import BinaryType, StructField, StructType
 
 from totalorder.errors import EnvironmentProblem
-from totalorder.jars import pyspark_version
-from totalorder.spark_versions import spark_version
+from totalorder.jobs.spark.host import forget_zip_importers
+from totalorder.jobs.spark.worker_errors import limit_state_calls
+from totalorder.local.jars import pyspark_version
+from totalorder.local.spark_versions import spark_version
 from totalorder.streaming.checkpoint.domain_record import Operator
 from totalorder.streaming.query.processor import OUTPUT, ShardPlan, ShardStep
-from totalorder.streaming.spark.host import forget_zip_importers
-from totalorder.streaming.spark.worker_errors import limit_state_calls
 
 _LEAK_FIXED = (4, 2, 1)
 """Earlier versions leak a JVM socket in each task of transformWithState (SPARK-58932)."""

@@ -11,6 +11,8 @@ from pyspark.sql import (
 from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.config import Settings
+from totalorder.jobs.spark import session
+from totalorder.jobs.spark.kafka_timeouts import JAVA_DEFAULT_S, java_timeouts
 from totalorder.kafka.config import spark_options
 from totalorder.kafka.kafka_python.writer import OWN_MAX_BYTES
 from totalorder.sequencer.wire.signing import Signatures
@@ -23,10 +25,8 @@ from totalorder.streaming.query.progress import OBSERVED
 from totalorder.streaming.query.shard_keys import shard_keys
 from totalorder.streaming.query.warmup import warm
 from totalorder.streaming.source import datasource
-from totalorder.streaming.source.reading.batches import TIME_MS
+from totalorder.streaming.source.batches import TIME_MS
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.spark import session
-from totalorder.streaming.spark.kafka_timeouts import JAVA_DEFAULT_S, java_timeouts
 
 SHARD_KEY = "shard_key"
 

@@ -19,6 +19,8 @@ from pyspark.sql.types import (
 
 from totalorder.defects import defect_in
 from totalorder.errors import Error, StateError
+from totalorder.jobs.spark.worker_errors import STOPPED, WorkerFailure
+from totalorder.jobs.topics.output_tail import Tail, require_agreement, require_reached
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.engine import Effects, initial_state, step
 from totalorder.sequencer.shards import with_counts
@@ -37,12 +39,10 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
-from totalorder.streaming.checkpoint.output_tail import Tail, require_agreement, require_reached
 from totalorder.streaming.checkpoint.replay import EarlierOutput, require_identical
-from totalorder.streaming.source.reading.batches import CHUNK, TIME_MS, to_batch
+from totalorder.streaming.source.batches import CHUNK, TIME_MS, to_batch
 from totalorder.streaming.source.rows import InitialState, chunks_of, seed_in
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.spark.worker_errors import STOPPED, WorkerFailure
 
 MAX_NAMED_UNROUTABLE = 20
 """How many unroutable events of a batch are logged by topic, partition and offset. All of them are counted."""

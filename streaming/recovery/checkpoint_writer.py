@@ -5,12 +5,12 @@ from dataclasses import replace
 
 from totalorder.config import Settings
 from totalorder.errors import StateError
+from totalorder.jobs.storage.files import FileStore
 from totalorder.sequencer.recovery import Recovery
 from totalorder.sequencer.state import encode_cold, encode_hot
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.streaming.checkpoint.directory import RECORD, seed_digest, write_seed
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic, RecoveryPoint, TopicState
-from totalorder.streaming.checkpoint.files import FileStore
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.streaming.recovery.last_batch import AGAIN, LastBatch
 from totalorder.streaming.source.rows import InitialState, encode_seed

@@ -5,6 +5,9 @@ from dataclasses import dataclass
 
 from totalorder.config import Settings
 from totalorder.errors import StateError
+from totalorder.jobs.reading.chunk import Chunk
+from totalorder.jobs.reading.ranges import Range, SliceEnd
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import writer
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.engine import Effects
@@ -15,12 +18,8 @@ from totalorder.sequencer.wire.cuts import Cut
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
-from totalorder.streaming.checkpoint.offset_log import SliceEnd
 from totalorder.streaming.driver.log_reader import BatchResponses
-from totalorder.streaming.driver.topic_admin import TopicAdmin
-from totalorder.streaming.source.reading.batches import to_batch
-from totalorder.streaming.source.reading.chunk import Chunk
-from totalorder.streaming.source.reading.ranges import Range
+from totalorder.streaming.source.batches import to_batch
 from totalorder.streaming.source.settings import SourceSettings
 
 AGAIN = "Check whether another client writes to the domain's topics. If the history was deleted, start a new domain"
@@ -137,8 +136,8 @@ class LastBatchRepair:
         Deleted topics are left out, as are the offsets that the cut's own control requests skip.
         """
         # Imported here because recovery reads no events when the last batch is complete.
-        from totalorder.streaming.source.reading import task
-        from totalorder.streaming.source.reading.topic_ids import present_ids
+        from totalorder.jobs.reading import task
+        from totalorder.jobs.reading.topic_ids import present_ids
 
         settings, control = self._settings, self._settings.own_topics.control
         present = self._topics.ids({source.topic for source in cut.sources})

@@ -23,6 +23,8 @@ import numpy as np
 
 from totalorder.control_keys import read_signatures
 from totalorder.errors import BrokerUnavailable, LimitExceeded, StateError
+from totalorder.jobs.reading.chunk import Chunk, Ints
+from totalorder.jobs.reading.ranges import Range, ReadPlan
 from totalorder.kafka.librdkafka.producer import Publisher
 from totalorder.kafka.raw.client import MetadataClient, TopicGone
 from totalorder.kafka.raw.protocol import TopicMetadata
@@ -45,9 +47,7 @@ from totalorder.streaming.checkpoint.offset_log import (
     slices_of,
 )
 from totalorder.streaming.source.planner import PlannedBatch, end_at, plan
-from totalorder.streaming.source.reading.chunk import Chunk, Ints
-from totalorder.streaming.source.reading.prefetch import MAX_EVENTS, Prefetcher
-from totalorder.streaming.source.reading.ranges import Range, ReadPlan
+from totalorder.streaming.source.prefetch import MAX_EVENTS, Prefetcher
 from totalorder.streaming.source.settings import SourceSettings
 from totalorder.streaming.source.slice_feed import SliceFeed
 from totalorder.streaming.source.slice_queue import PendingSlices

@@ -16,13 +16,13 @@ from pyspark.sql.datasource_internal import _SimpleStreamReaderWrapper
 from pyspark.sql.types import StructType
 
 from totalorder.errors import Error, StateError
+from totalorder.jobs.reading.ranges import ReadPlan
+from totalorder.jobs.spark.log_forwarding import log_through_java
+from totalorder.jobs.spark.worker_errors import WorkerFailure
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
-from totalorder.streaming.source.reading.batches import CHUNK
-from totalorder.streaming.source.reading.ranges import ReadPlan
+from totalorder.streaming.source.batches import CHUNK
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.spark.log_forwarding import log_through_java
-from totalorder.streaming.spark.worker_errors import WorkerFailure
 
 if TYPE_CHECKING:
     from totalorder.streaming.source.coordinator import SourceCoordinator
@@ -131,7 +131,7 @@ class CutReader(_SimpleStreamReaderWrapper):
         The rows are the prefetched chunks if there are any. Otherwise, with a single shard, the row is the plan itself,
         and the stamping task reads it. The list is never empty, because Spark mishandles an empty one.
         """
-        from totalorder.streaming.source.reading.chunk import encode
+        from totalorder.jobs.reading.chunk import encode
         from totalorder.streaming.source.rows import encode_plan
 
         chunks = self._coordinator().read_ahead(plan)
@@ -148,9 +148,9 @@ class CutReader(_SimpleStreamReaderWrapper):
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Reads the chunks of one task. This runs in a worker."""
-        from totalorder.streaming.source.reading import task
-        from totalorder.streaming.source.reading.chunk import encode
-        from totalorder.streaming.source.reading.topic_ids import present_ids
+        from totalorder.jobs.reading import task
+        from totalorder.jobs.reading.chunk import encode
+        from totalorder.jobs.reading.topic_ids import present_ids
 
         assert isinstance(partition, TaskPartition)
         with _worker_errors():

@@ -11,8 +11,8 @@ from typing import Protocol
 
 import numpy as np
 
+from totalorder.jobs.reading.chunk import Ints
 from totalorder.streaming.checkpoint.offset_log import BatchEnd, SampleColumns
-from totalorder.streaming.source.reading.chunk import Ints
 from totalorder.streaming.source.slice_queue import PendingSlices
 
 MAX_REQUESTS = 45

@@ -12,10 +12,9 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from totalorder.errors import StateError
-from totalorder.streaming.checkpoint.offset_log import SliceEnd
-from totalorder.streaming.source.reading import chunk
-from totalorder.streaming.source.reading.chunk import Chunk
-from totalorder.streaming.source.reading.ranges import Range, ReadPlan
+from totalorder.jobs.reading import chunk
+from totalorder.jobs.reading.chunk import Chunk
+from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
 from totalorder.streaming.source.settings import SourceSettings
 
 _PLAN, _SEED = b"TORP\x01", b"TORS\x01"
@@ -86,7 +85,7 @@ def chunks_of(data: bytes, settings: SourceSettings) -> Iterator[Chunk]:
         yield chunk.decode(data)
         return
     # Imported lazily, because the process in which Spark initializes the processor must start within ten seconds.
-    from totalorder.streaming.source.reading import task
-    from totalorder.streaming.source.reading.topic_ids import present_ids
+    from totalorder.jobs.reading import task
+    from totalorder.jobs.reading.topic_ids import present_ids
 
     yield from task.read(decode_plan(data, settings), verify=present_ids)

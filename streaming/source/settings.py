@@ -6,8 +6,8 @@ from dataclasses import asdict, dataclass
 from typing import Self
 
 from totalorder.config import Settings
+from totalorder.jobs.reading.ranges import Range, ReadPlan
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 
 
 @dataclass(frozen=True, kw_only=True)

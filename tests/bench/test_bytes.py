@@ -15,7 +15,7 @@ from totalorder.bench.bytes.scalar import without_entries
 from totalorder.bench.bytes.stamps_log import StampsLog
 from totalorder.bench.domain import EVENT_PARTITIONS, Domain
 from totalorder.bench.workload import Workload
-from totalorder.broker import LocalBroker
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder, CutsAssembler
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 

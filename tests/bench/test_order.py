@@ -15,10 +15,10 @@ from totalorder.bench.order.load import CLOCKS_MS, COPIED, Case, Pair, Place, ar
 from totalorder.bench.order.page import Judged, Variant, page, summary, tables
 from totalorder.bench.outcome import Size
 from totalorder.bench.worker import Worker
-from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 
 _BOUND_S = 60.0
 PLAIN, APPENDED = Variant(kind="plain", partitions=2), Variant(kind="log-append", partitions=64)

@@ -27,8 +27,8 @@ from totalorder.bench.peers.load import (
 from totalorder.bench.peers.merge import Key, MergeBuffer
 from totalorder.bench.peers.nats import NatsPublisher, NatsServer, NatsSource
 from totalorder.bench.peers.worker import CountingSocket, Source
-from totalorder.broker import LocalBroker
 from totalorder.errors import EnvironmentProblem, Error
+from totalorder.local.broker import LocalBroker
 
 # --- the load ---------------------------------------------------------------------------------------------------------
 

@@ -23,12 +23,12 @@ from totalorder.bench.shards.command import (
 )
 from totalorder.bench.shards.model import Costs, carried, fitted
 from totalorder.bench.shards.stages import TaskTime
-from totalorder.broker import LocalBroker
 from totalorder.errors import BrokerUnavailable, Error
+from totalorder.jobs.reading.chunk import decode
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.batch import Row
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.streaming.source.reading.chunk import decode
 
 
 def stamps_of(shards: int, topics: str = "abcdefab") -> Stamps:

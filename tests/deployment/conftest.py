@@ -6,8 +6,8 @@ import pytest
 from deployment.jobs import Domain
 from deployment.servers import HOST
 
-from totalorder.jars import spark_home
-from totalorder.java import find_java
+from totalorder.local.jars import spark_home
+from totalorder.local.java import find_java
 
 
 @pytest.fixture

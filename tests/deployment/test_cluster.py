@@ -13,14 +13,14 @@ from harness.spark_shared import shared_session
 from harness.thread_sequencer import ThreadSequencer
 
 from totalorder import Reader
-from totalorder.jars import jar_paths
-from totalorder.java import SHORT_RUN
+from totalorder.jobs.spark import procfs
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.jars import jar_paths
+from totalorder.local.java import SHORT_RUN
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.incremental import audit_incrementally
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.tables import LineageTables
-from totalorder.streaming.spark import procfs
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(3000)]
 TOPICS = ("shop.events.orders", "shop.events.payments")

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from deployment.jobs import QUICK, ROOT, TOTALORDER, Domain, Job, submit
 
-from totalorder.jars import jar_paths
-from totalorder.java import SHORT_RUN, find_java
+from totalorder.local.jars import jar_paths
+from totalorder.local.java import SHORT_RUN, find_java
 
 pytestmark = [
     *(pytest.mark.broker, pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(1200)),

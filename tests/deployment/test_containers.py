@@ -27,9 +27,9 @@ from waiting import wait_until
 from totalorder import RelayReader, Subscriber
 from totalorder.cli.app import build_app
 from totalorder.config import load_settings
-from totalorder.demo import processes as demo
 from totalorder.demo.cdc.postgres import Postgres
 from totalorder.kafka.kafka_python import clients
+from totalorder.local import processes as demo
 from totalorder.relay.tokens import generate_keys
 from totalorder.sinks.settings import load_lineage_settings
 

@@ -9,7 +9,7 @@ import pytest
 from deltalake import DeltaTable
 from deployment.jobs import QUICK, ROOT, Domain, Job, output_of
 
-from totalorder.java import SHORT_RUN, find_java
+from totalorder.local.java import SHORT_RUN, find_java
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(2400)]
 

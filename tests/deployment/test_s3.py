@@ -32,7 +32,7 @@ def test_a_wrong_secret_exits_2_with_its_cause() -> None:
 _REPLACING = """
 import sys, threading
 from totalorder.sinks.session import QUICK, end_session, start_delta_session
-from totalorder.streaming.checkpoint.files import HadoopStore
+from totalorder.jobs.storage.files import HadoopStore
 
 root, *flags = sys.argv[1:]
 spark = start_delta_session("test", QUICK | dict(flag.split("=", 1) for flag in flags[1::2]), root=root)

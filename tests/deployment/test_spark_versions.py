@@ -15,9 +15,9 @@ from deployment.servers import BOUND_S
 from harness.spark_process import uncommit
 
 from totalorder import Reader
-from totalorder.java import SHORT_RUN
+from totalorder.jobs.spark import procfs
 from totalorder.kafka.kafka_python import clients
-from totalorder.streaming.spark import procfs
+from totalorder.local.java import SHORT_RUN
 
 pytestmark = [pytest.mark.spark, pytest.mark.timeout(2400), pytest.mark.usefixtures("submitting")]
 IN_CI = "4.1.1"

@@ -22,12 +22,12 @@ from kafka import KafkaProducer, TopicPartition
 from sim.small_domain import Simulation
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
 from totalorder.errors import Fenced
 from totalorder.kafka.factory import Client
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.transport import Partition
+from totalorder.local.broker import LocalBroker
 from totalorder.subscriber import AsyncSubscriber, Event, Subscriber
 
 EACH = 6

@@ -15,7 +15,7 @@ from waiting import wait_until
 from totalorder.config import make_settings
 from totalorder.kafka.factory import CLIENTS
 from totalorder.kafka.kafka_python import clients
-from totalorder.local_cluster import LocalCluster
+from totalorder.local.cluster import LocalCluster
 from totalorder.streaming.query.plan import sink_options
 from totalorder.subscriber import Reader, Subscriber
 

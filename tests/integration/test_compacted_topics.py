@@ -15,10 +15,10 @@ from structlog.testing import capture_logs
 from waiting import wait_until
 
 import totalorder as to
-from totalorder.broker import LocalBroker
 from totalorder.errors import StateError
 from totalorder.kafka.factory import CLIENTS
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.relay.server.kafka import KafkaFeed
 from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.sinks.runner import Lineage

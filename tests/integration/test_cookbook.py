@@ -22,8 +22,8 @@ from kafka import KafkaProducer
 from waiting import wait_until
 
 import totalorder as to
-from totalorder.broker import LocalBroker
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 
 pytestmark = pytest.mark.broker
 SHOP = ("customers", "orders", "prices", "discounts", "invoices")

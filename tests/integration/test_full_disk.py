@@ -11,10 +11,10 @@ from harness.spark_shared import settings_for
 from pyspark.sql import SparkSession
 from waiting import wait_for_events, wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.streaming.checkpoint.directory import RECORD
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.runner import Sequencer

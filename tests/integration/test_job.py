@@ -17,13 +17,14 @@ from pyspark.sql import SparkSession
 from structlog.testing import capture_logs
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, Error, PreflightFailed, StateError
+from totalorder.jobs.storage.checkpoint_lock import LOCK
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Grant, Rejection, Subscribe, encode_request
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
-from totalorder.streaming.checkpoint.directory import LOCK, RECORD
+from totalorder.streaming.checkpoint.directory import RECORD
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.runner import Sequencer
 

@@ -13,13 +13,13 @@ from pyspark.sql import SparkSession
 from structlog.testing import capture_logs
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import Error, EventsLost, PreflightFailed, StateError
+from totalorder.jobs.storage.files import LocalStore
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.streaming.checkpoint.directory import read_checkpoint
-from totalorder.streaming.checkpoint.files import LocalStore
 from totalorder.streaming.recover import recover
 from totalorder.streaming.runner import Sequencer
 from totalorder.subscriber import Event, Lost, Subscriber

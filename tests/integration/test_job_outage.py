@@ -11,13 +11,13 @@ from pyspark.sql import SparkSession
 from structlog.testing import capture_logs
 from waiting import wait_for_job
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import BrokerUnavailable
+from totalorder.jobs.topics.facts import TopicFacts
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import load_lineage_settings
-from totalorder.streaming.driver.preflight import TopicFacts
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]

@@ -16,12 +16,13 @@ from harness.spark_shared import QUICK_JAVA, settings_for
 from kafka import KafkaProducer
 from waiting import is_alive, wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import StateError
-from totalorder.java import find_java
+from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
+from totalorder.jobs.storage.files import LocalStore
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.streaming.checkpoint.directory import CheckpointLock, read_checkpoint
-from totalorder.streaming.checkpoint.files import LocalStore
+from totalorder.local.broker import LocalBroker
+from totalorder.local.java import find_java
+from totalorder.streaming.checkpoint.directory import read_checkpoint
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(600)]
 NewTopic = Callable[..., str]

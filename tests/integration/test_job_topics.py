@@ -18,11 +18,11 @@ from structlog.testing import capture_logs
 from typer.testing import CliRunner
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.cli.app import build_app
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed, StateError
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Rejection, Retired, Subscribe, encode_request
 from totalorder.sequencer.wire.signing import Signer
 from totalorder.sequencer.wire.stamps import Source

@@ -19,8 +19,8 @@ from pyspark.sql import SparkSession
 from structlog.testing import capture_logs
 from waiting import wait_for_events
 
-from totalorder.broker import LocalBroker
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.streaming.checkpoint.directory import RECORD
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver.query_runner import READY

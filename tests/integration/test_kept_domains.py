@@ -26,9 +26,9 @@ from harness.kept_domain import (
 from harness.spark_job import DomainLog, read_log
 from pyspark.sql import SparkSession
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import Error, StateError
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.streaming.recover import recover
 from totalorder.streaming.runner import Sequencer
@@ -48,7 +48,7 @@ def is_read(folder: Path) -> bool:
 IS_READ = {name: is_read(path.parent) for name, path in ARCHIVES.items()}
 
 
-@pytest.mark.long  # tests/upgrade continues the domain of each release in CI.
+@pytest.mark.long  # tests/totalorder/upgrade continues the domain of each release in CI.
 @pytest.mark.parametrize("name", ARCHIVES)
 def test_stored_domain_continues_or_is_refused_by_its_version(name: str, spark: SparkSession, tmp_path: Path) -> None:
     domain = unpacked(ARCHIVES[name], tmp_path)

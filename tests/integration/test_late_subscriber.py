@@ -11,9 +11,9 @@ from harness.spark_shared import settings_for
 from kafka import KafkaProducer
 from pyspark.sql import SparkSession
 
-from totalorder.broker import LocalBroker
 from totalorder.kafka.factory import CLIENTS
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.streaming.runner import Sequencer
 from totalorder.subscriber import Event, Subscriber
 

@@ -40,9 +40,14 @@ from structlog.testing import capture_logs
 from waiting import wait_until
 
 import totalorder as to
-from totalorder.broker import LocalBroker
 from totalorder.errors import Contradiction, Error, EventsLost, PreflightFailed, SettingsError, StateError
+from totalorder.jobs.spark.stall_detector import GOES_ON, STANDS
+from totalorder.jobs.spark.watchdog import java_process
+from totalorder.jobs.spark.worker_errors import error_from
+from totalorder.jobs.topics.facts import TopicFacts
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
@@ -57,12 +62,7 @@ from totalorder.sinks.runner import Lineage, maintain
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables, Stopped, compact
-from totalorder.streaming.driver.preflight import TopicFacts
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.spark.stall_detector import GOES_ON, STANDS
-from totalorder.streaming.spark.watchdog import java_process
-from totalorder.streaming.spark.worker_errors import error_from
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(600)]
 

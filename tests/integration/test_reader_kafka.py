@@ -8,11 +8,11 @@ import pytest
 from harness.thread_sequencer import ThreadSequencer
 from kafka import KafkaProducer
 
-from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
 from totalorder.errors import Error
 from totalorder.kafka.factory import CLIENTS
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.subscriber import Event, Reader, Subscriber
 
 pytestmark = [pytest.mark.broker, pytest.mark.usefixtures("no_wait_notices")]

@@ -18,12 +18,12 @@ from pyspark.sql import SparkSession
 from waiting import wait_until
 
 import totalorder as to
-from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed, StateError
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings

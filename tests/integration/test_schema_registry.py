@@ -18,11 +18,11 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from harness.thread_sequencer import ThreadSequencer
 from kafka import KafkaProducer, TopicPartition
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import HandlerFailed, PayloadError
 from totalorder.kafka.factory import Client
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.transport import Record
+from totalorder.local.broker import LocalBroker
 from totalorder.subscriber import AsyncSubscriber, Reader, Retry, Subscriber, TypedEvent, payloads
 from totalorder.subscriber.api.dead_letter import ParkedEvent
 

@@ -10,9 +10,9 @@ from kafka import KafkaProducer
 from models.independent_subscriber import OtherSubscriber, Replaced, Taken
 
 import totalorder as to
-from totalorder.broker import LocalBroker
 from totalorder.errors import Fenced
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.position import decode_saved
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 

@@ -11,10 +11,10 @@ from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
 from pyspark.sql import SparkSession
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.errors import StateError
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.streaming.driver import log_reader, snapshots
 from totalorder.streaming.driver.snapshots import Snapshots

@@ -9,8 +9,8 @@ from kafka import KafkaProducer
 from pyspark.sql import SparkSession
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]

@@ -18,13 +18,13 @@ from pyspark.sql import SparkSession
 from structlog.testing import capture_logs
 from waiting import is_alive, wait_for_job, wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import Error
+from totalorder.jobs.spark import procfs
+from totalorder.jobs.spark.stall_detector import GOES_ON, STANDS
+from totalorder.jobs.spark.watchdog import java_process
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.spark import procfs
-from totalorder.streaming.spark.stall_detector import GOES_ON, STANDS
-from totalorder.streaming.spark.watchdog import java_process
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark]
 BOUND_S = 150.0

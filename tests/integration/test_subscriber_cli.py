@@ -9,9 +9,9 @@ import pytest
 from harness.thread_sequencer import ThreadSequencer
 from kafka import KafkaProducer, TopicPartition
 
-from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 
 pytestmark = [pytest.mark.broker, pytest.mark.usefixtures("no_wait_notices")]
 

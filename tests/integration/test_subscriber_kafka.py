@@ -17,12 +17,12 @@ from kafka.consumer.fetcher import ConsumerRecord
 from kafka.errors import MessageSizeTooLargeError
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import EventsLost, Fenced, SequencerUnavailable
 from totalorder.kafka.base_transport import KafkaTransport
 from totalorder.kafka.factory import Client, transport_of
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.transport import Partition, Record
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost, Subscriber

@@ -9,12 +9,12 @@ from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
 from kafka.errors import TopicAlreadyExistsError
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import Error, EventsLost
 from totalorder.kafka.base_transport import KafkaTransport
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Partition, Record
+from totalorder.local.broker import LocalBroker
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]

@@ -10,9 +10,9 @@ from harness.frozen_broker import frozen
 from harness.logs import by_us
 from harness.thread_sequencer import ThreadSequencer
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import Fenced
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.subscriber import Event, Stalled, Subscriber
 
 pytestmark = pytest.mark.broker

@@ -13,12 +13,12 @@ from harness.thread_sequencer import ThreadSequencer
 from kafka.errors import KafkaTimeoutError
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import BrokerUnavailable, Error
 from totalorder.kafka.base_transport import KafkaTransport
 from totalorder.kafka.factory import Client, transport_of
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.transport import Partition
+from totalorder.local.broker import LocalBroker
 from totalorder.subscriber import Event, Subscriber
 
 pytestmark = pytest.mark.broker

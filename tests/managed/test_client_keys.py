@@ -14,11 +14,11 @@ from managed.keys import PASSWORD, Keys, MutualTlsBroker
 
 from totalorder.config import make_settings
 from totalorder.errors import EnvironmentProblem, Error, SettingsError
-from totalorder.jars import jar_paths, spark_home
-from totalorder.java import find_java
 from totalorder.kafka.config import check_settings, client_settings
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.librdkafka.config import consumer_settings
+from totalorder.local.jars import jar_paths, spark_home
+from totalorder.local.java import find_java
 from totalorder.streaming.query.plan import sink_options
 from totalorder.streaming.source.settings import SourceSettings
 

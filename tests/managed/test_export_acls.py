@@ -6,7 +6,7 @@ from ordered_topics.shop import Shop
 
 from totalorder import Error
 from totalorder.export.verify import Verdict
-from totalorder.streaming.driver.permissions import export_acls
+from totalorder.jobs.topics.permissions import export_acls
 
 pytestmark = pytest.mark.broker
 

@@ -9,9 +9,9 @@ import pytest
 
 from totalorder.config import make_settings
 from totalorder.errors import BrokerUnavailable
+from totalorder.jobs.spark import session
 from totalorder.kafka.auth import tokens
 from totalorder.kafka.auth.logins import MskLogin
-from totalorder.streaming.spark import session
 
 pytestmark = pytest.mark.usefixtures("aws")
 ROLE = "arn:aws:iam::123456789012:role/shop"

@@ -16,10 +16,10 @@ from typer.testing import CliRunner
 from totalorder.cli.app import build_app
 from totalorder.config import make_settings
 from totalorder.errors import BrokerUnavailable, Error, PreflightFailed
+from totalorder.jobs.topics.own_topics import own_problems, own_topics
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka import throttling
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.streaming.driver.own_topics import own_problems, own_topics
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 APP = build_app()

@@ -18,10 +18,10 @@ from builders.lineage_log import (
     world_made_anew,
 )
 
+from totalorder.jobs.reading.chunk import Chunk
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
 from totalorder.sinks.bulk import plan, rows
 from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, ReceiptsPlan
-from totalorder.streaming.source.reading.chunk import Chunk
 
 
 @pytest.fixture(autouse=True)

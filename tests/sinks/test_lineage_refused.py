@@ -6,9 +6,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from totalorder.errors import BrokerUnavailable, PreflightFailed, SettingsError
+from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.sinks.runner import Lineage, run_compaction
 from totalorder.sinks.settings import LineageSettings
-from totalorder.streaming.driver.preflight import TopicFacts
 
 NOWHERE = "127.0.0.1:1"
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from totalorder.errors import SettingsError
-from totalorder.jars import locked_jars
+from totalorder.local.jars import locked_jars
 from totalorder.sinks.settings import load_lineage_settings
 
 CONF = Path(__file__).resolve().parents[2] / "conf" / "lineage.toml"

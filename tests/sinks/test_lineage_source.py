@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from totalorder.errors import EventsLost, PreflightFailed, StateError
+from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.sinks.decode import ChainEnd, LogRecord
 from totalorder.sinks.source import CatchUpProgress, check_present, starts
 from totalorder.sinks.writer import Marks
-from totalorder.streaming.driver.preflight import TopicFacts
 
 KINDS = ("cuts", "stamps", "grants", "receipts")
 

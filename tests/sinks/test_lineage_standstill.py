@@ -6,9 +6,9 @@ import pytest
 from py4j.protocol import Py4JNetworkError
 
 from totalorder.errors import Error
+from totalorder.jobs.spark.watchdog import Status
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings
-from totalorder.streaming.spark.watchdog import Status
 
 VERDICT = Error("the job stood still for 300 s in a batch")
 

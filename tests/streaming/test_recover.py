@@ -15,11 +15,12 @@ from harness.spark_job import read_log, records
 from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.cli.app import main
 from totalorder.config import Settings, make_settings
 from totalorder.errors import Contradiction, PreflightFailed, SettingsError, StateError
+from totalorder.jobs.storage.files import LocalStore
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import EngineConfig, initial_state, step
 from totalorder.sequencer.shards import with_counts
@@ -45,7 +46,6 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
 from totalorder.streaming.checkpoint.directory import RECORD, read_checkpoint, read_seeds
 from totalorder.streaming.checkpoint.domain_record import FIXED, DomainRecord
-from totalorder.streaming.checkpoint.files import LocalStore
 from totalorder.streaming.driver import claims, log_reader
 from totalorder.streaming.driver.preflight import own_topics
 from totalorder.streaming.driver.trimming import Trim, trim_control

@@ -11,12 +11,12 @@ from structlog.testing import capture_logs
 
 from totalorder.config import make_settings
 from totalorder.errors import Error, SettingsError
+from totalorder.jobs.spark.worker_errors import error_from, explained
+from totalorder.jobs.storage.files import LocalStore
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
-from totalorder.streaming.checkpoint.files import LocalStore
 from totalorder.streaming.driver import query_runner
 from totalorder.streaming.query.plan import sink_options
 from totalorder.streaming.runner import Sequencer
-from totalorder.streaming.spark.worker_errors import error_from, explained
 
 
 class OfJava(Py4JError):  # type: ignore[misc]

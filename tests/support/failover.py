@@ -27,7 +27,7 @@ from harness.thread_sequencer import ThreadSequencer
 
 from totalorder.kafka.config import client_settings
 from totalorder.kafka.kafka_python import clients
-from totalorder.local_cluster import LocalCluster
+from totalorder.local.cluster import LocalCluster
 from totalorder.subscriber import Subscriber
 
 CLIENTS = ("kafka-python", "confluent")

@@ -39,10 +39,10 @@ from harness.small_disk import NotMounted, small_disk
 from harness.spark_process import SequencerProcess
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
-from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python import clients
-from totalorder.local_cluster import LocalCluster
+from totalorder.local.broker import LocalBroker
+from totalorder.local.cluster import LocalCluster
+from totalorder.local.java import SHORT_RUN
 from totalorder.sinks.runner import READY as LINEAGE_READY
 
 _QUICK = f"spark.driver.extraJavaOptions={SHORT_RUN}"

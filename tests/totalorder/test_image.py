@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from harness.fresh_python import FreshPython
 
-from totalorder.jars import cache_dir
+from totalorder.local.jars import cache_dir
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCKERFILE = ROOT / "docker" / "job.Dockerfile"

@@ -1,4 +1,4 @@
-"""The package list matches the folders, imports stay light, and the pins match the dependencies."""
+"""The folders are installed, imports stay light, and the pins match the dependencies."""
 
 import importlib.metadata
 import re
@@ -24,16 +24,9 @@ def imported_by(statement: str) -> set[str]:
     return {name.partition(".")[0] for name in said.stdout.split()}
 
 
-def test_packages_are_the_folders() -> None:
-    settings = PROJECT["tool"]["setuptools"]
-    rooms = {package: ROOT / folder for package, folder in settings["package-dir"].items()}
-    found = set(rooms)
-    for package, folder in rooms.items():
-        inner = [path.parent.relative_to(folder) for path in folder.rglob("__init__.py") if path.parent != folder]
-        found |= {".".join((package, *path.parts)) for path in inner}
-    assert sorted(settings["packages"]) == sorted(found)
+def test_every_top_level_package_is_installed() -> None:
     top_level = {path.parent.name for path in ROOT.glob("*/__init__.py")} | {"conf"}
-    assert top_level == {folder.name for folder in rooms.values()}
+    assert top_level == set(PROJECT["tool"]["setuptools"]["package-dir"].values())
 
 
 def test_version_is_stated_once_in_effect() -> None:

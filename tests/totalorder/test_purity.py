@@ -18,25 +18,25 @@ RECORDS = {"totalorder.kafka.block", "totalorder.kafka.transport"}
 PACKAGES = {
     "sequencer": {"totalorder._jit", "totalorder.errors", "totalorder.sequencer"},
     "sequencer/wire": {"totalorder.errors", "totalorder.sequencer.wire"},
-    "subscriber/delivery": {
+    "totalorder/subscriber/delivery": {
         "totalorder.errors",
         "totalorder.sequencer.wire",
         "totalorder.subscriber.delivery",
         *RECORDS,
     },
-    "subscriber/reading": {
+    "totalorder/subscriber/reading": {
         *("totalorder.errors", "totalorder.sequencer.wire"),
         *("totalorder.subscriber.delivery", "totalorder.subscriber.reading", *RECORDS),
     },
-    "relay/core": {
+    "totalorder/relay/core": {
         *("totalorder.errors", "totalorder.relay.core", "totalorder.sequencer.wire"),
         *("totalorder.subscriber.position", "totalorder.subscriber.live_position"),
     },
-    "relay/overlay": {"totalorder.errors", "totalorder.relay.core", "totalorder.relay.overlay"},
-    "sites/core": {"totalorder.errors", "totalorder.sequencer.wire", "totalorder.sites.core"},
-    "edge/core": {"totalorder.errors", "totalorder.edge.core"},
+    "totalorder/relay/overlay": {"totalorder.errors", "totalorder.relay.core", "totalorder.relay.overlay"},
+    "totalorder/sites/core": {"totalorder.errors", "totalorder.sequencer.wire", "totalorder.sites.core"},
+    "totalorder/edge/core": {"totalorder.errors", "totalorder.edge.core"},
 }
-SEEDED = {"edge/core"}
+SEEDED = {"totalorder/edge/core"}
 """Packages that take a `Random` from their caller. They may name the class, but must not create one."""
 FORBIDDEN_CALLS = {"open", "input", "print", "exec", "eval", "__import__", "Random"}
 
@@ -96,7 +96,7 @@ def test_purity_check_detects_a_violation(source: str) -> None:
 
 
 def test_subscriber_imports_only_the_wire_formats_of_the_sequencer() -> None:
-    files = sorted((ROOT / "subscriber").rglob("*.py"))
+    files = sorted((ROOT / "totalorder/subscriber").rglob("*.py"))
     found = {name for path in files for name in imported(ast.parse(path.read_text(encoding="utf-8")))}
     of_it = {name for name in found if name.startswith("totalorder.sequencer")}
     assert of_it, "it reads stamps"

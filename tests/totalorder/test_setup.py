@@ -74,8 +74,8 @@ def test_the_first_package_that_there_is_is_installed(
 
 
 def test_setup_without_java_and_apt_prints_an_install_hint(setup: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    from totalorder import java
     from totalorder.errors import EnvironmentProblem
+    from totalorder.local import java
 
     def none_found() -> None:
         raise EnvironmentProblem("No Java 17 or 21 found", remedy="Install Java 17 or 21.")

@@ -208,7 +208,7 @@ class _Forward(logging.Handler):
 
 @contextmanager
 def _logging(log_format: str) -> Iterator[None]:
-    from totalorder.streaming.spark.process_io import configure_logging
+    from totalorder.jobs.spark.process_io import configure_logging
 
     configure_logging(log_format)
     with ExitStack() as stack:

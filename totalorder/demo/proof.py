@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from totalorder.demo.link import Link
+    from totalorder.local.link import Link
     from totalorder.sinks.audit.auditor import Result
 
 
@@ -59,6 +59,7 @@ def judged(results: "Sequence[Result]", not_judged: "Sequence[str]") -> list[Aud
 
 def prove(demo: "Link") -> None:
     """Starts Spark and creates the tables. On command, fills and audits them and reports. Exits on the next command."""
+    from totalorder.jobs.spark.process_io import configure_logging
     from totalorder.sinks.audit.auditor import SQL_CONF, choose
     from totalorder.sinks.audit.evidence import Evidence
     from totalorder.sinks.audit.window import WHOLE
@@ -66,7 +67,6 @@ def prove(demo: "Link") -> None:
     from totalorder.sinks.session import QUICK, end_session, start_delta_session
     from totalorder.sinks.settings import load_lineage_settings
     from totalorder.sinks.tables import LineageTables
-    from totalorder.streaming.spark.process_io import configure_logging
 
     names = ("domain", "bootstrap_servers", "tables")
     settings = load_lineage_settings(None, {name: demo.spec[name] for name in names})

@@ -11,11 +11,9 @@ import numpy as np
 import numpy.typing as npt
 from rich.console import Console
 
-from totalorder.broker import LocalBroker
 from totalorder.demo.audit import Stamps, read_grants, read_stamps
 from totalorder.demo.flights import Event, load_events
 from totalorder.demo.journal import read_journal
-from totalorder.demo.processes import Process, Processes
 from totalorder.demo.proof import Proof
 from totalorder.demo.report import Figures, expected_events, figures, timed
 from totalorder.demo.scenario import (
@@ -31,9 +29,11 @@ from totalorder.demo.scenario import (
     producer_of,
 )
 from totalorder.demo.screen import BoardRow, Screen
-from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python.clients import admin, kafka_errors
 from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
+from totalorder.local.broker import LocalBroker
+from totalorder.local.java import SHORT_RUN
+from totalorder.local.processes import Process, Processes
 
 Rows = npt.NDArray[np.void]
 
@@ -76,7 +76,7 @@ def run_demo(plan: Plan, console: Console) -> Figures:
     events = load_events(plan.events)
     with Screen(console, _title(events, plan)) as screen:
         screen.phase("broker", "Kafka, one node")
-        with LocalBroker() as broker, Processes() as processes:
+        with LocalBroker() as broker, Processes("totalorder.demo.worker") as processes:
             run = _Run(plan, events, screen, processes, broker.bootstrap_servers)
             run.start_sequencer()
             run.start_subscribers()

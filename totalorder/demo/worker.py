@@ -14,9 +14,9 @@ from types import TracebackType
 from typing import Any, Self
 
 from totalorder.demo.journal import Journal, event_number, read_journal
-from totalorder.demo.link import Link
 from totalorder.demo.proof import prove
 from totalorder.demo.scenario import partitions
+from totalorder.local.link import Link
 
 _POLL_S = 0.2
 _FLUSH_TIMEOUT_S = 60.0

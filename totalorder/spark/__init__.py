@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from totalorder.spark_versions import check_version
+from totalorder.local.spark_versions import check_version
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession

@@ -12,10 +12,11 @@ from pyspark.sql import SparkSession
 
 from totalorder.config import make_settings
 from totalorder.errors import StateError
+from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
+from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-from totalorder.streaming.checkpoint.directory import CheckpointLock, read_checkpoint, settle
+from totalorder.streaming.checkpoint.directory import read_checkpoint, settle
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic
-from totalorder.streaming.checkpoint.files import FileStore, HadoopStore, LocalStore
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 
 SETTINGS = make_settings(domain="d", topics=("a",), checkpoint_dir="x")
@@ -167,7 +168,7 @@ def test_write_to_a_full_disk_keeps_the_old_file(tmp_path: Path, monkeypatch: py
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("totalorder.streaming.checkpoint.files.os.fsync", full)
+    monkeypatch.setattr("totalorder.jobs.storage.files.os.fsync", full)
     with pytest.raises(OSError, match="No space"):
         store.write("domain.json", "new")
     assert store.read("domain.json") == "old"

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from totalorder.errors import StateError
+from totalorder.jobs.reading.ranges import SliceEnd
 from totalorder.streaming.checkpoint.offset_log import (
     MAX_ADVANCES,
     MAX_OFFSET,
@@ -15,7 +16,6 @@ from totalorder.streaming.checkpoint.offset_log import (
     Advance,
     BatchEnd,
     SampleColumns,
-    SliceEnd,
     Span,
     slices_of,
 )

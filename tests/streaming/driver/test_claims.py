@@ -10,16 +10,17 @@ from threading import Barrier
 import pytest
 from harness.spark_job import records
 
-from totalorder.broker import LocalBroker
 from totalorder.config import Settings, make_settings
 from totalorder.errors import Error, PreflightFailed
+from totalorder.jobs.storage.checkpoint_lock import LOCK
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Claim, claim_in, encode_claim
-from totalorder.streaming.checkpoint.directory import LOCK, RECORD
+from totalorder.streaming.checkpoint.directory import RECORD
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver import claims
 from totalorder.streaming.driver.preflight import NewTopic, own_topics
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = pytest.mark.broker

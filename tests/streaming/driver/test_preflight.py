@@ -7,14 +7,15 @@ import pytest
 
 from totalorder.config import DAY_MS, Settings, make_settings
 from totalorder.errors import PreflightFailed, StateError
+from totalorder.jobs.topics.facts import TopicFacts
+from totalorder.jobs.topics.output_tail import OutputTail, Tail
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.directory import CheckpointFacts
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic, RecoveryPoint
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
-from totalorder.streaming.checkpoint.output_tail import OutputTail, Tail
 from totalorder.streaming.driver import preflight
 from totalorder.streaming.driver.claims import FirstClaim
-from totalorder.streaming.driver.preflight import Facts, TopicFacts
+from totalorder.streaming.driver.preflight import Facts
 
 SAFE = {"cleanup.policy": "delete"}
 NEW = CheckpointFacts(record=None, planned=-1, committed=-1, next_offsets={}, planned_offsets={}, planned_ms=0)

@@ -13,21 +13,21 @@ from kafka import KafkaAdminClient
 from kafka.admin import ACL, ACLOperation, ACLPermissionType, ResourcePattern, ResourceType
 from structlog.testing import capture_logs
 
-from totalorder.broker import LocalBroker
 from totalorder.config import make_settings
 from totalorder.errors import BrokerUnavailable, Error
+from totalorder.jobs.storage.files import LocalStore
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import clients as kafka_clients, writer
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.snapshot import SnapshotMark, decode_mark
 from totalorder.sequencer.wire.control import claim_in
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, EventTopic
-from totalorder.streaming.checkpoint.files import LocalStore
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.streaming.driver import claims, log_reader
 from totalorder.streaming.driver.preflight import own_topics
 from totalorder.streaming.driver.snapshots import EVERY_S, FIRST_S, Snapshots
-from totalorder.streaming.driver.topic_admin import TopicAdmin
 from totalorder.streaming.query.progress import BatchProgress
 
 pytestmark = pytest.mark.broker

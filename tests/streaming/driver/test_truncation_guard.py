@@ -12,7 +12,7 @@ from waiting import wait_until
 
 from totalorder.config import Settings
 from totalorder.errors import StateError
-from totalorder.streaming.checkpoint.files import LocalStore
+from totalorder.jobs.storage.files import LocalStore
 from totalorder.streaming.driver.truncation_guard import FILE, TruncationGuard
 
 TOPICS = ("orders", "shop.stamps", "shop.grants", "shop.control")

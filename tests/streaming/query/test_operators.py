@@ -2,8 +2,8 @@
 
 import pytest
 
-from totalorder import spark_versions
 from totalorder.errors import EnvironmentProblem
+from totalorder.local import spark_versions
 from totalorder.streaming.query.operators import choose_operator
 
 

@@ -13,19 +13,19 @@ from hypothesis import given, settings, strategies as st
 
 from totalorder.config import make_settings
 from totalorder.errors import Defect, Error
+from totalorder.jobs.spark.worker_errors import WorkerFailure, error_from
+from totalorder.jobs.topics.output_tail import Tail
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import EngineConfig, initial_state, step
 from totalorder.sequencer.stamper import Stamper
 from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_cold, encode_hot
 from totalorder.sequencer.wire.control import Answer, Claim, Subscribe, decode_answer, encode_claim, encode_request
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
-from totalorder.streaming.checkpoint.output_tail import Tail
 from totalorder.streaming.query.operators import ShardProcessor
 from totalorder.streaming.query.processor import OUTPUT, ShardPlan, remembered
-from totalorder.streaming.source.reading.batches import CHUNK, TIME_MS
+from totalorder.streaming.source.batches import CHUNK, TIME_MS
 from totalorder.streaming.source.rows import InitialState, encode_seed
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.spark.worker_errors import WorkerFailure, error_from
 
 DOMAIN = "d"
 CONTROL = "d.control"

@@ -9,8 +9,8 @@ from uuid import UUID
 from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
+from totalorder.jobs.spark.session import KEPT_PROGRESS
 from totalorder.streaming.query.progress import OBSERVED, ProgressReader, progress_after
-from totalorder.streaming.spark.session import KEPT_PROGRESS
 
 TRIGGERS = count()
 

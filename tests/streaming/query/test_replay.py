@@ -7,16 +7,17 @@ import pytest
 from builders.chunks import chunk_of, frame_of
 
 from totalorder.config import make_settings
+from totalorder.jobs.spark.worker_errors import WorkerFailure
+from totalorder.jobs.topics import output_tail
+from totalorder.jobs.topics.output_tail import OutputTail
 from totalorder.sequencer.batch import Row
 from totalorder.sequencer.engine import EngineConfig
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.sequencer.wire.stamps_codec import decode_part
-from totalorder.streaming.checkpoint import output_tail, replay
-from totalorder.streaming.checkpoint.output_tail import OutputTail
+from totalorder.streaming.checkpoint import replay
 from totalorder.streaming.query import processor
 from totalorder.streaming.query.operators import GroupParts
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.spark.worker_errors import WorkerFailure
 
 SETTINGS = make_settings(topics=("a",), checkpoint_dir="x", domain="d", stamps_partitions=2, shards=2)
 REQUEST = encode_request(Subscribe(id="s", generation=1, nonce="n", topics=("a",), lease_s=0, stamps_ends={}))

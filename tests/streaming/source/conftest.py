@@ -8,7 +8,7 @@ from harness.source_driver import Driver
 from harness.spark_shared import settings_for
 from kafka import KafkaAdminClient
 
-from totalorder.broker import LocalBroker
+from totalorder.local.broker import LocalBroker
 
 
 @pytest.fixture

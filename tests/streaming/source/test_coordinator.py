@@ -9,18 +9,18 @@ from harness.spark_job import read_cuts, records
 from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import LimitExceeded, StateError, TopicChanged
+from totalorder.jobs.reading import task
+from totalorder.jobs.reading.ranges import ReadPlan
+from totalorder.jobs.reading.topic_ids import present_ids
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Retire, Skip, parse_request
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.streaming.source import coordinator as cutter_module
 from totalorder.streaming.source.coordinator import SourceCoordinator
-from totalorder.streaming.source.reading import task
-from totalorder.streaming.source.reading.ranges import ReadPlan
-from totalorder.streaming.source.reading.topic_ids import present_ids
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]

@@ -23,18 +23,18 @@ from pyspark.sql.streaming import python_streaming_source_runner
 from pyspark.sql.types import BinaryType, StructField, StructType
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import StateError
+from totalorder.jobs.reading.chunk import Chunk
+from totalorder.jobs.spark.worker_errors import WorkerFailure
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.streaming.checkpoint.domain_record import RecoveryPoint
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
+from totalorder.streaming.source.batches import CHUNK
 from totalorder.streaming.source.datasource import CutReader, CutSource, TaskPartition
-from totalorder.streaming.source.reading.batches import CHUNK
-from totalorder.streaming.source.reading.chunk import Chunk
-from totalorder.streaming.source.reading.prefetch import MAX_EVENTS
+from totalorder.streaming.source.prefetch import MAX_EVENTS
 from totalorder.streaming.source.rows import chunks_of, encode_plan
 from totalorder.streaming.source.settings import SourceSettings
-from totalorder.streaming.spark.worker_errors import WorkerFailure
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]

@@ -11,9 +11,9 @@ import pytest
 from builders.slices import key_value, layout_of, sample_value
 from hypothesis import given, strategies as st
 
+from totalorder.jobs.reading.chunk import Ints
 from totalorder.streaming.checkpoint.offset_log import BatchEnd, laid_out, slices_of
 from totalorder.streaming.source.planner import MAX_REQUESTS, PlannedBatch, plan
-from totalorder.streaming.source.reading.chunk import Ints
 from totalorder.streaming.source.slice_queue import PendingSlices, SliceQueue
 
 NOW_MS = 1_790_000_000_000

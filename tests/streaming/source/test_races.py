@@ -12,14 +12,14 @@ from harness.source_driver import Driver
 from kafka import KafkaAdminClient
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import StateError
+from totalorder.jobs.reading import pool
+from totalorder.jobs.reading.fallback import PythonRangeReader
+from totalorder.jobs.reading.native import NativeRangeReader, _Held, _Run
+from totalorder.jobs.reading.records import NONE, Names, RangeReader, Records
+from totalorder.jobs.reading.topic_ids import present_ids
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
-from totalorder.streaming.source.reading import pool
-from totalorder.streaming.source.reading.fallback import PythonRangeReader
-from totalorder.streaming.source.reading.native import NativeRangeReader, _Held, _Run
-from totalorder.streaming.source.reading.records import NONE, Names, RangeReader, Records
-from totalorder.streaming.source.reading.topic_ids import present_ids
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]

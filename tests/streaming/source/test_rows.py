@@ -9,10 +9,9 @@ from hypothesis import given, strategies as st
 
 from totalorder.config import make_settings
 from totalorder.errors import StateError
+from totalorder.jobs.reading.chunk import encode
+from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
 from totalorder.sequencer.batch import Row
-from totalorder.streaming.checkpoint.offset_log import SliceEnd
-from totalorder.streaming.source.reading.chunk import encode
-from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 from totalorder.streaming.source.rows import InitialState, chunks_of, decode_plan, encode_plan, encode_seed, seed_in
 from totalorder.streaming.source.settings import SourceSettings
 

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pandas as pd
 
+from totalorder.jobs.reading.chunk import Chunk, encode
 from totalorder.sequencer.batch import Row
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.source.reading.batches import CHUNK, TIME_MS
-from totalorder.streaming.source.reading.chunk import Chunk, encode
+from totalorder.streaming.source.batches import CHUNK, TIME_MS
 
 
 def chunk_of(rows: Sequence[Row], *, cut: int = 1, topic_order: tuple[str, ...] = (), by_slice: bool = False) -> Chunk:

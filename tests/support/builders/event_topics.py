@@ -8,11 +8,10 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, Message, Producer
 
-from totalorder.streaming.checkpoint.offset_log import SliceEnd
-from totalorder.streaming.source.reading.chunk import Chunk, decode, encode
-from totalorder.streaming.source.reading.ranges import Range, ReadPlan
-from totalorder.streaming.source.reading.records import RangeReader
-from totalorder.streaming.source.reading.task import Verify, read
+from totalorder.jobs.reading.chunk import Chunk, decode, encode
+from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
+from totalorder.jobs.reading.records import RangeReader
+from totalorder.jobs.reading.task import Verify, read
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 FLUSH_S = 60

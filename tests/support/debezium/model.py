@@ -1,7 +1,7 @@
 """A seeded model of PostgreSQL, Debezium and the total order. It shares no code with the assembler.
 
 A crash loses the end of each partition's records. The next run resumes from a stored offset, which is at most the
-last record before which nothing was lost. tests/cdc/test_model_against_debezium.py compares it with the real connector.
+last record before which nothing was lost. test_model_against_debezium.py compares it with the real connector.
 """
 
 import json

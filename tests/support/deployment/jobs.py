@@ -15,9 +15,9 @@ from harness.spark_shared import settings_for
 from waiting import wait_until
 
 import totalorder as to
-from totalorder.jars import spark_home
-from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.jars import spark_home
+from totalorder.local.java import SHORT_RUN
 
 ROOT = Path(__file__).resolve().parents[3]
 TOTALORDER = Path(sys.executable).with_name("totalorder")

@@ -15,8 +15,8 @@ from pyspark.sql import SparkSession
 import totalorder as to
 from totalorder.cli.app import main
 from totalorder.config import make_settings
-from totalorder.jars import jar_paths
 from totalorder.kafka.kafka_python import clients
+from totalorder.local.jars import jar_paths
 from totalorder.sinks.session import QUICK, delta_conf
 from totalorder.streaming.runner import Sequencer
 

@@ -20,9 +20,9 @@ from pathlib import Path
 import pytest
 from waiting import wait_until
 
-from totalorder.jars import cache_dir, run_ivy, spark_home
-from totalorder.java import SHORT_RUN, find_java
-from totalorder.streaming.spark import procfs
+from totalorder.jobs.spark import procfs
+from totalorder.local.jars import cache_dir, run_ivy, spark_home
+from totalorder.local.java import SHORT_RUN, find_java
 
 HOST = "127.0.0.1"
 BOUND_S = 400.0

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from totalorder.jars import cache_dir
+from totalorder.local.jars import cache_dir
 
 _BYTECODE = Path(__file__).parents[3] / "scripts/bytecode.py"
 DELTA = ("delta-spark==4.4.0", "importlib_metadata==8.7.1", "zipp==3.23.0")

@@ -13,7 +13,7 @@ from waiting import wait_until
 from totalorder.cdc.assembly.records import topic_of
 from totalorder.cdc.assembly.snapshot import CLOCK_SKEW_MS
 from totalorder.demo.cdc.connect import Connect
-from totalorder.demo.processes import Processes
+from totalorder.local.processes import Processes
 
 _LAST = "the last row of the recording"
 _GATE = {

@@ -10,6 +10,10 @@ from kafka import TopicPartition
 from managed.gateway import Gateway
 from waiting import wait_until
 
+from totalorder.jobs.reading import pool, task
+from totalorder.jobs.reading.fallback import PythonRangeReader
+from totalorder.jobs.reading.native import NativeRangeReader
+from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
 from totalorder.kafka.factory import transport_of
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.kafka_python.live_transport import KafkaPythonLiveTransport
@@ -20,11 +24,6 @@ from totalorder.kafka.raw.client import MetadataClient
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
-from totalorder.streaming.checkpoint.offset_log import SliceEnd
-from totalorder.streaming.source.reading import pool, task
-from totalorder.streaming.source.reading.fallback import PythonRangeReader
-from totalorder.streaming.source.reading.native import NativeRangeReader
-from totalorder.streaming.source.reading.ranges import Range, ReadPlan
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
 
 TOPIC, ID = "orders", UUID(int=7)

@@ -11,7 +11,7 @@ from waiting import wait_until
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.kafka_python import clients
-from totalorder.local_cluster import LocalCluster
+from totalorder.local.cluster import LocalCluster
 
 BOUND_S = 600.0
 _PREFERRED = 0

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
+from totalorder.local.broker import LocalBroker
 
 
 @contextmanager

@@ -21,9 +21,9 @@ from kafka import KafkaProducer
 from waiting import wait_until
 
 import totalorder as to
-from totalorder.broker import LocalBroker
 from totalorder.config import Settings
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings
 from totalorder.streaming.checkpoint.directory import RECORD

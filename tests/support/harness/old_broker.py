@@ -3,10 +3,10 @@
 import subprocess
 from contextlib import ExitStack, contextmanager
 
-from totalorder.broker import HOST, free_port
-from totalorder.jars import cache_dir, run_ivy
-from totalorder.java import SHORT_RUN, find_java
 from totalorder.kafka.kafka_python import clients
+from totalorder.local.broker import HOST, free_port
+from totalorder.local.jars import cache_dir, run_ivy
+from totalorder.local.java import SHORT_RUN, find_java
 
 _SETTINGS = """
 auto.create.topics.enable=false

@@ -6,9 +6,9 @@ from pathlib import Path
 from kafka.admin import UserScramCredentialUpsertion
 from waiting import wait_until
 
-from totalorder.broker import HOST, LocalBroker, is_port_free
-from totalorder.java import find_java
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import HOST, LocalBroker, is_port_free
+from totalorder.local.java import find_java
 
 USER, PASSWORD = "alice", "it's; 1=\\ one"
 # Java parses the broker's JAAS line like a client's: single quotes, an escaped quote, and a backslash.

@@ -5,7 +5,7 @@ from functools import cache
 from pyspark.sql import SparkSession
 
 from totalorder.config import Settings, make_settings
-from totalorder.java import SHORT_RUN
+from totalorder.local.java import SHORT_RUN
 from totalorder.sinks.runner import SPARK
 from totalorder.sinks.session import INTERPRETED, start_delta_session
 

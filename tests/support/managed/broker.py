@@ -10,10 +10,10 @@ from kafka.protocol.admin.client_quotas import AlterClientQuotasRequest
 from managed.identity import AUDIENCE
 from waiting import wait_until
 
-from totalorder.broker import HOST, LocalBroker, is_port_free
-from totalorder.jars import jar_paths
-from totalorder.java import find_java
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import HOST, LocalBroker, is_port_free
+from totalorder.local.jars import jar_paths
+from totalorder.local.java import find_java
 
 ROOT, PASSWORD = "root", "secret"
 """A user that ACLs do not restrict, and the password of all users."""

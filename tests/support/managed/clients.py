@@ -5,14 +5,14 @@ from functools import partial
 
 from builders.event_topics import chunks, plan_of, rows_of, whole
 
+from totalorder.jobs.reading import pool
+from totalorder.jobs.reading.fallback import PythonRangeReader
+from totalorder.jobs.reading.native import NativeRangeReader
 from totalorder.kafka.factory import transport_of
 from totalorder.kafka.librdkafka.producer import Publisher
 from totalorder.kafka.raw.client import MetadataClient
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps_codec import WireRecord
-from totalorder.streaming.source.reading import pool
-from totalorder.streaming.source.reading.fallback import PythonRangeReader
-from totalorder.streaming.source.reading.native import NativeRangeReader
 
 BOUND_S = 60.0
 

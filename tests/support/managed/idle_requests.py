@@ -18,8 +18,8 @@ from collections import Counter
 from pathlib import Path
 
 from totalorder import Subscriber
-from totalorder.broker import HOST, LocalBroker
 from totalorder.kafka.kafka_python import clients
+from totalorder.local.broker import HOST, LocalBroker
 
 SETTLE_S, COUNT_S = 15, 30
 TYPES = {0: "Produce", 1: "Fetch", 2: "ListOffsets", 3: "Metadata", 32: "DescribeConfigs"}

@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from totalorder.broker import HOST, LocalBroker, is_port_free
+from totalorder.local.broker import HOST, LocalBroker, is_port_free
 
 PASSWORD = "key-pass"
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from waiting import wait_until
 
-from totalorder.jars import jar_paths
-from totalorder.java import SHORT_RUN, find_java
+from totalorder.local.jars import jar_paths
+from totalorder.local.java import SHORT_RUN, find_java
 
 COOKBOOK = Path(__file__).resolve().parents[3] / "docs" / "cookbook"
 _JARS = ("kafka-clients", "slf4j-api", "lz4-java")

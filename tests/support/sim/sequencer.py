@@ -14,6 +14,7 @@ from sim.kafka import SimKafka
 from sim.samplers import SimSampler
 from sim.snapshots import Snapshots
 
+from totalorder.jobs.reading.chunk import decode, encode
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, EngineConfig, State, initial_state, step
@@ -36,8 +37,7 @@ from totalorder.sequencer.wire.slices.log import find_key
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
-from totalorder.streaming.source.reading.batches import to_batch
-from totalorder.streaming.source.reading.chunk import decode, encode
+from totalorder.streaming.source.batches import to_batch
 from totalorder.streaming.source.slice_queue import PendingSlices, SliceQueue
 from totalorder.subscriber.fetch.topic_names import topic_of
 

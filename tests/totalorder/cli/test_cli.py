@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 import typer
 
-from totalorder.broker import LocalBroker
 from totalorder.cli.app import build_app, main
 from totalorder.cli.help import FORMER_FLAGS
 from totalorder.config import Settings, TopicSettings
+from totalorder.local.broker import LocalBroker
 
 COMMANDS = sorted(typer.main.get_command(build_app()).commands)
 

@@ -14,9 +14,9 @@ from waiting import is_alive
 
 import totalorder as to
 from totalorder.cli.app import main
-from totalorder.demo.processes import Processes
-from totalorder.jars import spark_home
-from totalorder.java import find_java
+from totalorder.local.jars import spark_home
+from totalorder.local.java import find_java
+from totalorder.local.processes import Processes
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def test_topics_must_be_a_list_of_names(topics):
 
 JOB = """
 import subprocess, sys
-from totalorder.demo.link import Link
+from totalorder.local.link import Link
 
 Link()
 jvm = subprocess.Popen(["sleep", "30"], start_new_session=True)
@@ -79,9 +79,11 @@ jvm.wait()
 def test_exit_stops_a_jvm_that_outlives_its_job(monkeypatch, tmp_path):
     (tmp_path / "fake_job.py").write_text(JOB)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
-    monkeypatch.setattr("totalorder.demo.domain.Processes", lambda _: Processes("fake_job"))
+    monkeypatch.setattr("totalorder.local.domain.Processes", lambda _: Processes("fake_job"))
     for name in ("LocalBroker", "admin", "create", "jar_paths"):
-        monkeypatch.setattr(f"totalorder.demo.domain.{name}", MagicMock(**{"return_value.__exit__.return_value": None}))
+        monkeypatch.setattr(
+            f"totalorder.local.domain.{name}", MagicMock(**{"return_value.__exit__.return_value": None})
+        )
     with to.LocalDomain(["orders"]) as local:
         jvm = int((local.log_dir / "sequence.log").read_text().split()[-1])
     assert not is_alive(jvm)

@@ -11,10 +11,10 @@ from harness.spark_job import records
 from kafka import KafkaAdminClient
 from typer.testing import CliRunner, Result
 
-from totalorder.broker import LocalBroker
 from totalorder.cli.app import build_app
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Answer, Rejection, Retire, Retired, Unsigned, encode_answer, parse_request
 from totalorder.sequencer.wire.signing import Signatures
 

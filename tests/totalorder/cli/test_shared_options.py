@@ -12,7 +12,7 @@ from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, 
 from totalorder.cli.shared import add_shared_options
 from totalorder.config import load_settings
 from totalorder.errors import Error, SettingsError
-from totalorder.jars import cache_dir, run_ivy
+from totalorder.local.jars import cache_dir, run_ivy
 from totalorder.sinks.settings import load_lineage_settings
 
 APP = build_app()
@@ -117,8 +117,8 @@ def test_the_jar_variables_start_in_the_home_directory(home, monkeypatch):
     assert cache_dir() == home / "cache"
     commands = []
     monkeypatch.setenv("TOTALORDER_IVY_SETTINGS", "~/ivy.xml")
-    monkeypatch.setattr("totalorder.jars._run_watched", lambda command, _: commands.append(command) or (0, []))
-    monkeypatch.setattr("totalorder.jars.find_java", lambda: SimpleNamespace(executable="java"))
+    monkeypatch.setattr("totalorder.local.jars._run_watched", lambda command, _: commands.append(command) or (0, []))
+    monkeypatch.setattr("totalorder.local.jars.find_java", lambda: SimpleNamespace(executable="java"))
     run_ivy([], home, home=home / "ivy")
     assert str(home / "ivy.xml") in commands[0]
 

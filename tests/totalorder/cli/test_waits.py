@@ -204,7 +204,7 @@ def test_broker_prints_a_start_notice(
         def close(self) -> None:
             Broker.closed = True
 
-    monkeypatch.setattr("totalorder.broker.LocalBroker", Broker)
+    monkeypatch.setattr("totalorder.local.broker.LocalBroker", Broker)
     monkeypatch.setattr("signal.signal", lambda *_: None)
     out, errors = run("broker", "--port", "0", *flags)
     assert "b:1" in out

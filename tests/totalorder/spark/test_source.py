@@ -8,8 +8,8 @@ import pytest
 from pyspark import cloudpickle
 
 import totalorder.spark
-from totalorder import spark_versions
 from totalorder.errors import EnvironmentProblem, SettingsError
+from totalorder.local import spark_versions
 from totalorder.spark.source import OrderSource
 
 

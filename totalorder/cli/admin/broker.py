@@ -52,7 +52,7 @@ def run(
     ] = 1,
 ) -> None:
     """Starts the broker, prints its address, and waits for Ctrl-C, SIGTERM, SIGHUP or the broker's exit."""
-    from totalorder.broker import LocalBroker, is_port_free
+    from totalorder.local.broker import LocalBroker, is_port_free
     from totalorder.user_input import user_path
 
     data_dir = None if data_dir is None else user_path(data_dir)
@@ -76,7 +76,7 @@ def run(
 
 def _run_cluster(count: int, port: int | None, data_dir: Path | None, *, as_json: bool) -> NoReturn:
     """Runs a cluster until it loses its majority. The user may kill single nodes to try failover."""
-    from totalorder.local_cluster import LocalCluster
+    from totalorder.local.cluster import LocalCluster
 
     with closing(LocalCluster(count, port=port, data_dir=data_dir)) as cluster:
         with nullcontext() if as_json else notice_if_slow("starting Kafka…"):

@@ -15,7 +15,7 @@ from totalorder.cli.options import DEFAULT_DOMAIN, Domain, on_hangup
 from totalorder.errors import EnvironmentProblem, SettingsError
 
 if TYPE_CHECKING:
-    from totalorder.demo.domain import LocalDomain
+    from totalorder.local.domain import LocalDomain
 
 _HELP = """Run Kafka, topics and the sequencer locally until Ctrl-C.
 
@@ -52,7 +52,7 @@ def run(
     if relay_port != _RELAY_PORT and not relay:
         raise SettingsError("--relay-port needs --relay", remedy="Add --relay")
     require("spark")
-    from totalorder.demo.domain import LocalDomain
+    from totalorder.local.domain import LocalDomain
 
     local = LocalDomain(
         [name for names in topics for name in names.split(",")],
@@ -86,7 +86,7 @@ def _progress(step: str) -> None:
 
 
 def _require_free(flag: str, port: int) -> None:
-    from totalorder.broker import HOST, is_port_free
+    from totalorder.local.broker import HOST, is_port_free
 
     if port and not is_port_free(port):
         raise EnvironmentProblem(

@@ -97,8 +97,8 @@ def run(
     from totalorder.config import load_settings
 
     settings = load_settings(config, given, command="check")
+    from totalorder.jobs.topics.permissions import export_acls
     from totalorder.streaming.driver.diagnosis import diagnose
-    from totalorder.streaming.driver.permissions import export_acls
     from totalorder.streaming.recover import _store
 
     found = diagnose(settings, partial(_store, settings, check=True))

@@ -64,7 +64,7 @@ def run(
     settings = kafka_settings(kafka)
     require("fast")
 
-    from totalorder.streaming.spark.process_io import configure_logging, listen
+    from totalorder.jobs.spark.process_io import configure_logging, listen
     from totalorder.streaming.standby import StandbySampler
 
     configure_logging(log_format)

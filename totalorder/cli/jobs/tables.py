@@ -13,7 +13,7 @@ from totalorder.cli.extras import problem_of
 from totalorder.cli.options import notice_if_slow, spark_settings
 from totalorder.defects import defect_in
 from totalorder.errors import Error, SettingsError
-from totalorder.java import SHORT_RUN
+from totalorder.local.java import SHORT_RUN
 from totalorder.user_input import expand_home
 
 if TYPE_CHECKING:
@@ -83,11 +83,11 @@ def lazy_session(tables: str, spark: Mapping[str, str]) -> Iterator[tuple[str, C
     """
     import logging
 
+    from totalorder.jobs.spark import supplied
+    from totalorder.jobs.spark.process_io import configure_logging
     from totalorder.sinks import session
     from totalorder.sinks.audit.auditor import SQL_CONF, check_root
     from totalorder.sinks.audit.failures import spark_errors
-    from totalorder.streaming.spark import supplied
-    from totalorder.streaming.spark.process_io import configure_logging
 
     tables = expand_home(tables)
     check_root(tables)

@@ -78,7 +78,7 @@ def run(
 
     # The checkpoint lists the topics, so the pattern is only a placeholder.
     settings = load_settings(config, given | {"topics": (), "topic_pattern": ".*"}, command="upgrade")
-    from totalorder.streaming.spark.process_io import configure_logging
+    from totalorder.jobs.spark.process_io import configure_logging
     from totalorder.upgrade.procedure import upgrade
 
     configure_logging(settings.log_format)

@@ -4,13 +4,13 @@ import os
 from collections.abc import Iterable, Mapping
 from itertools import count
 
-from totalorder.broker import HOST, free_port
 from totalorder.demo.cdc.postgres import USER, Postgres
-from totalorder.demo.processes import Process, Processes
-from totalorder.jars import jar_paths
-from totalorder.java import SHORT_RUN, find_java
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
+from totalorder.local.broker import HOST, free_port
+from totalorder.local.jars import jar_paths
+from totalorder.local.java import SHORT_RUN, find_java
+from totalorder.local.processes import Process, Processes
 
 VERSIONS = ("3.4", "3.7")
 """The Debezium releases in the jar lock."""

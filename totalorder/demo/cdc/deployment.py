@@ -8,9 +8,9 @@ from typing import Any
 
 from totalorder.demo.cdc.connect import Connect
 from totalorder.demo.cdc.postgres import TIMEOUT_S, Postgres
-from totalorder.demo.processes import Process, Processes
 from totalorder.demo.run import SEQUENCER_READY
-from totalorder.java import SHORT_RUN
+from totalorder.local.java import SHORT_RUN
+from totalorder.local.processes import Process, Processes
 
 SOURCE = "source"
 """The name of the source database."""

@@ -12,9 +12,9 @@ from typing import Any, Self
 
 import psycopg
 
-from totalorder.broker import HOST, free_port
-from totalorder.demo.processes import Process, Processes
 from totalorder.errors import EnvironmentProblem, Error
+from totalorder.local.broker import HOST, free_port
+from totalorder.local.processes import Process, Processes
 
 USER = "postgres"
 TIMEOUT_S = 600.0

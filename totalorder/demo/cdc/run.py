@@ -6,9 +6,9 @@ from dataclasses import asdict, dataclass
 from rich.console import Console
 from rich.table import Table
 
-from totalorder.broker import LocalBroker
 from totalorder.demo.cdc.deployment import APPLIER_READY, SOURCE, deployed
 from totalorder.demo.cdc.postgres import find_programs
+from totalorder.local.broker import LocalBroker
 
 _TABLES = ("customers", "orders", "order_lines")
 _SCHEMA = """

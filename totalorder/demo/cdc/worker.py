@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from totalorder.demo.link import Link
+from totalorder.local.link import Link
 
 _POLL_S = 0.2
 

@@ -3,7 +3,7 @@
 import os
 import sys
 
-from totalorder.demo.link import Link
+from totalorder.local.link import Link
 
 if __name__ == "__main__":
     os.execv(sys.executable, [sys.executable, "-m", "totalorder.cli", sys.argv[1], *Link().spec["arguments"]])

@@ -11,17 +11,17 @@ from urllib.parse import urlencode
 from rich.console import Console
 from rich.text import Text
 
-from totalorder.broker import LocalBroker
 from totalorder.demo.flights import Event as Flight, load_events
-from totalorder.demo.processes import Process, Processes
 from totalorder.demo.relay.clients import INTERESTS, TOPICS, Client, Record
 from totalorder.demo.relay.verdict import Verdict, compare
 from totalorder.demo.run import SEQUENCER_READY
 from totalorder.demo.scenario import DOMAIN, KAFKA_TOPICS, kafka_topic_of
 from totalorder.demo.screen import Screen
-from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
+from totalorder.local.broker import LocalBroker
+from totalorder.local.java import SHORT_RUN
+from totalorder.local.processes import Process, Processes
 from totalorder.relay.client.status import fetch_status
 from totalorder.subscriber import Event, Position, Reader
 

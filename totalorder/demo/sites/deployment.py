@@ -8,13 +8,13 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from totalorder.broker import LocalBroker
-from totalorder.demo.processes import Process, Processes
 from totalorder.demo.run import SEQUENCER_READY
 from totalorder.demo.sites.proxy import FAR, NEAR, DelayingProxy
-from totalorder.java import SHORT_RUN
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
+from totalorder.local.broker import LocalBroker
+from totalorder.local.java import SHORT_RUN
+from totalorder.local.processes import Process, Processes
 from totalorder.sites.admin import FederationAdmin, create_membership_topic
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.threads import KafkaLinks

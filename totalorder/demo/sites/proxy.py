@@ -7,7 +7,7 @@ import threading
 from contextlib import suppress
 from typing import NamedTuple
 
-from totalorder.broker import HOST
+from totalorder.local.broker import HOST
 
 _LENGTH = struct.Struct(">i")
 

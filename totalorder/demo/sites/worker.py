@@ -10,10 +10,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from totalorder.demo.link import Link
 from totalorder.demo.sites.deployment import TIMEOUT_S, topic_of
 from totalorder.demo.worker import sample, sequence
 from totalorder.kafka.kafka_python import clients
+from totalorder.local.link import Link
 from totalorder.sites.federation import Federation, Site
 from totalorder.subscriber import Subscriber
 

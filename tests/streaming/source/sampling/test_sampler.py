@@ -15,10 +15,10 @@ from kafka import KafkaAdminClient, TopicPartition
 from kafka.admin import NewPartitions, OffsetSpec
 from waiting import wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.raw.client import MetadataClient, TopicGone
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.policy import OffsetSample
 from totalorder.streaming.source.sampling.sampler import OffsetSampler

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.config import Role, check_settings, client_settings, server_list
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.local.broker import LocalBroker
 
 PLAIN_JAAS = 'org.apache.kafka.common.security.plain.PlainLoginModule required username="us\\"er" password="p;w=1";'
 

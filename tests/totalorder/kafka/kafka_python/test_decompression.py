@@ -16,13 +16,13 @@ from kafka.consumer.fetcher import Fetcher
 from kafka.errors import UnsupportedCodecError
 from kafka.record import MemoryRecords, MemoryRecordsBuilder
 
-from totalorder.broker import LocalBroker
 from totalorder.config import make_settings
 from totalorder.errors import Error
 from totalorder.kafka.decoding import compression as decompression
 from totalorder.kafka.decoding.compression import MAX_UNPACKED_BYTES
 from totalorder.kafka.kafka_python import ranges
 from totalorder.kafka.kafka_python.decompression import bounded
+from totalorder.local.broker import LocalBroker
 
 NewTopic = Callable[..., str]
 AT = TopicPartition("orders", 3)

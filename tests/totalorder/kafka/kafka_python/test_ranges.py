@@ -6,8 +6,8 @@ import pytest
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.errors import KafkaTimeoutError, OffsetOutOfRangeError
 
-from totalorder.broker import LocalBroker
 from totalorder.kafka.kafka_python import clients as kafka_clients, ranges
+from totalorder.local.broker import LocalBroker
 
 pytestmark = pytest.mark.broker
 COUNT = 10

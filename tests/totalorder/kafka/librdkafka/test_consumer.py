@@ -11,12 +11,12 @@ from hypothesis import example, given, settings, strategies as st
 from kafka.errors import CorruptRecordError, OffsetOutOfRangeError, TopicAuthorizationFailedError
 from waiting import BOUND_S, wait_until
 
-from totalorder.broker import LocalBroker
 from totalorder.kafka.librdkafka import consumer as librdkafka_reader
 from totalorder.kafka.librdkafka.consumer import LibrdkafkaConsumer
 from totalorder.kafka.librdkafka.defaults import DECIDED
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record
+from totalorder.local.broker import LocalBroker
 
 A, B, NAMED = NamedPartition("a", 0), NamedPartition("b", 1), NamedPartition("named", 0)
 BY_ID = {"a": "id-a", "b": "id-b"}

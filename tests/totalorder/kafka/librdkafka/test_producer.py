@@ -10,10 +10,10 @@ from harness.frozen_broker import frozen
 from harness.secure_broker import PASSWORD, USER, SecureBroker
 from kafka import TopicPartition
 
-from totalorder.broker import LocalBroker
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.librdkafka.producer import Publisher
+from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder, CutsAssembler
 from totalorder.sequencer.wire.limits import MAX_ROW_BYTES
 from totalorder.sequencer.wire.stamps import Source

@@ -16,7 +16,7 @@ from totalorder.kafka.producing.encoding import CODECS, bodies_of
 from totalorder.kafka.producing.spans import Spans
 from totalorder.kafka.producing.writer import BatchWriter
 from totalorder.kafka.raw.connection import BrokerConnection
-from totalorder.local_cluster import LocalCluster
+from totalorder.local.cluster import LocalCluster
 
 pytestmark = pytest.mark.broker
 VALUES = [b"%0100d" % number for number in range(40)]

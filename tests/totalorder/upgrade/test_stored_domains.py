@@ -1,0 +1,306 @@
+"""The current code continues the domain that each release stored. `releases.scenario` describes these domains."""
+
+import contextlib
+import json
+import os
+import signal
+import sqlite3
+import subprocess
+import sys
+
+import pytest
+from deltalake import DeltaTable
+from harness.spark_shared import shared_session
+from kafka import TopicPartition
+from releases import scenario
+from releases.killed import run_until_killed
+from releases.scenario import STAMPED, TOPICS, UNSTAMPED, publish, row, subscriber, take
+from releases.stored import FIRST, NAMES, StoredDomain, last_commit, saved_state_values
+
+import totalorder as to
+from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
+from totalorder.kafka.kafka_python import clients
+from totalorder.sinks import local_reader
+from totalorder.sinks.audit.auditor import Auditor
+from totalorder.sinks.audit.evidence import Evidence
+from totalorder.sinks.audit.incremental import audit_incrementally
+from totalorder.sinks.local_reader import read_small
+from totalorder.sinks.runner import Lineage
+from totalorder.sinks.schema import TABLES, VERSION, VERSION_PROPERTY
+from totalorder.sinks.settings import LineageSettings
+from totalorder.sinks.tables import LineageTables
+from totalorder.streaming.recover import recover
+from totalorder.streaming.runner import Sequencer
+from totalorder.upgrade.checkpoint import Checkpoint
+from totalorder.upgrade.copying import Copy
+from totalorder.upgrade.logs import Logs
+from totalorder.upgrade.procedure import upgrade
+
+pytestmark = [pytest.mark.broker, pytest.mark.timeout(1800)]
+ALL = STAMPED + UNSTAMPED + 10
+LAST_TOPICS = {"witness": TOPICS, "billing": TOPICS, "idle": TOPICS[:1], "audit": TOPICS[2:], "ledger": TOPICS[:2]}
+OWN = [f"shop.{name}" for name in ("control", "stamps", "grants", "positions", "receipts", "cuts", "state")]
+
+
+@pytest.fixture
+def spark():
+    return shared_session()
+
+
+@contextlib.contextmanager
+def opened(name, root):
+    domain = StoredDomain(name, root)
+    with to.LocalBroker(data_dir=domain.broker) as broker:
+        domain.servers = broker.bootstrap_servers
+        yield domain
+
+
+def history(domain):
+    with to.Reader(TOPICS, domain="shop", bootstrap_servers=domain.servers, until="now") as reader:
+        return [row(event) for event in reader]
+
+
+def held(domain):
+    with Logs(domain.settings(domain.servers)) as logs:
+        return logs.ranges(*OWN)
+
+
+def resume(domain, id_, count):
+    """Return the next events of an id, and acknowledge them."""
+    path = domain.root / "ledger.db"
+    more = {"positions": to.SqlitePositions(path)} if id_ == "ledger" else {}
+    with subscriber(domain.servers, id_, LAST_TOPICS[id_], **more) as each:
+        events = take(each, count)
+        with contextlib.closing(sqlite3.connect(path)) as database, database:
+            each.ack(events[-1], **{"within": database} if more else {})
+        return events
+
+
+def check_delivery(domain, spark, ids=None, **settings):
+    """Run the job, and check that every id gets its pending events and then the new ones."""
+    old, pending = domain.story["order"], domain.story["pending"]
+    with Sequencer(domain.settings(domain.servers, **settings), spark=spark):
+        publish(domain.servers, range(STAMPED + UNSTAMPED, ALL))
+        new = [row(event) for event in resume(domain, "witness", ALL - STAMPED)]
+        assert sorted(key for *_, key in new) == [f"k{number}" for number in range(STAMPED, ALL)]
+        assert old[-1][0] < new[0][0] <= old[-1][0] + 3  # Only a request of tardy or witness can come in between.
+        for topic in TOPICS:
+            numbers = [n for _, name, n, *_ in old + new if name == topic]
+            assert numbers == list(range(1, len(numbers) + 1))
+        for id_ in ids or pending.keys() - {"witness"}:
+            expected = [each for each in old if each[0] in pending[id_]]
+            expected += [each for each in new if each[1] in LAST_TOPICS[id_]]
+            events = resume(domain, id_, len(expected))
+            assert [row(event) for event in events] == expected, id_
+            if id_ == "billing":
+                assert {event.tag for event in events[:10]} == {"redelivered"}
+                assert {event.tag for event in events[-len(new) :]} == {None}
+    return old + new
+
+
+def check_lineage(domain, spark, order):
+    """Check that the lineage job continues the old tables, and that the audits hold over old and new rows."""
+    assert len(read_small(str(domain.tables), "events")) == scenario.IN_TABLES
+    assert not any(read_small(str(domain.tables), "cuts")["slice_times"].to_pylist())
+    settings = LineageSettings(tables=str(domain.tables), domain="shop", bootstrap_servers=domain.servers, interval_s=0)
+    with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
+        lineage.wait()
+        lineage.check_caught_up()
+    assert (lineage.written.repeated, lineage.written.unusable) == (0, 0)
+    events = read_small(str(domain.tables), "events").sort_by("g").select(["g", "topic", "n", "partition", "offset"])
+    assert [list(each.values()) for each in events.to_pylist()] == [each[:-1] for each in order]
+    deliveries = read_small(str(domain.tables), "deliveries").to_pylist()
+    assert sorted(each["g"] for each in deliveries if each["subscriber"] == "witness") == [each[0] for each in order]
+    assert read_small(str(domain.tables), "cuts").sort_by("cut")["slice_times"][-1].as_py()
+    outcome = audit_incrementally(Evidence(str(domain.tables), spark.newSession))
+    assert {each.audit.name: each.rows for each in outcome.results if each.verdict != "holds"} == {}
+    assert (outcome.after_g, outcome.proven_g >= order[-1][0]) == (0, True)
+
+
+def schema_versions(domain):
+    return {DeltaTable(domain.tables / name).metadata().configuration.get(VERSION_PROPERTY) for name in TABLES}
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize("name", NAMES)
+def test_the_domain_of_each_release_continues(name, spark, tmp_path):
+    with opened(name, tmp_path) as domain:
+        if name == FIRST:
+            report = upgrade(domain.settings(domain.servers), tables=str(domain.tables), spark=spark, settle_s=0.1)
+            assert (report.converted, report.g, report.discarded_requests) == (True, domain.story["order"][-1][0], 1)
+            assert schema_versions(domain) == {str(VERSION)}
+        assert history(domain) == domain.story["order"]
+        order = check_delivery(domain, spark)
+        assert history(domain) == order
+        check_lineage(domain, spark, order)
+
+
+@pytest.mark.long
+@pytest.mark.spark
+def test_an_upgrade_that_is_killed_at_every_step_loses_nothing(spark, tmp_path):
+    points = tmp_path / "points"
+    points.touch()
+    with opened(FIRST, tmp_path / "domain") as domain:
+        domain.stop_at(last_commit() - 1, last_commit())  # The old job was killed too.
+        before, settings = held(domain), domain.settings(domain.servers)
+        while code := run_until_killed(domain.servers, str(domain.checkpoint), points):
+            assert code == -signal.SIGKILL
+            if not (domain.checkpoint / "before-upgrade" / "journal.json").exists():
+                now = held(domain)
+                assert all(now[at][0] == begin for at, (begin, _) in before.items()), "deleted before verification"
+            if not points.read_text().endswith("building the checkpoint 3\n"):
+                with pytest.raises(to.UpgradeNeeded, match="totalorder upgrade"):
+                    Sequencer(settings, spark=spark).start()
+        assert len(points.read_text().splitlines()) >= 25
+
+        class Killed(BaseException):
+            pass
+
+        def after_one_commit(step, done, total):
+            if step == "converting the lineage tables" and 0 < done < total:
+                raise Killed
+
+        for _ in range(len(TABLES) - 1):
+            with pytest.raises(Killed):
+                upgrade(settings, tables=str(domain.tables), spark=spark, progress=after_one_commit)
+        assert upgrade(settings, tables=str(domain.tables), spark=spark).tables == ("cuts",)
+        assert history(domain) == domain.story["order"]
+        check_lineage(domain, spark, check_delivery(domain, spark))
+
+
+@pytest.mark.long
+@pytest.mark.spark
+def test_a_checkpoint_at_a_uri_whose_early_stamps_have_expired_continues_and_recovers(spark, tmp_path):
+    with opened(FIRST, tmp_path) as domain:
+        with clients.admin(domain.servers) as admin:
+            admin.delete_records({TopicPartition("shop.stamps", at): 8 + at for at in range(4)})
+        location = {"checkpoint_dir": domain.checkpoint.as_uri()}
+        upgrade(domain.settings(domain.servers, **location), tables=domain.tables.as_uri(), spark=spark, settle_s=0.1)
+        remaining = history(domain)
+        assert 150 < len(remaining) < STAMPED
+        assert remaining == domain.story["order"][-len(remaining) :]
+        order = check_delivery(domain, spark, ["billing"], **location)
+        check_lineage(domain, spark, order)
+        report = recover(domain.settings(domain.servers, checkpoint_dir=str(tmp_path / "recovered")), check=True)
+        assert report.g >= order[-1][0]
+
+
+def run(domain, *words):
+    command = [sys.executable, "-m", "totalorder.cli", *map(str, words)]
+    environment = os.environ | {"TOTALORDER_BOOTSTRAP_SERVERS": domain.servers}
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.long
+@pytest.mark.spark
+def test_every_command_names_the_upgrade_and_works_after_it(tmp_path):
+    with opened(FIRST, tmp_path) as domain:
+        shop, tables = ("--domain", "shop"), ("--tables", domain.tables)
+        job = (*shop, "--topics", ",".join(TOPICS), "--shards", 2, "--keyframe-every", 16, "--checkpoint-dir")
+        for words in (
+            ("sequence", *job, domain.checkpoint),
+            ("recover", "--check", *job, tmp_path / "empty"),
+            ("subscribe", "orders", "--id", "idle", *shop),
+            ("read", "orders", *shop),
+            ("inspect", *shop),
+            ("inspect", "--grants", *shop),
+            ("lineage", *shop, *tables),
+            ("audit", *tables),
+            ("sql", *tables, "SELECT count(*) FROM events"),
+        ):
+            done = run(domain, *words)
+            assert done.returncode in (1, 2), words
+            assert "`totalorder upgrade --domain" in done.stderr, words
+            assert "Traceback" not in done.stderr
+        words, before = ("upgrade", *shop, "--checkpoint-dir", domain.checkpoint, *tables), held(domain)
+        done = run(domain, *words, "--check")
+        assert done.stdout.endswith("Nothing was changed.\n"), done.stderr
+        assert held(domain) == before
+        assert json.loads((domain.checkpoint / "domain.json").read_text())["version"] == 3
+        report = json.loads(run(domain, *words, "--json").stdout)
+        assert (report["converted"], report["tables"]) == (True, list(TABLES))
+        assert len(run(domain, "read", *TOPICS, *shop).stdout.splitlines()) == STAMPED
+        *_, last = map(json.loads, run(domain, "inspect", *shop, "--json", "--last", 1).stdout.splitlines())
+        ends = {(topic, partition): offset + 1 for _, topic, _, partition, offset, _ in domain.story["order"]}
+        assert last["frontier"] == [[*partition, end] for partition, end in sorted(ends.items())]
+        assert run(domain, "audit", *tables).returncode == 0
+        assert "has the current checkpoint and topic formats" in run(domain, *words[:-2]).stdout
+
+
+def test_an_upgrade_that_has_no_unread_request_to_read(tmp_path, monkeypatch):
+    """The stored domain has an unread request. Without one, other topics are in the consumer's cached metadata."""
+    monkeypatch.setattr(Checkpoint, "state_values", saved_state_values)
+    monkeypatch.setattr(Copy, "_unread_requests", lambda _: 0)
+    with opened(FIRST, tmp_path) as domain:
+        assert upgrade(domain.settings(domain.servers), settle_s=0.1).converted
+        assert history(domain) == domain.story["order"]
+
+
+@pytest.mark.long
+def test_it_refuses_to_run_beside_a_job_or_subscriber(tmp_path, monkeypatch):
+    monkeypatch.setattr(Checkpoint, "state_values", saved_state_values)
+    with opened(FIRST, tmp_path) as domain, clients.producer(domain.servers) as producer:
+        settings, before = domain.settings(domain.servers), held(domain)
+        for directory, job in ((domain.checkpoint, "sequencer"), (domain.tables, "lineage")):
+            with CheckpointLock(directory, 0), pytest.raises(to.StateError, match=f"still active: the {job} job"):
+                upgrade(settings, tables=str(domain.tables))
+        assert held(domain) == before
+        with pytest.raises(to.SettingsError, match="belongs to another domain"):
+            upgrade(settings.model_copy(update={"domain": "other"}))
+
+        def write_at(wanted):
+            def progress(step, *_):
+                if step == wanted:
+                    producer.send("shop.positions", key=b"other/1", value=None, partition=0).get(60)
+
+            return progress
+
+        for step in ("waiting for running jobs and subscribers", "waiting for late writes"):
+            with pytest.raises(to.StateError, match="Domain is still active"):
+                upgrade(settings, progress=write_at(step), settle_s=0.1)
+            assert {begin for begin, _ in held(domain).values()} == {0}
+        upgrade(settings, settle_s=0.1)
+        assert history(domain) == domain.story["order"]
+
+
+@pytest.mark.long
+@pytest.mark.spark
+def test_a_domain_that_has_stamped_nothing_starts_at_its_old_offsets(spark, tmp_path):
+    with opened(FIRST, tmp_path) as domain:
+        domain.stop_at(-1, -1)
+        record = json.loads((domain.checkpoint / "domain.json").read_text())
+        configs = {name: {"cleanup.policy": "compact"} for name in ("grants", "positions")}
+        counts = {"control": 1, "grants": 1, "stamps": 4, "positions": 4, "receipts": 4}
+        topics = {
+            f"unused.{name}": {"num_partitions": count, "configs": configs.get(name, {}) | {"retention.ms": "-1"}}
+            for name, count in counts.items()
+        }
+        with clients.admin(domain.servers) as admin:
+            admin.create_topics(topics)
+            admin.wait_for_topics(list(topics))
+            ids = {each["name"]: str(each["topic_id"]) for each in admin.describe_topics([*topics, *TOPICS])}
+        del ids["unused.receipts"]
+        domain.fixed["domain"] = "unused"
+        (domain.checkpoint / "domain.json").write_text(json.dumps(record | {"fixed": domain.fixed, "topic_ids": ids}))
+        settings = domain.settings(domain.servers)
+        assert upgrade(settings, settle_s=0.1).batch == 0
+        with (
+            Sequencer(settings, spark=spark),
+            to.Reader(TOPICS, domain="unused", bootstrap_servers=domain.servers) as reader,
+        ):
+            keys = {event.key for event in take(reader, STAMPED + UNSTAMPED)}
+        assert keys == {b"k%d" % number for number in range(STAMPED + UNSTAMPED)}
+
+
+@pytest.mark.long
+@pytest.mark.spark
+def test_a_current_domain_only_gets_the_schema_version(spark, tmp_path, monkeypatch):
+    domain = StoredDomain(NAMES[-1], tmp_path)
+    monkeypatch.setattr(local_reader, "SMALL_BYTES", -1)  # Queries through Spark must see the missing column too.
+    assert Auditor(spark.newSession(), str(domain.tables)).query("SELECT count(slice_times) FROM cuts")[1] == [(0,)]
+    report = upgrade(domain.settings(), tables=str(domain.tables), spark=spark)
+    assert (report.converted, report.tables) == (False, tuple(TABLES))
+    assert schema_versions(domain) == {str(VERSION)}
+    spark.sql(f"ALTER TABLE delta.`{domain.tables}/events` SET TBLPROPERTIES ('{VERSION_PROPERTY}' = '99')")
+    with pytest.raises(to.StateError, match="has schema version 99"):
+        LineageTables(spark, str(domain.tables), "shop").open()

@@ -1,0 +1,154 @@
+"""Reads, appends to, verifies and trims the domain's Kafka topics."""
+
+import hashlib
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from typing import Any
+
+from kafka import TopicPartition
+from kafka.admin import ConfigResource, ConfigResourceType
+
+from totalorder.config import Settings
+from totalorder.errors import PreflightFailed, StateError
+from totalorder.jobs.topics.topic_admin import TopicAdmin
+from totalorder.kafka.kafka_python import clients, ranges as reading, writer
+from totalorder.kafka.kafka_python.ranges import Ranges
+from totalorder.kafka.transport import Record
+from totalorder.upgrade.conversion import NewRecord
+
+_IN_FLIGHT, _IN_FLIGHT_BYTES = 1_000, 16_000_000
+"""A copy waits for the broker after this many records or bytes."""
+_STOP_ALL = "Stop the domain's job and all its subscribers, and run this command again"
+
+
+@dataclass
+class Checksum:
+    """The number and hash of a sequence of records."""
+
+    count: int = 0
+    _hash: Any = field(default_factory=hashlib.blake2b)
+
+    def add(self, record: NewRecord | Record) -> None:
+        """Adds the next record."""
+        self.count += 1
+        self._hash.update(repr((record.key, tuple(record.headers), len(record.value or b""))).encode())
+        self._hash.update(record.value or b"")
+
+    def matches(self, other: "Checksum") -> bool:
+        """Returns whether both cover the same records."""
+        return bool(self._hash.digest() == other._hash.digest())
+
+
+class Logs:
+    """The domain's topics. Call `close` afterwards. Every method can raise BrokerUnavailable."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings, self._names = settings, settings.own_topics
+        with ExitStack() as stack:
+            self.topics = stack.enter_context(closing(TopicAdmin(settings)))
+            self._consumer = stack.enter_context(reading.reader(settings))
+            self._producer = stack.enter_context(writer.writer(settings))
+            self._admin = stack.enter_context(
+                clients.admin(settings.bootstrap_servers, settings.kafka, connect_timeout_s=settings.broker_timeout_s)
+            )
+            self._open = stack.pop_all()
+
+    def __enter__(self) -> "Logs":
+        return self
+
+    def __exit__(self, *error: Any) -> None:
+        self._open.__exit__(*error)  # This converts Kafka's errors in the block.
+
+    def require(self, topic_ids: Mapping[str, str]) -> None:
+        """Raises PreflightFailed unless Kafka has these topics with these ids."""
+        present = self.topics.ids(topic_ids)
+        if changed := sorted(name for name, topic_id in topic_ids.items() if present.get(name) != topic_id):
+            raise PreflightFailed(
+                f"Topics do not match the checkpoint: {', '.join(changed)} on {self._settings.bootstrap_servers} "
+                "were deleted or recreated",
+                remedy="Check --bootstrap-servers and --checkpoint-dir",
+            )
+
+    def ranges(self, *topics: str) -> Ranges:
+        """Returns the offset range of each partition of those topics that exist."""
+        return {
+            TopicPartition(name, partition): (facts.earliest[partition], end)
+            for name, facts in self.topics.facts(topics).items()
+            for partition, end in sorted(facts.latest.items())
+        }
+
+    def read(self, ranges: Ranges) -> Iterator[Record]:
+        """Yields the committed records of the ranges. Starting another read ends this one."""
+        for each in reading.records(self._consumer, ranges, self._settings.broker_timeout_s):
+            yield Record(each.topic, each.partition, each.offset, each.key, each.value, each.headers, each.timestamp)
+
+    def append(self, at: TopicPartition, records: Iterable[NewRecord]) -> Checksum:
+        """Writes records to a partition, and returns once the broker has acknowledged all of them."""
+        checksum, held_bytes = Checksum(), 0
+        sent: list[Any] = []
+        for record in records:
+            checksum.add(record)
+            headers = list(record.headers)
+            sent.append(self._producer.send(at.topic, record.value, record.key, headers, partition=at.partition))
+            held_bytes += len(record.value)
+            if len(sent) >= _IN_FLIGHT or held_bytes >= _IN_FLIGHT_BYTES:
+                self._await(sent)
+                sent, held_bytes = [], 0
+        self._await(sent)
+        return checksum
+
+    def _await(self, sent: Sequence[Any]) -> None:
+        for each in sent:
+            each.get(self._settings.broker_timeout_s)
+
+    def verify(self, at: TopicPartition, start: int, written: Checksum, check: Callable[[Record], object]) -> None:
+        """Raises StateError unless the partition has exactly the written records from `start` on.
+
+        `check` is called with each record.
+        """
+        end, found = self._consumer.end_offsets([at])[at], Checksum()
+        if end == start + written.count:
+            for record in self.read({at: (start, end)}):
+                found.add(record)
+                check(record)
+        if end != start + written.count or not found.matches(written):
+            raise StateError(
+                f"Domain is still active: another client wrote to {at.topic}[{at.partition}] during the upgrade",
+                remedy=f"No old record was deleted. {_STOP_ALL}",
+            )
+
+    def require_quiet(self, before: Ranges, settle_s: float) -> None:
+        """Waits for `settle_s`, and raises StateError if one of the partitions has grown since `before`."""
+        time.sleep(settle_s)
+        ends = self._consumer.end_offsets(list(before))
+        if grown := sorted({at.topic for at, (_, end) in before.items() if ends[at] != end}):
+            raise StateError(f"Domain is still active: {', '.join(grown)} received new records", remedy=_STOP_ALL)
+
+    def set_compaction(self, *, enabled: bool, check: bool = False) -> None:
+        """Switches compaction of the grants and positions topics. With `check`, the broker only validates the request.
+
+        Compaction would replace old records with their unverified copies, and it forbids deleting records. The
+        retention settings have no effect on a compacted topic, so they stay unlimited afterwards.
+        """
+        configs = {"cleanup.policy": "compact" if enabled else "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+        names = (self._names.grants, self._names.positions)
+        resources = [ConfigResource(ConfigResourceType.TOPIC, name, dict(configs)) for name in names]
+        for name, result in self._admin.alter_configs(resources, validate_only=check)["topic"].items():
+            if result != "OK":
+                raise PreflightFailed(
+                    f"Cannot change the configuration of {name}: {result}",
+                    remedy="Run this command as a principal that has AlterConfigs on the domain's topics",
+                )
+        deadline = time.monotonic() + self._settings.broker_timeout_s
+        while not check and set(self.topics.policies(names).values()) != {configs["cleanup.policy"]}:
+            if time.monotonic() > deadline:
+                raise StateError("Topic configuration did not take effect", remedy="It is safe to try again")
+            time.sleep(0.05)
+
+    def trim(self, topic: str, starts: Sequence[int]) -> None:
+        """Deletes the records before the given offset in each partition of a topic."""
+        held = self.ranges(topic)
+        if before := {at: starts[at.partition] for at, (begin, _) in held.items() if begin < starts[at.partition]}:
+            self._admin.delete_records(before)
