@@ -262,7 +262,7 @@ def test_the_lock_lives_on_in_a_child_that_inherits_it(tmp_path: Path) -> None:
     """The child stands for Spark's JVM, which keeps the lock if Python is killed first."""
     script = """
 import sys, subprocess, pathlib
-from totalorder.streaming.checkpoint.directory import CheckpointLock
+from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
 lock = CheckpointLock(pathlib.Path(sys.argv[1]), 0)
 child = subprocess.Popen(["sleep", "600"], pass_fds=(lock.fd,), stdout=subprocess.DEVNULL)
 print(child.pid, flush=True)

@@ -1,6 +1,7 @@
 """Fetch sessions, size limits and transactions on a real broker, with both versions of Fetch."""
 
 import random
+import threading
 import time
 from contextlib import closing
 
@@ -36,6 +37,8 @@ def test_requests_name_only_active_partitions_and_a_lost_session_is_replaced(bro
     sizes, request = [], FetchSession.request
 
     def noted(session, *limits):
+        if threading.current_thread() is not threading.main_thread():  # It closes an earlier test's sessions.
+            return request(session, *limits)
         session._id ^= len(sizes) == 4
         sizes.append(len(encoded := request(session, *limits)))
         return encoded
