@@ -2,6 +2,7 @@
 
 import gc
 import signal
+import threading
 from collections.abc import Callable, Generator, Iterator
 
 import pytest
@@ -25,6 +26,7 @@ settings.load_profile("totalorder")
 
 _WALKS_EVERY = 7
 """The expensive invariants are checked at every seventh opportunity (sequencer/wire/invariants.py)."""
+_EARLIER_CLIENTS = pytest.StashKey[set[threading.Thread]]()
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -60,6 +62,20 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
     finally:
         for number, handler in former.items():
             signal.signal(number, handler)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Note the threads of the kafka-python clients that earlier tests have left open."""
+    item.stash[_EARLIER_CLIENTS] = {thread for thread in threading.enumerate() if thread.name.startswith("kafka-")}
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest) -> Iterator[pytest.LogCaptureFixture]:
+    """Leave out what those clients log. One whose broker has stopped keeps logging errors."""
+    earlier = request.node.stash[_EARLIER_CLIENTS]
+    with caplog.filtering(lambda _: threading.current_thread() not in earlier):
+        yield caplog
 
 
 @pytest.fixture(scope="session", autouse=True)
