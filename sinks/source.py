@@ -17,8 +17,8 @@ from totalorder.errors import RUN_UPGRADE, EventsLost, PreflightFailed, StateErr
 from totalorder.jobs.spark.kafka_timeouts import java_timeouts
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.kafka.block import RecordBlock
+from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.config import spark_options
-from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
 from totalorder.kafka.retry import OUTAGE_S
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import DomainTopics
@@ -232,7 +232,7 @@ def read_blocks(
     """
     of_job = settings.of_sequencer()
     ends = {Partition.of(source): end for source, (_, end) in ranges.items()}
-    with closing(KafkaPythonTransport(of_job.bootstrap_servers, of_job.kafka, connect_timeout_s=OUTAGE_S)) as transport:
+    with closing(BuiltinTransport(of_job.bootstrap_servers, of_job.kafka, connect_timeout_s=OUTAGE_S)) as transport:
         for at in ends:
             transport.read(at, ranges[at.source][0])
         while ends:

@@ -13,8 +13,8 @@ from threading import Event
 import structlog
 
 from totalorder.errors import BrokerUnavailable, Error, EventsLost, StateError
+from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
 from totalorder.kafka.librdkafka.shared_log import SharedLog, Stopped
-from totalorder.kafka.raw.client import MetadataClient, TopicGone
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.streaming.source.sampling.sampler import IDLE_LOOK_MS, SAMPLE_MS, OffsetSampler

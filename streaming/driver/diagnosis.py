@@ -20,10 +20,10 @@ from totalorder.jobs.topics.output_tail import read_written
 from totalorder.jobs.topics.topic_admin import TopicAdmin, creation_problems
 from totalorder.kafka.auth.history import LoginHistory
 from totalorder.kafka.config import spark_options
+from totalorder.kafka.connection.broker import MIN_KAFKA, Connector
+from totalorder.kafka.connection.protocol import LIST_OFFSETS, METADATA
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.last_error import LastError
-from totalorder.kafka.raw.connection import MIN_KAFKA, Connector
-from totalorder.kafka.raw.protocol import LIST_OFFSETS, METADATA
 from totalorder.streaming.checkpoint.directory import CheckpointFacts, read_checkpoint
 from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION
 from totalorder.streaming.driver import claims, preflight

@@ -14,7 +14,7 @@ import structlog
 
 from totalorder.config import Settings
 from totalorder.jobs.storage.files import FileStore
-from totalorder.kafka.raw.client import MetadataClient
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.source.sampling.policy import Mark

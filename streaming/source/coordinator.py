@@ -25,9 +25,9 @@ from totalorder.control_keys import read_signatures
 from totalorder.errors import BrokerUnavailable, LimitExceeded, StateError
 from totalorder.jobs.reading.chunk import Chunk, Ints
 from totalorder.jobs.reading.ranges import Range, ReadPlan
+from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
+from totalorder.kafka.connection.protocol import TopicMetadata
 from totalorder.kafka.librdkafka.producer import Publisher
-from totalorder.kafka.raw.client import MetadataClient, TopicGone
-from totalorder.kafka.raw.protocol import TopicMetadata
 from totalorder.sequencer.wire.control import Retire, Skip, encode_request
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
 from totalorder.sequencer.wire.names import DomainTopics

@@ -11,8 +11,8 @@ import numpy as np
 import structlog
 
 from totalorder.errors import EventsLost, StateError
+from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
 from totalorder.kafka.librdkafka.shared_log import SharedLog
-from totalorder.kafka.raw.client import MetadataClient, TopicGone
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import find_key
 from totalorder.sequencer.wire.slices.records import Ints, Layout

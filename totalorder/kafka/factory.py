@@ -13,9 +13,9 @@ CLIENTS: tuple[Client, ...] = ("kafka-python", "confluent")
 def transport_of(client: Client) -> Callable[..., Transport]:
     """Returns the client's transport class. Raises EnvironmentProblem if its package is missing or too old."""
     if client == "kafka-python":
-        from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
+        from totalorder.kafka.builtin.transport import BuiltinTransport
 
-        return KafkaPythonTransport
+        return BuiltinTransport
     try:
         from totalorder.kafka.librdkafka.transport import LibrdkafkaTransport
         from totalorder.kafka.librdkafka.version import require_supported
@@ -35,9 +35,9 @@ def live_transport_of(client: Client) -> Callable[..., Transport]:
     """Returns the client's transport class for live delivery. Raises like `transport_of`."""
     transport_of(client)
     if client == "kafka-python":
-        from totalorder.kafka.kafka_python.live_transport import KafkaPythonLiveTransport
+        from totalorder.kafka.builtin.live_transport import BuiltinLiveTransport
 
-        return KafkaPythonLiveTransport
+        return BuiltinLiveTransport
     from totalorder.kafka.librdkafka.live_transport import LibrdkafkaLiveTransport
 
     return LibrdkafkaLiveTransport

@@ -5,9 +5,9 @@ import time
 from dataclasses import dataclass
 
 from totalorder.errors import EventsLost, SequencerUnavailable, SettingsError
+from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.compacted import unread_yet
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
-from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
 from totalorder.kafka.scan import read_range
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.control import Answer, Grant, Retired, decode_answer
@@ -41,7 +41,7 @@ class Bounds:
     def __init__(self, options: SourceOptions) -> None:
         names = DomainTopics(domain=options.domain)
         self._options, self._stamps, self._grants = options, names.stamps, Partition(names.grants, 0)
-        self._transport = KafkaPythonTransport(
+        self._transport = BuiltinTransport(
             options.servers, options.kafka, prompt={names.stamps, names.grants}, outage_timeout_s=options.timeout_s
         )
         self._newest: tuple[object, int] = None, 0

@@ -17,8 +17,8 @@ import numpy.typing as npt
 from kafka.errors import RetriableError, for_code
 
 from totalorder.errors import StateError
-from totalorder.kafka.raw.client import refused
-from totalorder.kafka.raw.protocol import UNKNOWN_TOPIC, Address, Cluster, EpochEnd, Offsets
+from totalorder.kafka.connection.metadata import refused
+from totalorder.kafka.connection.protocol import UNKNOWN_TOPIC, Address, Cluster, EpochEnd, Offsets
 from totalorder.sequencer.wire.stamps import Source
 
 Ints = npt.NDArray[np.int64]

@@ -16,9 +16,9 @@ import numpy as np
 import structlog
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
-from totalorder.kafka.raw.client import MetadataClient, refresh_interval_s
-from totalorder.kafka.raw.connection import BrokerConnection, Connector, receive_all
-from totalorder.kafka.raw.protocol import (
+from totalorder.kafka.connection.broker import BrokerConnection, Connector, receive_all
+from totalorder.kafka.connection.metadata import MetadataClient, refresh_interval_s
+from totalorder.kafka.connection.protocol import (
     EPOCH_END,
     LIST_OFFSETS,
     Address,

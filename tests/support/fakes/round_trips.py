@@ -14,13 +14,13 @@ from totalorder.jobs.reading import pool, task
 from totalorder.jobs.reading.fallback import PythonRangeReader
 from totalorder.jobs.reading.native import NativeRangeReader
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
+from totalorder.kafka.builtin.live_transport import BuiltinLiveTransport
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.factory import transport_of
 from totalorder.kafka.kafka_python import clients
-from totalorder.kafka.kafka_python.live_transport import KafkaPythonLiveTransport
 from totalorder.kafka.librdkafka.live_transport import LibrdkafkaLiveTransport
 from totalorder.kafka.librdkafka.producer import Publisher
 from totalorder.kafka.librdkafka.shared_log import SharedLog
-from totalorder.kafka.raw.client import MetadataClient
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
@@ -196,7 +196,7 @@ WRITERS = {
 CLIENTS = WRITERS | {
     "kafka-python reads": partial(_subscriber_reads, transport_of("kafka-python")),
     "librdkafka reads": partial(_subscriber_reads, transport_of("confluent")),
-    "kafka-python live": partial(_subscriber_reads, KafkaPythonLiveTransport),
+    "kafka-python live": partial(_subscriber_reads, BuiltinLiveTransport),
     "librdkafka live": partial(_subscriber_reads, LibrdkafkaLiveTransport),
     "raw": _raw,
     "driver reads": _driver_reads,

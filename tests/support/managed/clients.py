@@ -8,9 +8,9 @@ from builders.event_topics import chunks, plan_of, rows_of, whole
 from totalorder.jobs.reading import pool
 from totalorder.jobs.reading.fallback import PythonRangeReader
 from totalorder.jobs.reading.native import NativeRangeReader
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.factory import transport_of
 from totalorder.kafka.librdkafka.producer import Publisher
-from totalorder.kafka.raw.client import MetadataClient
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 

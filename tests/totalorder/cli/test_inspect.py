@@ -47,7 +47,7 @@ def run(kafka: SimKafka, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
 
     def call(*words: str) -> tuple[int, str, str]:
         transport = SimTransport(kafka, random.Random(7), lambda _: None, most=2)
-        monkeypatch.setattr("totalorder.kafka.kafka_python.transport.KafkaPythonTransport", lambda *_: transport)
+        monkeypatch.setattr("totalorder.kafka.builtin.transport.BuiltinTransport", lambda *_: transport)
         monkeypatch.setenv("COLUMNS", "80")
         with pytest.raises(SystemExit) as done:
             main(["inspect", "--domain", DOMAIN, *words])

@@ -13,7 +13,7 @@ from typer.testing import CliRunner, Result
 
 from totalorder.cli.app import build_app
 from totalorder.errors import Error, SettingsError
-from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
+from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Answer, Rejection, Retire, Retired, Unsigned, encode_answer, parse_request
 from totalorder.sequencer.wire.signing import Signatures
@@ -84,9 +84,9 @@ def test_the_sequencer_response_is_reported(
     if refused:
         answer = Rejection(id="x", nonce="n", generation=0, reason="too many", **stem)
 
-    ask = KafkaPythonTransport.send
+    ask = BuiltinTransport.send
 
-    def send(transport: KafkaPythonTransport, *given: Any, **more: Any) -> int:
+    def send(transport: BuiltinTransport, *given: Any, **more: Any) -> int:
         """Sends the request and writes its response immediately."""
         offset = ask(transport, *given, **more)
         producer: Any = Producer({"bootstrap.servers": broker.bootstrap_servers})
@@ -94,7 +94,7 @@ def test_the_sequencer_response_is_reported(
         assert producer.flush(30) == 0
         return offset
 
-    monkeypatch.setattr(KafkaPythonTransport, "send", send)
+    monkeypatch.setattr(BuiltinTransport, "send", send)
     done = retire(topic, begun, broker, "--json")
     if refused:
         assert "The sequencer refused: too many" in str(done.exception)

@@ -10,9 +10,9 @@ from kafka.errors import KafkaError
 from waiting import wait_until
 
 from totalorder.errors import BrokerUnavailable
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.factory import CLIENTS, transport_of
 from totalorder.kafka.kafka_python import clients
-from totalorder.kafka.raw.client import MetadataClient
 from totalorder.kafka.transport import Partition
 
 ID, GRANTS = UUID(int=5), ("shop.grants", 0)

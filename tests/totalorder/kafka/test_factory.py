@@ -5,14 +5,14 @@ import sys
 import pytest
 
 from totalorder.errors import EnvironmentProblem, SettingsError
+from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.factory import transport_of
-from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
 from totalorder.kafka.librdkafka.transport import LibrdkafkaTransport
 from totalorder.subscriber import Subscriber
 
 
 def test_each_client_has_its_transport() -> None:
-    assert transport_of("kafka-python") is KafkaPythonTransport
+    assert transport_of("kafka-python") is BuiltinTransport
     assert transport_of("confluent") is LibrdkafkaTransport
 
 
@@ -27,4 +27,4 @@ def test_a_client_that_is_not_installed_is_named_with_its_extra(monkeypatch: pyt
     monkeypatch.setitem(sys.modules, "confluent_kafka", None)
     with pytest.raises(EnvironmentProblem, match=r"needs the package confluent-kafka.*'\.\[fast\]'"):
         Subscriber(["t"], id="s", domain="d", client="confluent")
-    assert transport_of("kafka-python") is KafkaPythonTransport
+    assert transport_of("kafka-python") is BuiltinTransport

@@ -12,8 +12,8 @@ from waiting import wait_until
 from totalorder import Reader, Subscriber
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka import factory
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.librdkafka.transactions import TransactionalWriter
-from totalorder.kafka.raw.client import MetadataClient
 from totalorder.kafka.transport import Partition
 
 AT = Partition(TOPIC, 0, str(ID))

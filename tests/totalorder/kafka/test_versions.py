@@ -11,8 +11,8 @@ from ordered_topics.shop import Shop
 
 from totalorder import Subscriber
 from totalorder.errors import EnvironmentProblem
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.producing.writer import BatchWriter
-from totalorder.kafka.raw.client import MetadataClient
 
 FIND_COORDINATOR, ADD_PARTITIONS, END_TRANSACTION = 10, 24, 26
 LOWEST = {PRODUCE: 3, FETCH: 11, LIST_OFFSETS: 2, METADATA: 10, EPOCH_END: None, FIND_COORDINATOR: 1}

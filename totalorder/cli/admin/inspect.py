@@ -85,11 +85,11 @@ def run(
 
     from rich.console import Console
 
-    from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
+    from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.sequencer.wire.names import DomainTopics
 
     names = DomainTopics(domain=domain)
-    transport = KafkaPythonTransport(bootstrap_servers, settings)
+    transport = BuiltinTransport(bootstrap_servers, settings)
     try:
         console = Console(soft_wrap=True, highlight=False)
         if grants:

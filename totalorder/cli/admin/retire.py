@@ -50,7 +50,7 @@ def run(
     settings = kafka_settings(kafka)
 
     from totalorder.control_keys import read_signatures
-    from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
+    from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.sequencer.wire.names import DomainTopics
     from totalorder.sequencer.wire.signing import RETIRE
 
@@ -60,7 +60,7 @@ def run(
     signatures = read_signatures(control_key_file, domain)
     signer = signatures.signer(RETIRE) if signatures else None
     topic_id = _id_of(topic, bootstrap_servers, settings)
-    transport = KafkaPythonTransport(bootstrap_servers, settings)
+    transport = BuiltinTransport(bootstrap_servers, settings)
     try:
         with notice_if_slow(f"Waiting for the sequencer of domain {domain} …"):
             answer = _request_retirement(transport, names, topic, topic_id, wait_s, signer)

@@ -57,12 +57,12 @@ def end(
     settings = kafka_settings(kafka)
 
     from totalorder.control_keys import read_signatures
-    from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
+    from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.sequencer.wire.control import Ended
     from totalorder.sequencer.wire.names import DomainTopics
 
     names, signatures = DomainTopics(domain=domain), read_signatures(control_key_file, domain)
-    with closing(KafkaPythonTransport(bootstrap_servers, settings)) as transport:
+    with closing(BuiltinTransport(bootstrap_servers, settings)) as transport:
         with notice_if_slow(f"Waiting for the sequencer of domain {domain} …"):
             ended, grants_end = _newest_change(transport, names, id)
             if not isinstance(ended, Ended) or ended.reason == "expired":

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from totalorder.jobs.reading.ranges import ReadPlan
-from totalorder.kafka.raw.client import MetadataClient
+from totalorder.kafka.connection.metadata import MetadataClient
 
 _Key = tuple[str, frozenset[tuple[str, str]]]
 _kept: dict[_Key, MetadataClient] = {}

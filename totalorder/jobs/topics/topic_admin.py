@@ -13,11 +13,11 @@ from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, PreflightFailed
 from totalorder.jobs.topics import own_topics, permissions
 from totalorder.jobs.topics.facts import TopicFacts, refuse
+from totalorder.kafka.connection.metadata import MetadataClient
+from totalorder.kafka.connection.protocol import Address
 from totalorder.kafka.errors import raise_for_code
 from totalorder.kafka.kafka_python import clients as kafka_clients, topic_creation
 from totalorder.kafka.kafka_python.topic_creation import BAD_CONFIG, BAD_REPLICAS, FORBIDDEN, Creation, NewTopic
-from totalorder.kafka.raw.client import MetadataClient
-from totalorder.kafka.raw.protocol import Address
 from totalorder.text import few
 from totalorder.wait_notice import when_long
 

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from contextlib import closing, suppress
 
 from totalorder.errors import Error
+from totalorder.kafka.connection.broker import BrokerConnection, receive_all
 from totalorder.kafka.fetching.link import Link
-from totalorder.kafka.raw.connection import BrokerConnection, receive_all
 
 LINGER_S = 1.0
 """How long to wait for the fetches in flight. A broker reads the next request only after it has responded."""

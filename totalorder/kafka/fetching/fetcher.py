@@ -21,6 +21,8 @@ from kafka.errors import (
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.base_transport import ANSWER_S, MANY_BYTES
+from totalorder.kafka.connection.broker import Connector, wait_ready
+from totalorder.kafka.connection.protocol import EPOCH_END, Address, EpochQuery, read_epochs
 from totalorder.kafka.decoding.batches import UNPACKED_BYTES, Part, batch_size, decode
 from totalorder.kafka.decoding.compiler import LOADER
 from totalorder.kafka.fetching.buffers import Buffers, Flow
@@ -30,8 +32,6 @@ from totalorder.kafka.fetching.link import Link
 from totalorder.kafka.fetching.routes import Route, expected_id, is_transient, needs_check, route_of
 from totalorder.kafka.fetching.session import BY_NAME, Entry, Reply
 from totalorder.kafka.kafka_python.connections import SILENT_S
-from totalorder.kafka.raw.connection import Connector, wait_ready
-from totalorder.kafka.raw.protocol import EPOCH_END, Address, EpochQuery, read_epochs
 from totalorder.kafka.topic_ids import NamedPartition
 
 _MIN_SHARE_BYTES = 20 << 10

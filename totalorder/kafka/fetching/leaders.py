@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.base_transport import ANSWER_S
+from totalorder.kafka.connection.metadata import MetadataClient
+from totalorder.kafka.connection.protocol import Cluster, merged
 from totalorder.kafka.fetching.background import Background
 from totalorder.kafka.fetching.limits import FetchLimits
-from totalorder.kafka.raw.client import MetadataClient
-from totalorder.kafka.raw.protocol import Cluster, merged
 
 REFRESH_S = 5.0
 """No fetch reveals that a leader is cut off from the controller, or that a paused topic was deleted."""

@@ -4,12 +4,12 @@ import math
 from concurrent.futures import Future
 
 from totalorder.errors import BrokerUnavailable, SettingsError
+from totalorder.kafka.connection.broker import BrokerConnection, Connector
+from totalorder.kafka.connection.protocol import EPOCH_END, FETCH, Address, Api, EpochQuery, epochs_request
 from totalorder.kafka.fetching.background import Background
 from totalorder.kafka.fetching.limits import FetchLimits
 from totalorder.kafka.fetching.session import BY_ID, BY_NAME, FetchSession
 from totalorder.kafka.fetching.staggering import SMALL_BYTES, Stagger
-from totalorder.kafka.raw.connection import BrokerConnection, Connector
-from totalorder.kafka.raw.protocol import EPOCH_END, FETCH, Address, Api, EpochQuery, epochs_request
 from totalorder.kafka.topic_ids import NamedPartition
 
 _FETCH = Api("Fetch", FETCH, BY_NAME, BY_ID)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 from uuid import UUID
 
-from totalorder.kafka.raw.protocol import FETCH, Cursor, FixedCursor, ResponseError, uvarint
+from totalorder.kafka.connection.protocol import FETCH, Cursor, FixedCursor, ResponseError, uvarint
 from totalorder.kafka.topic_ids import NamedPartition
 
 BY_NAME, BY_ID = 11, 13

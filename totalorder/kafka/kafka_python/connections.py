@@ -65,7 +65,7 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
     Before the first successful connection, a permanent error stops further attempts. Afterwards it does not, because a
     broker that is starting rejects logins that it accepts a moment later.
 
-    While a broker is silent, it asks another one for the list of brokers. See `totalorder.kafka.raw.membership`.
+    While a broker is silent, it asks another one for the list of brokers. See `totalorder.kafka.connection.membership`.
     """
 
     def __init__(self, net: Any, logins: LoginHistory, **settings: object) -> None:

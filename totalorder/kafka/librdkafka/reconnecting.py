@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaException, Producer
 
-from totalorder.kafka.raw.client import watch_brokers
-from totalorder.kafka.raw.membership import membership_of
+from totalorder.kafka.connection.membership import membership_of
+from totalorder.kafka.connection.metadata import watch_brokers
 
 _GRACE_S = 1.5
 """How long a producer has to complete its writes by itself after a broker has left, as it does after a crash."""

@@ -11,10 +11,10 @@ from kafka.errors import KafkaConnectionError
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.base_transport import ABSENT_CODES, ANSWER_S, TopicDescription
+from totalorder.kafka.connection.membership import membership_of
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.errors import raise_for_code
 from totalorder.kafka.kafka_python.connections import SILENT_S
-from totalorder.kafka.raw.client import MetadataClient
-from totalorder.kafka.raw.membership import membership_of
 
 Descriptions = dict[str, TopicDescription]
 """The topics that exist, by name."""

@@ -94,7 +94,7 @@ class _IdRequest(NamedTuple):
 
 
 class LibrdkafkaTransport(KafkaTransport):
-    """Implements Transport with librdkafka. Takes the same arguments as KafkaPythonTransport.
+    """Implements Transport with librdkafka. Takes the same arguments as BuiltinTransport.
 
     Records of `prompt` topics are returned as soon as they arrive, and others within about 50 ms.
     """

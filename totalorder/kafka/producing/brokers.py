@@ -9,11 +9,11 @@ from kafka.errors import UnknownTopicOrPartitionError, for_code
 from kafka.protocol import metadata, producer
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
+from totalorder.kafka.connection.broker import WAIT_S, BrokerConnection, Connector, receive_all
+from totalorder.kafka.connection.metadata import MetadataClient
+from totalorder.kafka.connection.protocol import Address, Api, Cluster
 from totalorder.kafka.fetching.routes import is_transient
 from totalorder.kafka.kafka_python.connections import SILENT_S
-from totalorder.kafka.raw.client import MetadataClient
-from totalorder.kafka.raw.connection import WAIT_S, BrokerConnection, Connector, receive_all
-from totalorder.kafka.raw.protocol import Address, Api, Cluster
 from totalorder.kafka.topic_ids import NamedPartition
 
 T = TypeVar("T")

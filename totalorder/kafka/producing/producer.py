@@ -10,6 +10,8 @@ import numpy as np
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.block import Ints
+from totalorder.kafka.connection.broker import BrokerConnection
+from totalorder.kafka.connection.protocol import Api
 from totalorder.kafka.producing.brokers import (
     ADD_PARTITIONS,
     END_TRANSACTION,
@@ -22,8 +24,6 @@ from totalorder.kafka.producing.brokers import (
 from totalorder.kafka.producing.encoding import Author, frame
 from totalorder.kafka.producing.queue import PartitionQueue
 from totalorder.kafka.producing.spans import Spans, concatenated
-from totalorder.kafka.raw.connection import BrokerConnection
-from totalorder.kafka.raw.protocol import Api
 from totalorder.kafka.topic_ids import NamedPartition
 
 _ALL_REPLICAS = -1

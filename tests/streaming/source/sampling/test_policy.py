@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from totalorder.errors import Error, StateError
-from totalorder.kafka.raw.protocol import Address, Cluster, EpochEnd, Offsets, TopicMetadata
+from totalorder.kafka.connection.protocol import Address, Cluster, EpochEnd, Offsets, TopicMetadata
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.interval import (
     BUSY_SHARE,

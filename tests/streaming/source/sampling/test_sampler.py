@@ -16,8 +16,8 @@ from kafka.admin import NewPartitions, OffsetSpec
 from waiting import wait_until
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError
+from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.kafka.raw.client import MetadataClient, TopicGone
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.policy import OffsetSample

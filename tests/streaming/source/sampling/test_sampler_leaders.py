@@ -16,7 +16,7 @@ from waiting import wait_until
 
 from totalorder.errors import EnvironmentProblem, Error, StateError
 from totalorder.jobs.reading.topic_ids import present_ids
-from totalorder.kafka.raw.client import MetadataClient
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.policy import MOMENT_S, OffsetSample
 from totalorder.streaming.source.sampling.sampler import OffsetSampler

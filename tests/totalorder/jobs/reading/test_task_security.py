@@ -13,9 +13,9 @@ from totalorder.jobs.reading import pool
 from totalorder.jobs.reading.fallback import PythonRangeReader
 from totalorder.jobs.reading.native import NativeRangeReader
 from totalorder.jobs.reading.records import RangeReader
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.librdkafka.producer import Publisher
-from totalorder.kafka.raw.client import MetadataClient
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 
 pytestmark = pytest.mark.broker

@@ -10,12 +10,12 @@ from fakes.round_trips import BOUND_S, ID, SOURCE, TOPIC, cluster
 from waiting import wait_until
 
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, EventsLost, SettingsError
+from totalorder.kafka.builtin.transport import BuiltinTransport
+from totalorder.kafka.connection.protocol import ResponseError
 from totalorder.kafka.factory import CLIENTS, transport_of
 from totalorder.kafka.fetching import fetcher
 from totalorder.kafka.fetching.session import BY_ID, BY_NAME
-from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
 from totalorder.kafka.live import truncated_by
-from totalorder.kafka.raw.protocol import ResponseError
 from totalorder.kafka.throttling import Throttling
 from totalorder.kafka.transport import Partition
 
@@ -41,7 +41,7 @@ def reading(brokers):
     with ExitStack() as stack:
 
         def make(kafka=None, at=AT, **limits):
-            transport = stack.enter_context(closing(KafkaPythonTransport(brokers.bootstrap_servers, kafka, **limits)))
+            transport = stack.enter_context(closing(BuiltinTransport(brokers.bootstrap_servers, kafka, **limits)))
             transport.read(at, brokers.add(SOURCE, b"first"))
             assert values(transport) == [b"first"]
             return transport
@@ -173,7 +173,7 @@ def test_the_users_settings_reach_the_broker(brokers, reading):
 
 @both_versions
 def test_a_throttled_client_waits(brokers, reading, monkeypatch):
-    monkeypatch.setattr("totalorder.kafka.raw.connection.THROTTLING", throttling := Throttling())
+    monkeypatch.setattr("totalorder.kafka.connection.broker.THROTTLING", throttling := Throttling())
     brokers.throttle_ms = 200_000
     assert reading().poll(0.3) == []
     assert len(brokers.fetches) == 1
@@ -284,7 +284,7 @@ def test_partitions_share_a_response_unless_the_broker_serves_one_at_a_time(brok
         brokers.add(SOURCE, bytes(30_000))
     for source in brokers.leaders:
         brokers._batches[source], brokers.ends[source] = brokers._batches[SOURCE], 40
-    with closing(KafkaPythonTransport(brokers.bootstrap_servers)) as transport:
+    with closing(BuiltinTransport(brokers.bootstrap_servers)) as transport:
         for number in range(100):
             transport.read(AT._replace(number=number), 0)
         while len(responses) < 6:

@@ -9,11 +9,11 @@ import pytest
 from confluent_kafka import Producer
 from waiting import wait_until
 
+from totalorder.kafka.builtin.transport import BuiltinTransport
+from totalorder.kafka.connection.broker import Connector, receive_all
+from totalorder.kafka.connection.protocol import Address
 from totalorder.kafka.decoding.compiler import LOADER, compile_kernel
 from totalorder.kafka.fetching.session import BY_ID, BY_NAME, FetchSession
-from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
-from totalorder.kafka.raw.connection import Connector, receive_all
-from totalorder.kafka.raw.protocol import Address
 from totalorder.kafka.transport import Partition
 
 pytestmark = pytest.mark.broker
@@ -44,7 +44,7 @@ def test_requests_name_only_active_partitions_and_a_lost_session_is_replaced(bro
         return encoded
 
     monkeypatch.setattr(FetchSession, "request", noted)
-    with closing(KafkaPythonTransport(broker.bootstrap_servers)) as transport:
+    with closing(BuiltinTransport(broker.bootstrap_servers)) as transport:
         topic = new_topic("wide", partitions=20)
         transport.end_offsets(partitions := assign(transport, [topic], 20))
         for at in partitions[:8]:
@@ -61,7 +61,7 @@ def test_every_partition_of_a_backlog_gets_its_turn(broker, new_topic, sessions)
         producer.produce(topic, bytes(30_000), partition=number % 8)
     producer.flush(60)
     kafka, served = {"fetch.max.bytes": "80000", "enable.incremental.fetch.sessions": sessions}, []
-    with closing(KafkaPythonTransport(broker.bootstrap_servers, kafka)) as transport:
+    with closing(BuiltinTransport(broker.bootstrap_servers, kafka)) as transport:
         assign(transport, [topic], 8)
         while len(served) < 80:
             records = transport.poll(30)
@@ -84,7 +84,7 @@ def test_committed_records_arrive_once_whatever_is_paused_or_moved(broker, new_t
             assert producer.flush(60) == 0
             (producer.commit_transaction if commits else producer.abort_transaction)(60)
     kafka = {"max.partition.fetch.bytes": "1500", "fetch.min.bytes": "1"}
-    with closing(KafkaPythonTransport(broker.bootstrap_servers, kafka, max_poll_records=5)) as transport:
+    with closing(BuiltinTransport(broker.bootstrap_servers, kafka, max_poll_records=5)) as transport:
         partitions, paused = assign(transport, topics, 2), set()
         logs = {
             at: [(m.offset(), m.value()) for m in committed if (m.topic(), m.partition()) == at[:2]]
@@ -121,7 +121,7 @@ def test_closing_removes_the_sessions_from_the_brokers_cache(broker, new_topic):
     topics = [new_topic("prompt"), new_topic("events")]
     with (
         closing(Connector(broker.bootstrap_servers, {}).open(Address("127.0.0.1", broker.port), 30)) as wire,
-        closing(KafkaPythonTransport(broker.bootstrap_servers, prompt=topics[:1])) as transport,
+        closing(BuiltinTransport(broker.bootstrap_servers, prompt=topics[:1])) as transport,
     ):
         for at in (Partition(topic, 0) for topic in topics):
             transport.read(at, transport.send(at, None, b"value"))

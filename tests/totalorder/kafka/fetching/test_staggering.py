@@ -9,9 +9,9 @@ from confluent_kafka import Producer
 from waiting import wait_until
 
 from totalorder.demo.sites.proxy import Delay, DelayingProxy
+from totalorder.kafka.builtin.live_transport import BuiltinLiveTransport
 from totalorder.kafka.fetching.fetcher import Fetcher
 from totalorder.kafka.fetching.staggering import SMALL_BYTES, Stagger
-from totalorder.kafka.kafka_python.live_transport import KafkaPythonLiveTransport
 from totalorder.kafka.transport import Partition
 
 
@@ -46,7 +46,7 @@ def test_overlapping_fetches_return_each_committed_record_once(broker, new_topic
     committed, found = ([], []), ([], [])
     with (
         closing(DelayingProxy(broker.port, Delay(100, 10))) as proxy,
-        closing(KafkaPythonLiveTransport(proxy.bootstrap_servers)) as transport,
+        closing(BuiltinLiveTransport(proxy.bootstrap_servers)) as transport,
     ):
         for number in (0, 1):
             transport.read(Partition(topic, number, transport.topic_id(topic)), 0)

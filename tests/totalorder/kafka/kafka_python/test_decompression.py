@@ -121,7 +121,7 @@ def test_damaged_batch_raises_instead_of_being_skipped(read: Callable[[bytes], l
 _READING = """
 import resource, sys
 from totalorder.errors import EventsLost
-from totalorder.kafka.kafka_python import transport as kafka_python
+from totalorder.kafka.builtin import transport as kafka_python
 from totalorder.kafka.librdkafka import transport as librdkafka
 from totalorder.kafka.transport import Partition
 
@@ -159,7 +159,7 @@ def test_some_kilobytes_that_a_broker_takes_do_not_become_a_gigabyte_in_a_subscr
 ) -> None:
     topic = new_topic("packed")
     assert packed_batches.publish(broker.bootstrap_servers, topic, gigabyte) == 0
-    grown_mb, words = stopped("kafka_python.KafkaPythonTransport", broker, topic)
+    grown_mb, words = stopped("kafka_python.BuiltinTransport", broker, topic)
     assert f"{topic}[0]@0 has more than {MAX_UNPACKED_BYTES:,} bytes when decompressed" in words
     assert grown_mb < 400
 

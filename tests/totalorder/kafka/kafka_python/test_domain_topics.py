@@ -8,10 +8,10 @@ from kafka.admin import ACL, ACLOperation, ACLPermissionType, ResourcePattern, R
 from waiting import wait_until
 
 import totalorder as to
+from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.factory import CLIENTS
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList, TopicList
-from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
 from totalorder.sequencer.wire.stamps import Source
@@ -21,7 +21,7 @@ BOUND_S = 120
 
 
 def test_without_a_slice_log_the_newest_key_cut_lists_the_topics(broker, kafka_admin, unique_name) -> None:
-    domain, transport = unique_name("listed"), KafkaPythonTransport(broker.bootstrap_servers)
+    domain, transport = unique_name("listed"), BuiltinTransport(broker.bootstrap_servers)
     listed = DomainTopicList(domain, broker.bootstrap_servers, {}, BOUND_S)
     assert listed.look_up(transport) is None
     kafka_admin.create_topics({f"{domain}.cuts": {"num_partitions": 1}})

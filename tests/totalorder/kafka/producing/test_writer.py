@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
+from totalorder.kafka.connection.broker import BrokerConnection
 from totalorder.kafka.kafka_python.topic_creation import NewTopic
 from totalorder.kafka.librdkafka.transactions import TransactionLost
 from totalorder.kafka.producing.brokers import Brokers
 from totalorder.kafka.producing.encoding import CODECS, bodies_of
 from totalorder.kafka.producing.spans import Spans
 from totalorder.kafka.producing.writer import BatchWriter
-from totalorder.kafka.raw.connection import BrokerConnection
 from totalorder.local.cluster import LocalCluster
 
 pytestmark = pytest.mark.broker

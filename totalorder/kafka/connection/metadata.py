@@ -14,10 +14,9 @@ from kafka.errors import BrokerResponseError, RetriableError, for_code
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.config import plain_names
-from totalorder.kafka.kafka_python.connections import SILENT_S
-from totalorder.kafka.raw.connection import WAIT_S, BrokerConnection, Connector, receive_all
-from totalorder.kafka.raw.membership import membership_of
-from totalorder.kafka.raw.protocol import (
+from totalorder.kafka.connection.broker import WAIT_S, BrokerConnection, Connector, receive_all
+from totalorder.kafka.connection.membership import membership_of
+from totalorder.kafka.connection.protocol import (
     CLIENT_ID,
     EARLIEST,
     LATEST,
@@ -34,6 +33,7 @@ from totalorder.kafka.raw.protocol import (
     metadata_request,
     read_metadata,
 )
+from totalorder.kafka.kafka_python.connections import SILENT_S
 
 Ints = npt.NDArray[np.int64]
 T = TypeVar("T")

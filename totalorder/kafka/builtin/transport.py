@@ -31,6 +31,7 @@ from totalorder.kafka.base_transport import (
 )
 from totalorder.kafka.block import Fetched
 from totalorder.kafka.config import server_list
+from totalorder.kafka.connection.broker import Connector
 from totalorder.kafka.errors import raise_for_code
 from totalorder.kafka.fetching.buffers import Buffers
 from totalorder.kafka.fetching.closing import close_sessions
@@ -39,7 +40,6 @@ from totalorder.kafka.fetching.leaders import Leaders
 from totalorder.kafka.fetching.limits import FetchLimits
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.connections import failure_of
-from totalorder.kafka.raw.connection import Connector
 from totalorder.kafka.topic_ids import CERTAIN_S, RECHECK_S
 from totalorder.kafka.transport import Partition, Record
 
@@ -51,7 +51,7 @@ _LAST_S = 0.5
 """How long `close` waits for pending writes. Their callers have already timed out or were interrupted."""
 
 
-class KafkaPythonTransport(KafkaTransport):
+class BuiltinTransport(KafkaTransport):
     """Implements Transport with kafka-python.
 
     Raises BrokerUnavailable after `connect_timeout_s` at start-up, or after an outage of `outage_timeout_s`. During an

@@ -10,7 +10,7 @@ from hypothesis import given, strategies as st
 from kafka.protocol.consumer import ListOffsetsRequest, ListOffsetsResponse
 from kafka.protocol.metadata import MetadataRequest, MetadataResponse
 
-from totalorder.kafka.raw.protocol import (
+from totalorder.kafka.connection.protocol import (
     EARLIEST,
     LATEST,
     LIST_OFFSETS,

@@ -4,12 +4,12 @@ import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.config import plain_names
-from totalorder.kafka.kafka_python.transport import KafkaPythonTransport
 from totalorder.kafka.live import AT_ONCE, BACKOFF, PAUSE_MS, TRUST_S, IdChecks
 
 
-class KafkaPythonLiveTransport(KafkaPythonTransport):
+class BuiltinLiveTransport(BuiltinTransport):
     """Reads all partitions of a broker with one fetch, which waits for any of them. It is not used for writing."""
 
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str] | None = None, **limits: Any) -> None:

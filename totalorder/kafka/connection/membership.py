@@ -13,8 +13,8 @@ from functools import cache
 from threading import Lock, Thread
 
 from totalorder.kafka.config import server_list
+from totalorder.kafka.connection.protocol import Address
 from totalorder.kafka.kafka_python.connections import SILENT_S
-from totalorder.kafka.raw.protocol import Address
 
 _CHECK_S = 0.5
 _UNWATCHED_S = 2.0

@@ -9,8 +9,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from totalorder.kafka.raw.connection import BrokerConnection, receive_all, wait_ready
-from totalorder.kafka.raw.protocol import Address
+from totalorder.kafka.connection.broker import BrokerConnection, receive_all, wait_ready
+from totalorder.kafka.connection.protocol import Address
 
 RESPONSE = b"\0\0\0\4body"
 
