@@ -75,10 +75,12 @@ def _batch_bounds(partitions: Ints, sizes: Ints, max_bytes: int) -> Ints:
     return np.array(bounds)
 
 
-def encode_batch(framed: Framed, author: Author, sequence: int, compression: str) -> bytes:
-    """Returns a transactional batch. It is compressed only if that makes it smaller."""
+def encode_batch(
+    framed: Framed, author: Author, sequence: int, compression: str, *, is_transactional: bool = True
+) -> bytes:
+    """Returns a batch. It is compressed only if that makes it smaller."""
     _, data, count, first_ms, latest_ms = framed
-    attributes, packed = _TRANSACTIONAL, CODECS[compression](data)
+    attributes, packed = _TRANSACTIONAL if is_transactional else 0, CODECS[compression](data)
     if len(packed) < len(data):
         attributes, data = attributes | list(CODECS).index(compression), packed
     checked = _CHECKED.pack(attributes, count - 1, first_ms, latest_ms, *author, sequence, count) + data
