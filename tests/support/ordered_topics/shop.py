@@ -34,13 +34,27 @@ class ShopSequencer(ThreadSequencer):
     last_topic = None
     """A topic whose events go last in each batch, as if the slice log had been replaced."""
 
-    def _sequence(self, state, consumer, producer):
+    _listed = None
+
+    def _sample(self, producer):
+        # As in the job, a cut needs a batch. Otherwise a pattern would request the new topic while the response is
+        # held back, and live delivery pauses during a request.
+        if self._listed is not self._layout and self.stamping.is_set():
+            self._listed = self._layout
+            self._write_key_cut(producer)
+        super()._sample(producer)
+
+    def _stamp(self, state, rows, producer):
+        if self._listed is not self._layout:  # stamping has resumed since the sample
+            self._sample(producer)
+        return super()._stamp(state, rows, producer)
+
+    def _write_key_cut(self, producer):
         sources, none = tuple(self._layout.sources), np.zeros(0, np.int64)
         columns = {"begins": np.zeros(len(sources), np.int64), "slice_start": np.zeros(2, np.int64)}
-        cut = Cut(domain=self.domain, incarnation=0, cut=1, sources=sources, place=none, count=none, **columns)
+        cut = Cut(domain=self.domain, incarnation=0, cut=1, sources=sources, source_index=none, count=none, **columns)
         record = encode_cut(cut, is_key=True)
         producer.send(self.names.cuts, record.value, headers=list(record.headers)).get(BOUND_S)
-        return super()._sequence(state, consumer, producer)
 
     def _row(self, record):
         row = super()._row(record)
