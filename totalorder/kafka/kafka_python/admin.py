@@ -1,0 +1,49 @@
+"""Requests about topic configs and offsets, in plain types.
+
+The functions take an admin client and raise kafka-python's errors, so call them within `clients.kafka_errors`.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import TypeAlias, TypeVar
+
+from kafka import KafkaAdminClient, TopicPartition
+from kafka.admin import ConfigResource, ConfigResourceType
+
+Admin: TypeAlias = KafkaAdminClient
+EARLIEST, LATEST = -2, -1
+"""Kafka's special timestamps for the start and the end of a log."""
+P = TypeVar("P", bound=tuple[str, int])
+
+
+def topic_configs(admin: Admin, topics: Collection[str], keys: list[str] | None = None) -> dict[str, dict[str, str]]:
+    """Returns each topic's configs, limited to `keys` if given.
+
+    They are empty if the topic does not exist or ACLs hide them, because kafka-python reports neither.
+    """
+    resources = [ConfigResource(ConfigResourceType.TOPIC, name, keys) for name in topics]
+    found = admin.describe_configs(resources, config_filter="all")["topic"] if topics else {}
+    return {name: {key: entry["value"] for key, entry in found.get(name, {}).items()} for name in topics}
+
+
+def set_topic_configs(
+    admin: Admin, topics: Iterable[str], configs: Mapping[str, str], *, check: bool = False
+) -> dict[str, str]:
+    """Changes configs, and returns the reason for each topic that is refused. With `check`, nothing changes."""
+    resources = [ConfigResource(ConfigResourceType.TOPIC, name, dict(configs)) for name in topics]
+    results = admin.alter_configs(resources, validate_only=check)["topic"]
+    return {name: str(result) for name, result in results.items() if result != "OK"}
+
+
+def offsets(admin: Admin, partitions: Collection[P], time_ms: int, *, committed: bool = False) -> dict[P, int]:
+    """Returns each partition's first offset with at least this timestamp, or -1 if it has none.
+
+    With `committed`, LATEST is the last stable offset, which an open transaction holds back.
+    """
+    asked = {TopicPartition(*at): time_ms for at in partitions}
+    found = admin.list_partition_offsets(asked, "read_committed" if committed else "read_uncommitted") if asked else {}
+    return {at: found[at].offset for at in partitions}
+
+
+def trim(admin: Admin, before: Mapping[P, int]) -> None:
+    """Deletes the records before an offset from each partition."""
+    admin.delete_records({TopicPartition(*at): offset for at, offset in before.items()})
