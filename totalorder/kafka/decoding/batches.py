@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from kafka.errors import CorruptRecordError, UnsupportedCodecError
 
-from totalorder.kafka.block import WIDTH, RecordBlock
+from totalorder.kafka.block import END_AT, HEADERS_AT, WIDTH, Ints, RecordBlock
 from totalorder.kafka.decoding import kernel, legacy
 from totalorder.kafka.decoding.compiler import Compiled, Loader
 from totalorder.kafka.decoding.compression import decompress
@@ -55,9 +55,16 @@ class Decoded(NamedTuple):
 
 
 def decode(
-    data: bytes, parts: Sequence[Part], compiled: Compiled | None, loader: Loader | None = None
+    data: bytes,
+    parts: Sequence[Part],
+    compiled: Compiled | None,
+    loader: Loader | None = None,
+    checks_names: bool = True,
 ) -> list[Decoded]:
-    """Decodes each part up to its first fault. Without `compiled`, the kernel runs as Python until it is loaded."""
+    """Decodes each part up to its first fault. Without `compiled`, the kernel runs as Python until it is loaded.
+
+    With `checks_names`, a header name that is not UTF-8 is a fault.
+    """
     if not all(0 <= part.begin <= part.end <= len(data) for part in parts):
         raise ValueError("a part lies outside the response")
     most = sum((part.end - part.begin) // kernel.MIN_BATCH_BYTES + 1 for part in parts)
@@ -68,7 +75,7 @@ def decode(
     else:
         count, records, kinds = kernel.scan(data, parts, batches)
         if loader is not None and (loaded := loader.count(records)):
-            return decode(data, parts, loaded)
+            return decode(data, parts, loaded, checks_names=checks_names)
     batches, faults = batches[:count], dict[int, str]()
     for number, part in enumerate(parts):
         if part.aborted:
@@ -83,15 +90,25 @@ def decode(
     results = np.empty((len(parts), kernel.RESULT_WIDTH), np.int64)
     view = memoryview(body).toreadonly()
     if compiled:
-        compiled.index_records(np.frombuffer(view, np.uint8), spans, batches, rows, results)
+        compiled.index_records(np.frombuffer(view, np.uint8), spans, batches, rows, results, checks_names)
     else:
-        kernel.index(body, parts, batches.tolist(), rows, results)
+        kernel.index(body, parts, batches.tolist(), rows, results, checks_names)
     found, first = [], 0
     for number, (last, begin, end, offset, epoch, fault) in enumerate(results.tolist()):
         block = RecordBlock(rows[first:last].copy(), bytes(view[begin:end])) if last > first else None
         found.append(Decoded(block, offset, epoch, _FAULTS[fault] if fault else faults.get(number, "")))
         first = last
     return found
+
+
+def header_spans(block: RecordBlock, name: bytes, compiled: Compiled | None) -> Ints:
+    """Returns the span in `block.data` of the value of each record's last header with this name, or an empty span."""
+    spans = block.table[:, HEADERS_AT : END_AT + 1].copy()
+    if compiled:
+        compiled.find_header(np.frombuffer(block.data, np.uint8), spans, np.frombuffer(name, np.uint8))
+    else:
+        kernel.find_header(block.data, spans, name)
+    return spans
 
 
 def batch_size(data: bytes, begin: int) -> int:

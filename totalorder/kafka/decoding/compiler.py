@@ -28,6 +28,7 @@ class Compiled(NamedTuple):
     scan: Callable[..., tuple[int, int, int]]
     inflate: Callable[..., int]
     index_records: Callable[..., None]
+    find_header: Callable[..., None]
 
 
 @cache
@@ -60,7 +61,8 @@ def compile_kernel() -> Compiled:
     return Compiled(
         compiled(kernel.scan, data, table, table),
         compiled(kernel.inflate, data, table, types.uint8[::1]),
-        compiled(kernel.index, data, table, table, table, table),
+        compiled(kernel.index, data, table, table, table, table, types.boolean),
+        compiled(kernel.find_header, data, table, data),
     )
 
 

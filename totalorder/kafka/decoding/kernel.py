@@ -75,11 +75,11 @@ def _kind(data: Any, at: int, end: int) -> int:
     return BAD_CODEC if flags & 7 > ZSTD else flags & 7
 
 
-def index(data: Any, parts: Any, batches: Any, rows: Any, results: Any) -> None:
+def index(data: Any, parts: Any, batches: Any, rows: Any, results: Any, checks_names: bool) -> None:
     """Writes a block's row for each record of the decompressed batches, from each part's fetch offset on.
 
     A part's result is the end of its rows, the begin and end of its bytes, its next offset, its last leader epoch, and
-    its fault or 0. Its rows count bytes from that begin.
+    its fault or 0. Its rows count bytes from that begin. With `checks_names`, a header name must be UTF-8.
     """
     row = number = 0
     for part in range(len(parts)):
@@ -100,12 +100,14 @@ def index(data: Any, parts: Any, batches: Any, rows: Any, results: Any) -> None:
                     if row == first_row:
                         begin = batch[BEGIN]
                     end = batch[END]
-                    row, after, fault = _records(data, batch, position, begin, rows, row)
+                    row, after, fault = _records(data, batch, position, begin, rows, row, checks_names)
                 position, epoch = after, batch[EPOCH]
         _put(results, part, (row, begin, end, position, epoch, fault))
 
 
-def _records(data: Any, batch: Any, wanted: int, origin: int, rows: Any, first_row: int) -> tuple[int, int, int]:
+def _records(
+    data: Any, batch: Any, wanted: int, origin: int, rows: Any, first_row: int, checks_names: bool
+) -> tuple[int, int, int]:
     """Returns the next row, the next offset and a fault or 0. A malformed batch yields none of its records."""
     at, limit, base, row, previous = batch[BEGIN], batch[END], batch[BASE], first_row, -1
     for _ in range(batch[COUNT]):
@@ -123,7 +125,7 @@ def _records(data: Any, batch: Any, wanted: int, origin: int, rows: Any, first_r
             return first_row, wanted, BAD_OFFSETS
         at, previous, offset = end, delta, base + delta
         if offset >= wanted:
-            if fault:
+            if fault and checks_names:
                 return row, offset, fault
             time = batch[TIME] if batch[IS_APPEND_TIME] else _wrapping_sum(batch[TIME], delay)
             crc = _crc32(data, value, headers)
@@ -146,6 +148,22 @@ def _check_headers(data: Any, at: int, end: int) -> int:
             fault = BAD_NAME
         at = _span(data, at, end)[2]
     return fault if count >= 0 and at == end else BAD_RECORD
+
+
+def find_header(data: Any, spans: Any, name: Any) -> None:
+    """Narrows each span from a record's checked headers to the value of the last one with this name, or to nothing."""
+    for row in range(len(spans)):
+        end, value = int(spans[row, 1]), (0, 0)
+        count, at = varint(data, int(spans[row, 0]), end)
+        for _ in range(count):
+            size, name_at, at = _span(data, at, end)
+            _size, value_at, at = _span(data, at, end)
+            same = 0
+            while size == len(name) and same < size and data[name_at + same] == name[same]:
+                same += 1
+            if same == size == len(name):
+                value = value_at, at
+        _put(spans, row, value)
 
 
 def varint(data: Any, at: int, end: int) -> tuple[int, int]:

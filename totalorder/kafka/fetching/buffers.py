@@ -35,6 +35,10 @@ class Flow:
     batch_bytes: int = 0
     """The likely size of the next batch. A fetch that asks for less may get nothing."""
     assigned_at: float = math.inf
+    until: float = math.inf
+    """No fetch begins at or after this offset."""
+    stable_offset: int = -1
+    """The partition's last stable offset in the latest response with records."""
 
 
 class Buffers:
@@ -103,7 +107,7 @@ class Buffers:
 
     def is_wanted(self, flow: Flow) -> bool:
         """Returns whether to fetch a partition. The next fetch runs while the last one's block is consumed."""
-        return not flow.is_paused and len(flow.blocks) < 2 and flow not in self.failures
+        return not flow.is_paused and len(flow.blocks) < 2 and flow.fetched < flow.until and flow not in self.failures
 
     def accepts(self, flow: Flow) -> bool:
         """Returns whether to decode a partition's response."""
@@ -134,6 +138,21 @@ class Buffers:
         self._paused.pop(flow, None)
         self.failures.pop(flow, None)
         flow.blocks, flow.fetched, self.changed[flow.at] = [], self.next[flow.at], None
+
+    def take_below(self, flow: Flow, end: int) -> list[RecordBlock]:
+        """Returns an unpaused partition's records before an offset."""
+        found = []
+        while flow.blocks and (count := (block := flow.blocks[0]).count_below(end)):
+            found.append(block[:count])
+            if count < len(block):
+                flow.blocks[0] = block[count:]
+            else:
+                self._kept_bytes -= len(flow.blocks.pop(0).data)
+        if not flow.blocks:
+            self.ready.pop(flow, None)
+        self.next[flow.at] = flow.blocks[0].first_offset if flow.blocks else flow.fetched
+        self.changed[flow.at] = None
+        return found
 
     def take(self, each: int, total: int, total_bytes: int) -> Fetched:
         """Serves the partitions in turn, with up to `each` records. One record may exceed `total_bytes`."""

@@ -308,7 +308,7 @@ class Fetcher:
     def _keep(self, answer: bytes, replies: list[Reply]) -> bool:
         """Decodes and buffers the replies. Returns whether the broker has more."""
         parts = [Part(reply.begin, reply.end, reply.entry.offset, reply.aborted) for reply in replies]
-        decoded, size, has_more = decode(answer, parts, LOADER.compiled, LOADER), 0, False
+        decoded, size, has_more = decode(answer, parts, LOADER.compiled, LOADER, self.limits.checks_names), 0, False
         for reply, (whole, offset, epoch, fault) in zip(replies, decoded, strict=True):
             flow, block = self._known[reply.at], whole
             if offset < flow.fetched:
@@ -317,6 +317,7 @@ class Fetcher:
             if whole is not None and reply.entry.offset < flow.fetched:
                 block = whole[whole.count_below(flow.fetched) :] or None
             flow.batch_bytes, self.buffers.changed[reply.at] = batch_size(answer, reply.begin), None
+            flow.stable_offset = reply.stable_offset
             if offset > flow.fetched:
                 flow.epoch, flow.checked_epoch = epoch, reply.entry.leader_epoch
                 self.buffers.keep(flow, block, offset)

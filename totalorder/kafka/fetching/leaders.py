@@ -4,7 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 
-from totalorder.errors import BrokerUnavailable, SettingsError
+from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.base_transport import ANSWER_S
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.connection.protocol import Cluster, merged
@@ -25,6 +25,8 @@ class Leaders:
         self.topics = Counter[str]()
         self.asked = frozenset[str]()
         """The topics that `cluster` covers."""
+        self.failure: Error | None = None
+        """Why the last lookup failed, if it did."""
         self._asking = self.asked
         self._lookup: Background[Cluster] | None = None
         self._least_s = self._backoff_s = max(0.01, limits.retry_backoff_ms / 1000)
@@ -55,8 +57,9 @@ class Leaders:
         result, self._lookup, self._ended_at = self._lookup.future, None, now
         try:
             self.cluster, self.asked, self._is_urgent = merged(self.cluster, result.result()), self._asking, False
-        except (BrokerUnavailable, SettingsError):  # The transport has logged in before, and its probes time an outage.
-            self._is_urgent = True
+            self.failure = None
+        except (BrokerUnavailable, SettingsError) as error:  # The caller times the outage.
+            self._is_urgent, self.failure = True, error
         return now
 
     def close(self) -> None:
