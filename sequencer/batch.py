@@ -74,7 +74,7 @@ class Batch:
             return self
         kept = np.delete(np.arange(len(self.offset)), list(rows))
         columns = ("kafka_topic", "partition", "offset", "timestamp_ms", "topic", "crc", "slice")
-        control = {place: self.control[row] for place, row in enumerate(kept.tolist()) if row in self.control}
+        control = {index: self.control[row] for index, row in enumerate(kept.tolist()) if row in self.control}
         return replace(self, **{name: getattr(self, name)[kept] for name in columns}, control=control)
 
     @classmethod

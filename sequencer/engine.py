@@ -408,8 +408,8 @@ def _ranks(working: WorkingCopy, batch: Batch) -> Ints:
 
 def _precedences(working: WorkingCopy, batch: Batch) -> Ints:
     """Returns each row's index in `topic_order`: the list's length for an unlisted topic, and -1 for control."""
-    place = {name: at for at, name in enumerate(batch.topic_order)}
-    of_topic = [place.get(topic.name, len(place)) if topic in working.ranks else -1 for topic in batch.kafka_topics]
+    rank_of = {name: at for at, name in enumerate(batch.topic_order)}
+    of_topic = [rank_of.get(topic.name, len(rank_of)) if topic in working.ranks else -1 for topic in batch.kafka_topics]
     return np.array(of_topic, dtype=np.int64)[batch.kafka_topic]
 
 

@@ -221,14 +221,14 @@ def stamp_while_room(
 
 @compiled
 def _walked(
-    topic: int, held: Flags, row: int, most: int, head: int, older: Ints, found: Ints, used: int
+    topic: int, held: Flags, row: int, limit: int, head: int, older: Ints, found: Ints, used: int
 ) -> tuple[int, bool]:
     """Writes the topics in `held[row]` that are more recent than `topic` to `found[used:]`, sorted.
 
-    Returns the end index and whether `topic` was reached within `most` steps. If it was not, the output is discarded.
+    Returns the end index and whether `topic` was reached within `limit` steps. If it was not, the output is discarded.
     """
     end, other, steps = used, head, 0
-    while other != topic and steps < most:
+    while other != topic and steps < limit:
         found[end] = other
         end += int(held[row, other])  # branch-free, because the CPU cannot predict which topics advanced
         other = older[other]
@@ -236,11 +236,11 @@ def _walked(
     if other != topic:
         return used, False
     for i in range(used + 1, end):
-        moved, place = found[i], i
-        while place > used and found[place - 1] > moved:
-            found[place] = found[place - 1]
-            place -= 1
-        found[place] = moved
+        moved, slot = found[i], i
+        while slot > used and found[slot - 1] > moved:
+            found[slot] = found[slot - 1]
+            slot -= 1
+        found[slot] = moved
     return end, True
 
 

@@ -60,8 +60,8 @@ def pi_order(
 
 def ranks_by_name(topics: Sequence[KafkaTopic]) -> Ints:
     """Returns each topic's rank in byte order of name and id, which anyone can compute without the job's state."""
-    place = {topic: rank for rank, topic in enumerate(sorted(set(topics)))}
-    return np.array([place[topic] for topic in topics], dtype=np.int64)
+    rank_of = {topic: rank for rank, topic in enumerate(sorted(set(topics)))}
+    return np.array([rank_of[topic] for topic in topics], dtype=np.int64)
 
 
 def _varies(column: Ints) -> bool:

@@ -17,7 +17,7 @@ from totalorder.sequencer.wire.cuts import Cut
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 
 Ints = npt.NDArray[np.int64]
-Place = tuple[Source, int]
+RecordId = tuple[Source, int]
 """The partition and offset of an event."""
 _OTHERS = "Two sequencers write to this domain, or another program wrote these stamps. Check for another writer"
 
@@ -54,19 +54,19 @@ def order_of(cut: Cut, records: BatchRecords, *, time_ms: int, ranks: Mapping[Ka
     slices = cut.slices_at(records.source, records.offset)
     outside = np.flatnonzero(slices < 0)
     if len(outside):
-        raise _outside(cut, _place(cut, records, int(outside[0])))
+        raise _outside(cut, _record_id(cut, records, int(outside[0])))
     used = {cut.sources[at].kafka_topic for at in np.unique(records.source).tolist()}
     if unknown := sorted(used - ranks.keys()):
         raise Contradiction(
             f"Topic is missing from the stamps: cut {cut.cut} has records of {unknown[0].name}", remedy=_OTHERS
         )
-    places = {topic: at for at, topic in enumerate(cut.topic_order)}
+    rank_of = {topic: at for at, topic in enumerate(cut.topic_order)}
     topics = [source.kafka_topic for source in cut.sources]
     rank = ranks_by_name(topics) if cut.by_slice else np.array([ranks.get(topic, -1) for topic in topics])
     return pi_order(
         slice_=slices,
         rank=rank[records.source],
-        precedence=np.array([places.get(source.topic, len(places)) for source in cut.sources])[records.source],
+        precedence=np.array([rank_of.get(source.topic, len(rank_of)) for source in cut.sources])[records.source],
         partition=np.array([source.partition for source in cut.sources])[records.source],
         offset=records.offset,
         timestamp_ms=records.timestamp_ms,
@@ -76,7 +76,7 @@ def order_of(cut: Cut, records: BatchRecords, *, time_ms: int, ranks: Mapping[Ka
 
 def misplaced(
     cut: Cut, records: BatchRecords, batch: Sequence[StampedBatch], ranks: Mapping[KafkaTopic, int]
-) -> tuple[Place, Place] | None:
+) -> tuple[RecordId, RecordId] | None:
     """Returns two events that the stamps order the wrong way round, or None if the whole batch is in total order.
 
     `batch` holds the batch from every stamps partition. Raises Contradiction if a stamp is outside the cut, refers to a
@@ -86,29 +86,29 @@ def misplaced(
     if {one.cut for one in batch} != {cut.cut} or len({one.batch for one in batch}) != 1:
         raise Contradiction(f"Stamps do not belong to cut {cut.cut}", remedy=_OTHERS)
     order = order_of(cut, records, time_ms=batch[0].time_ms, ranks=ranks)
-    places = [_place(cut, records, row) for row in order.tolist()]
-    if strange := sorted(stamped.keys() - set(places)):
+    record_ids = [_record_id(cut, records, row) for row in order.tolist()]
+    if strange := sorted(stamped.keys() - set(record_ids)):
         raise _outside(cut, strange[0])
-    in_pi = [place for place in places if place in stamped]
+    in_pi = [record_id for record_id in record_ids if record_id in stamped]
     for first, second in pairwise(in_pi):
         if stamped[first] > stamped[second]:
             return first, second
     return None
 
 
-def _place(cut: Cut, records: BatchRecords, row: int) -> Place:
+def _record_id(cut: Cut, records: BatchRecords, row: int) -> RecordId:
     return cut.sources[int(records.source[row])], int(records.offset[row])
 
 
-def _stamps(batch: Iterable[StampedBatch]) -> Iterable[tuple[Place, int]]:
+def _stamps(batch: Iterable[StampedBatch]) -> Iterable[tuple[RecordId, int]]:
     for one in batch:
         rows = zip(one.rows.source.tolist(), one.rows.offset.tolist(), one.rows.g.tolist(), strict=True)
         for source, offset, g in rows:
             yield (one.sources[source], offset), g
 
 
-def _outside(cut: Cut, place: Place) -> Contradiction:
-    (topic, _, partition), offset = place
+def _outside(cut: Cut, record_id: RecordId) -> Contradiction:
+    (topic, _, partition), offset = record_id
     return Contradiction(
         f"Record is outside the cut: {topic}[{partition}]@{offset} is not in cut {cut.cut}", remedy=_OTHERS
     )

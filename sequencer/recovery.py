@@ -351,10 +351,10 @@ class Recovery:
                 remedy=f"{_ANOTHER} (keyframe_every is {self.config.keyframe_every}). If requests are signed, use "
                 "the control_key_file that the sequencer last ran with",
             )
-        self.go_on(after, effects)
+        self.advance(after, effects)
 
     def run(self, batch: Batch, *, again: bool = False) -> tuple[State, Effects]:
-        """Runs a batch and returns the new state and its effects. Call `go_on` to keep the result.
+        """Runs a batch and returns the new state and its effects. Call `advance` to keep the result.
 
         With `again`, the batch replaces the last one. The job may have crashed before it wrote all responses, and
         removed keys are not valid for requests that have no response yet.
@@ -410,7 +410,7 @@ class Recovery:
         _require_split(config.stamps_partitions, partitions)
         return split(self.state, partitions)
 
-    def go_on(self, after: State, effects: Effects) -> None:
+    def advance(self, after: State, effects: Effects) -> None:
         """Keeps the result of `run` as the last batch."""
         self.before, self.state = self.state, after
         self.last, self.answers = effects.stamps, effects.answers
@@ -477,7 +477,7 @@ def _past(state: State, stamped: Sequence[StampedBatch], control: ControlLog) ->
     names = sorted(set(name))
     sources = [*frame.sources, Source(DomainTopics(domain=frame.domain).control, "", 0)]
     topics = list(dict.fromkeys(each.kafka_topic for each in sources))
-    code, place = {each: at for at, each in enumerate(names)}, {each: at for at, each in enumerate(topics)}
+    code, topic_index = {each: at for at, each in enumerate(names)}, {each: at for at, each in enumerate(topics)}
     none = np.full(len(requests) + len(unroutable), -1, dtype=np.int64)
     at_source = np.concatenate(
         [source, np.full(len(requests), len(frame.sources)), np.array([at for at, _ in unroutable], dtype=np.int64)]
@@ -488,7 +488,7 @@ def _past(state: State, stamped: Sequence[StampedBatch], control: ControlLog) ->
         topic_order=(),
         kafka_topics=tuple(topics),
         topics=tuple(names),
-        kafka_topic=np.array([place[each.kafka_topic] for each in sources], dtype=np.int64)[at_source],
+        kafka_topic=np.array([topic_index[each.kafka_topic] for each in sources], dtype=np.int64)[at_source],
         partition=np.array([each.partition for each in sources], dtype=np.int64)[at_source],
         offset=np.concatenate(
             [offset, _ints(at for _, at, _ in requests), _ints(at for _, at in unroutable)],

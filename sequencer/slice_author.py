@@ -40,7 +40,7 @@ class SliceAuthor:
         self._is_standby = is_standby
         self.ahead_ms = self._latest_ms = 0
         self._wanted: tuple[Layout, Ints] | None = None
-        self._placed: tuple[Layout | None, Sequence[Source], Ints] = (None, (), np.zeros(0, np.int64))
+        self._indexed: tuple[Layout | None, Sequence[Source], Ints] = (None, (), np.zeros(0, np.int64))
         self._key_seen = (-1, 0)
         """The offset of the newest key record, and the log's time when the author first saw it."""
 
@@ -94,12 +94,12 @@ class SliceAuthor:
             return []
         records, reached = [], log.ends.copy()
         for sample in samples:
-            place = self._places(log.layout, sample.sources)
-            rises = np.flatnonzero((sample.ends > reached[place]) & (place >= 0))
+            index = self._indexes(log.layout, sample.sources)
+            rises = np.flatnonzero((sample.ends > reached[index]) & (index >= 0))
             if len(rises):
-                places, ends = place[rises], sample.ends[rises]
-                reached[places] = ends
-                records.append(self._record(sample.clock_ms, log.layout.advances(places, ends)))
+                indexes, ends = index[rises], sample.ends[rises]
+                reached[indexes] = ends
+                records.append(self._record(sample.clock_ms, log.layout.advances(indexes, ends)))
         return records
 
     def heartbeat(self, clock_ms: int) -> bytes:
@@ -110,7 +110,7 @@ class SliceAuthor:
         time_ms = min(max(clock_ms + self.ahead_ms, 0), MAX_TIME_MS)
         return encode_record(SampleRecord(time_ms=time_ms, advances=advances, is_standby=self._is_standby))
 
-    def _places(self, layout: Layout, sources: Sequence[Source]) -> Ints:
-        if self._placed[0] is not layout or self._placed[1] is not sources:
-            self._placed = layout, sources, np.array([layout.place_of.get(at, -1) for at in sources], np.int64)
-        return self._placed[2]
+    def _indexes(self, layout: Layout, sources: Sequence[Source]) -> Ints:
+        if self._indexed[0] is not layout or self._indexed[1] is not sources:
+            self._indexed = layout, sources, np.array([layout.index_of.get(at, -1) for at in sources], np.int64)
+        return self._indexed[2]

@@ -221,24 +221,24 @@ class SnapshotAssembler:
         return WireError(f"Invalid record on {self.mark.domain}.state: {why}", remedy=_FOREIGN)
 
 
-def _state(content: bytes, most_units: int) -> State:
+def _state(content: bytes, max_units: int) -> State:
     (length,) = _LENGTH.unpack_from(content)
     middle = _LENGTH.size + length
     return State(
-        hot=decode_hot(content[_LENGTH.size : middle], most_units), cold=decode_cold(content[middle:], most_units)
+        hot=decode_hot(content[_LENGTH.size : middle], max_units), cold=decode_cold(content[middle:], max_units)
     )
 
 
 def _unpacked(packed: bytes) -> bytes:
     """Decompresses a state, up to a limit that is proportional to its compressed size."""
-    most, content = min(MAX_STATE_BYTES, _SMALL_BYTES + _MAX_TIMES * len(packed)), bytearray()
+    max_bytes, content = min(MAX_STATE_BYTES, _SMALL_BYTES + _MAX_TIMES * len(packed)), bytearray()
     try:
         with pa.CompressedInputStream(pa.BufferReader(packed), "zstd") as stream:
-            while len(content) <= most and (more := stream.read(_AT_ONCE_BYTES)):
+            while len(content) <= max_bytes and (more := stream.read(_AT_ONCE_BYTES)):
                 content += more
     except (pa.ArrowException, OSError, ValueError) as error:
         raise WireError(f"Cannot decompress a snapshot: {error!r:.200}", remedy=_FOREIGN) from None
-    if not _LENGTH.size <= len(content) <= most:
+    if not _LENGTH.size <= len(content) <= max_bytes:
         raise WireError(
             f"Snapshot has an invalid size: {len(content)} bytes or more when decompressed", remedy=_FOREIGN
         )
@@ -297,15 +297,15 @@ def _offsets(values: Sequence[Any]) -> tuple[int, ...]:
     return tuple(_within(value, 0) for value in values)
 
 
-def _within(value: object, least: int, most: int = MAX_COUNT) -> int:
-    if type(value) is not int or not least <= value <= most:
-        raise ValueError(f"{value!r:.60} is not an integer from {least} to {most}")
+def _within(value: object, minimum: int, maximum: int = MAX_COUNT) -> int:
+    if type(value) is not int or not minimum <= value <= maximum:
+        raise ValueError(f"{value!r:.60} is not an integer from {minimum} to {maximum}")
     return value
 
 
-def _text(value: object, most: int = 256) -> str:
-    if type(value) is not str or len(value) > most:
-        raise ValueError(f"{value!r:.60} is not a string of at most {most} characters")
+def _text(value: object, max_length: int = 256) -> str:
+    if type(value) is not str or len(value) > max_length:
+        raise ValueError(f"{value!r:.60} is not a string of at most {max_length} characters")
     return value
 
 

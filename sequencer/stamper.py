@@ -118,9 +118,9 @@ class Stamper:
             return {}
         whole = _whole(self._runs)
         order = sorted_order(whole.topic, size=len(self.clocks))
-        distinct, place = numbered(whole.topic[order], size=len(self.clocks))
+        distinct, index = numbered(whole.topic[order], size=len(self.clocks))
         of_topic = [self._working.partition_of[topic] for topic in distinct.tolist()]
-        partitions = np.array(of_topic, dtype=np.int64)[place]
+        partitions = np.array(of_topic, dtype=np.int64)[index]
         return {
             partition: _taken(whole, order[partitions == partition]) for partition in np.unique(partitions).tolist()
         }

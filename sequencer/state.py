@@ -222,9 +222,9 @@ def encode_hot(hot: Hot) -> bytes:
     return pack(_HOT_MAGIC, VERSION, header, arrays)
 
 
-def decode_hot(data: bytes, most_units: int = MAX_STATE_UNITS) -> Hot:
+def decode_hot(data: bytes, max_units: int = MAX_STATE_UNITS) -> Hot:
     """Reverses `encode_hot`. Raises StateError if the data is corrupt, too large or of another version."""
-    header, arrays = unpack(_HOT_MAGIC, VERSION, data, "hot state", _HOT_FIELDS, most_units)
+    header, arrays = unpack(_HOT_MAGIC, VERSION, data, "hot state", _HOT_FIELDS, max_units)
     with readable("hot state"):
         hot = Hot(
             batch=number(header["batch"]),
@@ -281,9 +281,9 @@ def _rows(flat: Ints) -> dict[int, dict[int, int]]:
     }
 
 
-def decode_cold(data: bytes, most_units: int = MAX_STATE_UNITS) -> Cold:
+def decode_cold(data: bytes, max_units: int = MAX_STATE_UNITS) -> Cold:
     """Reverses `encode_cold`. Raises StateError like `decode_hot`."""
-    header, arrays = unpack(_COLD_MAGIC, VERSION, data, "cold state", _COLD_FIELDS, most_units)
+    header, arrays = unpack(_COLD_MAGIC, VERSION, data, "cold state", _COLD_FIELDS, max_units)
     with readable("cold state"):
         return Cold(
             config=EngineConfig(**header["config"]),

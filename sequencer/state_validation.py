@@ -154,8 +154,8 @@ def _are_equal(one: object, other: object) -> bool:
     return one == other
 
 
-def _are_within(column: Ints, most: int) -> bool:
-    return not len(column) or bool(column.min() >= 0 and column.max() <= most)
+def _are_within(column: Ints, maximum: int) -> bool:
+    return not len(column) or bool(column.min() >= 0 and column.max() <= maximum)
 
 
 def _are_distinct(values: Collection[object]) -> bool:

@@ -113,10 +113,10 @@ class WorkingCopy:
         a rejection reason, so it must not be reworded.
         """
         fresh = sorted({name for name in names if name not in self.topic_ids}, key=str.encode)
-        most = MAX_TOPICS_PER_DOMAIN - spare
-        if fresh and len(self.topics) + len(fresh) > most:
+        limit = MAX_TOPICS_PER_DOMAIN - spare
+        if fresh and len(self.topics) + len(fresh) > limit:
             raise LimitExceeded(
-                f"the domain would have more than {most} pub/sub topics, its limit",
+                f"the domain would have more than {limit} pub/sub topics, its limit",
                 remedy="Derive topics from a key or header with fewer distinct values. Do not use one topic per entity",
             )
         if fresh:

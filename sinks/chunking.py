@@ -16,25 +16,25 @@ AT_ONCE_BYTES = 64_000_000
 T = TypeVar("T")
 
 
-def runs(sizes: npt.NDArray[np.int64], most_bytes: int) -> Iterator[tuple[int, int]]:
-    """Splits rows with these sizes into consecutive ranges (first, end) of at most `most_bytes`."""
+def runs(sizes: npt.NDArray[np.int64], max_bytes: int) -> Iterator[tuple[int, int]]:
+    """Splits rows with these sizes into consecutive ranges (first, end) of at most `max_bytes`."""
     ends = np.cumsum(sizes)
     first = 0
     while first < len(sizes):
         before = int(ends[first - 1]) if first else 0
-        end = max(first + 1, int(np.searchsorted(ends, before + most_bytes, side="right")))
+        end = max(first + 1, int(np.searchsorted(ends, before + max_bytes, side="right")))
         yield first, end
         first = end
 
 
-def chunks(items: Iterable[T], size: Callable[[T], int], most_bytes: int) -> Iterator[list[T]]:
-    """Groups items into chunks. A chunk ends with the item that brings its size to `most_bytes`."""
+def chunks(items: Iterable[T], size: Callable[[T], int], max_bytes: int) -> Iterator[list[T]]:
+    """Groups items into chunks. A chunk ends with the item that brings its size to `max_bytes`."""
     chunk: list[T] = []
     held = 0
     for item in items:
         chunk.append(item)
         held += size(item)
-        if held >= most_bytes:
+        if held >= max_bytes:
             yield chunk
             chunk, held = [], 0
     if chunk:

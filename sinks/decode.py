@@ -77,7 +77,7 @@ def arrow_schema(table: Table) -> pa.Schema:
 
 SCHEMAS: Mapping[str, pa.Schema] = {name: arrow_schema(table) for name, table in TABLES.items()}
 """The Arrow schema of each table."""
-PLACE = ("kafka_topic", "topic_id", "partition", "offset")
+RECORD_KEY = ("kafka_topic", "topic_id", "partition", "offset")
 """The columns that locate an event in Kafka."""
 _KINDS = {
     Grant: "granted",
@@ -335,25 +335,25 @@ class _Codes:
 
 def event_ranges(events: pa.Table) -> dict[Source, tuple[int, int]]:
     """Returns the offset range, with an exclusive end, that `events` covers in each event partition."""
-    keys = list(PLACE[:-1])
+    keys = list(RECORD_KEY[:-1])
     found = events.group_by(keys).aggregate([("offset", "min"), ("offset", "max")]).to_pylist()
     return {Source(*(row[key] for key in keys)): (row["offset_min"], row["offset_max"] + 1) for row in found}
 
 
 def event_times(times_ms: Ints, missing: npt.NDArray[np.bool_] | bool = False) -> pa.Array:
     """Converts records' timestamps to a column. One that overflows 64 bits in microseconds is null."""
-    most_ms = np.iinfo(np.int64).max // 1000
-    return pa.array(times_ms * 1000, mask=missing | (times_ms > most_ms) | (times_ms < -most_ms)).cast(TIME)
+    max_ms = np.iinfo(np.int64).max // 1000
+    return pa.array(times_ms * 1000, mask=missing | (times_ms > max_ms) | (times_ms < -max_ms)).cast(TIME)
 
 
 def with_reads(events: pa.Table, reads: pa.Table) -> pa.Table:
     """Fills in the columns that were read from the event records.
 
-    `reads` has the `PLACE` columns and any of event_time, read_crc32 and payload. Events without a matching row are
-    unchanged.
+    `reads` has the `RECORD_KEY` columns and any of event_time, read_crc32 and payload. Events without a matching row
+    are unchanged.
     """
     found = matched(events, reads)
-    for name in set(reads.column_names) - set(PLACE):
+    for name in set(reads.column_names) - set(RECORD_KEY):
         at = events.schema.get_field_index(name)
         read = found.column(name).cast(events.schema.field(at).type)
         events = events.set_column(at, events.schema.field(at), pc.coalesce(read, events.column(name)))
@@ -361,9 +361,9 @@ def with_reads(events: pa.Table, reads: pa.Table) -> pa.Table:
 
 
 def matched(events: pa.Table, reads: pa.Table) -> pa.Table:
-    """Returns, for each event in order, the row of `reads` with the same `PLACE`, or nulls."""
-    rows = events.select(list(PLACE)).append_column("row", pa.array(np.arange(len(events))))
-    return rows.join(reads, list(PLACE), join_type="left outer").sort_by("row")
+    """Returns, for each event in order, the row of `reads` with the same `RECORD_KEY`, or nulls."""
+    rows = events.select(list(RECORD_KEY)).append_column("row", pa.array(np.arange(len(events))))
+    return rows.join(reads, list(RECORD_KEY), join_type="left outer").sort_by("row")
 
 
 def batch_rows(batches: Sequence[LoggedBatch], events: Sequence[int] | None = None) -> pa.Table:
@@ -415,7 +415,7 @@ class LoggedCut:
     def bytes(self) -> int:
         """The approximate memory of its row in `cuts`."""
         names = np.array([_name_bytes(source) for source in self.cut.sources], dtype=np.int64)
-        taken = int(names[self.cut.place].sum()) + _TAKEN_BYTES * len(self.cut.place)
+        taken = int(names[self.cut.source_index].sum()) + _TAKEN_BYTES * len(self.cut.source_index)
         return _ROW_BYTES + taken + sum(map(len, self.cut.topic_order))
 
 
@@ -449,14 +449,14 @@ def cut_rows(cuts: Sequence[LoggedCut]) -> pa.Table:
 
 
 def _taken(cuts: Sequence[Cut]) -> pa.Array:
-    of_kafka, starts = _Codes(), np.cumsum([0, *(len(cut.place) for cut in cuts)])
+    of_kafka, starts = _Codes(), np.cumsum([0, *(len(cut.source_index) for cut in cuts)])
     of_cuts = [_of_sources(cut.sources, of_kafka) for cut in cuts]
 
     def each(values: Callable[[Cut], Ints]) -> Ints:
         return np.concatenate([values(cut) for cut in cuts])
 
     def named(name: str) -> Ints:
-        return np.concatenate([found[name][cut.place] for found, cut in zip(of_cuts, cuts, strict=True)])
+        return np.concatenate([found[name][cut.source_index] for found, cut in zip(of_cuts, cuts, strict=True)])
 
     columns = {
         "slice": pa.array(each(lambda cut: cut.slice_of), pa.int32()),

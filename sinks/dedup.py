@@ -17,19 +17,19 @@ def unseen(table: str, known: pa.Table, incoming: pa.Table) -> pa.Table:
     Raises Contradiction if two rows with the same key differ outside the `Table.arrival` columns, which `known` may
     omit.
     """
-    rows, places, repeated = _by_key(table, known, incoming)
+    rows, indexes, repeated = _by_key(table, known, incoming)
     for name in rows.column_names:
         if (differing := np.flatnonzero(repeated & ~_same_as_before(rows.column(name)))).size:
             raise _contradiction(table, rows, name, int(differing[0]))
-    return _taken(incoming, places[~repeated])
+    return _taken(incoming, indexes[~repeated])
 
 
 def unseen_and_contrary(table: str, known: pa.Table, incoming: pa.Table) -> tuple[pa.Table, pa.Table]:
     """Like `unseen`, but for untrusted rows: it also returns the conflicting rows instead of raising an error."""
-    rows, places, repeated = _by_key(table, known, incoming)
+    rows, indexes, repeated = _by_key(table, known, incoming)
     firsts = rows.take(pa.array(np.flatnonzero(~repeated)[np.cumsum(~repeated) - 1]))
     same = np.logical_and.reduce([_same(_flat(rows[name]), _flat(firsts[name])) for name in rows.column_names])
-    return _taken(incoming, places[~repeated]), _taken(incoming, places[~same])
+    return _taken(incoming, indexes[~repeated]), _taken(incoming, indexes[~same])
 
 
 def _by_key(
@@ -49,8 +49,8 @@ def _by_key(
     return rows, order.to_numpy().astype(np.int64) - len(known), repeated
 
 
-def _taken(incoming: pa.Table, places: npt.NDArray[np.int64]) -> pa.Table:
-    return incoming.take(pa.array(np.sort(places[places >= 0])))
+def _taken(incoming: pa.Table, indexes: npt.NDArray[np.int64]) -> pa.Table:
+    return incoming.take(pa.array(np.sort(indexes[indexes >= 0])))
 
 
 def _same_as_before(column: pa.ChunkedArray) -> npt.NDArray[np.bool_]:
@@ -75,9 +75,9 @@ def _flat(column: pa.ChunkedArray) -> pa.Array:
 def _contradiction(table: str, rows: pa.Table, name: str, at: int) -> Contradiction:
     key = {part: rows.column(part)[at].as_py() for part in TABLES[table].key}
     first, second = (_short(rows.column(name)[row].as_py()) for row in (at - 1, at))
-    place = ", ".join(f"{part} {value}" for part, value in key.items())
+    label = ", ".join(f"{part} {value}" for part, value in key.items())
     return Contradiction(
-        f"Conflicting records in Kafka: the {table} row for {place} differs in {name}: {first} before, {second} now",
+        f"Conflicting records in Kafka: the {table} row for {label} differs in {name}: {first} before, {second} now",
         remedy="Check for a second or faulty writer to the domain's topics. The tables keep the first version",
     )
 

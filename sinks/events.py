@@ -16,16 +16,16 @@ from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.kafka.block import VALUE_SIZE
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking
-from totalorder.sinks.decode import PLACE, SCHEMAS, event_ranges, event_times, matched, with_reads
+from totalorder.sinks.decode import RECORD_KEY, SCHEMAS, event_ranges, event_times, matched, with_reads
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.source import read_blocks, read_range
 
 _HEAD_BYTES = 200
 """The approximate memory of an event's location, timestamp and checksum."""
-_NAMED_PLACE = ("kafka_topic", "partition", "offset")
+_NAMED_KEY = ("kafka_topic", "partition", "offset")
 """The PLACE columns that Spark's Kafka source provides."""
 _READ = pa.schema(
-    [*map(SCHEMAS["events"].field, (*_NAMED_PLACE, "event_time", "read_crc32", "payload")), ("bytes", pa.int64())]
+    [*map(SCHEMAS["events"].field, (*_NAMED_KEY, "event_time", "read_crc32", "payload")), ("bytes", pa.int64())]
 )
 Ranges = dict[Source, tuple[int, int]]
 
@@ -52,28 +52,30 @@ class EventLog:
         for ranges in parts:
             heads = self._read(ranges, chunking.AT_ONCE_BYTES // offsets)
             events = with_reads(events, heads.drop_columns("bytes"))
-            large.append(heads.filter(pc.greater(heads.column("bytes"), 0)).select([*PLACE, "bytes"]))
+            large.append(heads.filter(pc.greater(heads.column("bytes"), 0)).select([*RECORD_KEY, "bytes"]))
         sizes = _sizes(events, large)
         for start, end in chunking.runs(sizes, chunking.AT_ONCE_BYTES):
             part = events.slice(start, end - start)
-            places = part.select(list(PLACE)).filter(pa.array(sizes[start:end] > 0))
-            for ranges in self._in_parts(event_ranges(places)) if len(places) else ():
-                part = with_reads(part, self._read(ranges, int(sizes.max()), places).select([*PLACE, "payload"]))
+            record_keys = part.select(list(RECORD_KEY)).filter(pa.array(sizes[start:end] > 0))
+            for ranges in self._in_parts(event_ranges(record_keys)) if len(record_keys) else ():
+                part = with_reads(
+                    part, self._read(ranges, int(sizes.max()), record_keys).select([*RECORD_KEY, "payload"])
+                )
             yield part
 
-    def _read(self, ranges: Ranges, most_bytes: int, only: pa.Table | None = None) -> pa.Table:
+    def _read(self, ranges: Ranges, max_bytes: int, only: pa.Table | None = None) -> pa.Table:
         """Returns the `_READ` columns and topic_id of the records in the ranges, or of those that `only` lists.
 
-        A value larger than `most_bytes` is left out, and the column `bytes` gives its size. No two ranges may belong to
+        A value larger than `max_bytes` is left out, and the column `bytes` gives its size. No two ranges may belong to
         different topics with the same name.
         """
         try:
-            rows = self._read_here(ranges, most_bytes, only)
+            rows = self._read_here(ranges, max_bytes, only)
         except EventsLost:  # Spark's client accepts header names that are not UTF-8, and a truncated log.
-            rows = self._read_on_spark(ranges, most_bytes, only)
+            rows = self._read_on_spark(ranges, max_bytes, only)
         return _of_topics(rows, self._still_same(ranges))
 
-    def _read_here(self, ranges: Ranges, most_bytes: int, only: pa.Table | None) -> pa.Table:
+    def _read_here(self, ranges: Ranges, max_bytes: int, only: pa.Table | None) -> pa.Table:
         parts = [_READ.empty_table()]
         for (topic, _, partition), found in read_blocks(self._settings, ranges):
             block = found
@@ -83,23 +85,23 @@ class EventLog:
             count, sizes = len(block), block.table[:, VALUE_SIZE]
             payloads, large = pa.nulls(count), np.zeros(count, np.int64)
             if self._settings.payload:
-                payloads = [None if len(value or b"") > most_bytes else value for value in block.values()]
-                large = np.where(sizes > most_bytes, sizes, 0)
-            place = pa.repeat(topic, count), pa.repeat(partition, count), block.offsets.copy()
-            columns = [*place, event_times(block.timestamps), block.crcs.copy(), payloads, large]
+                payloads = [None if len(value or b"") > max_bytes else value for value in block.values()]
+                large = np.where(sizes > max_bytes, sizes, 0)
+            location = pa.repeat(topic, count), pa.repeat(partition, count), block.offsets.copy()
+            columns = [*location, event_times(block.timestamps), block.crcs.copy(), payloads, large]
             parts.append(pa.table(columns, schema=_READ))
         return pa.concat_tables(parts).combine_chunks()
 
-    def _read_on_spark(self, ranges: Ranges, most_bytes: int, only: pa.Table | None) -> pa.Table:
+    def _read_on_spark(self, ranges: Ranges, max_bytes: int, only: pa.Table | None) -> pa.Table:
         by_name = {(topic, partition): ends for (topic, _, partition), ends in ranges.items()}
         found = read_range(self._spark, self._settings, by_name).withColumnRenamed("topic", "kafka_topic")
         if only is not None:
-            wanted = F.broadcast(self._spark.createDataFrame(only.select(list(_NAMED_PLACE))))
-            found = found.join(wanted, list(_NAMED_PLACE), "left_semi")
+            wanted = F.broadcast(self._spark.createDataFrame(only.select(list(_NAMED_KEY))))
+            found = found.join(wanted, list(_NAMED_KEY), "left_semi")
         size = F.coalesce(F.octet_length("value"), F.lit(0)).cast("bigint")
-        is_large = (size > most_bytes) & F.lit(self._settings.payload)
+        is_large = (size > max_bytes) & F.lit(self._settings.payload)
         return found.select(
-            *_NAMED_PLACE,
+            *_NAMED_KEY,
             F.col("timestamp").alias("event_time"),
             F.coalesce(F.crc32("value"), F.lit(0)).alias("read_crc32"),
             F.when(F.lit(self._settings.payload) & ~is_large, F.col("value")).alias("payload"),
@@ -128,10 +130,10 @@ def _sizes(events: pa.Table, large: list[pa.Table]) -> npt.NDArray[np.int64]:
     return found
 
 
-def _cut(ranges: Ranges, most: int) -> Iterator[Ranges]:
-    """Splits the ranges into groups with at most `most` offsets each."""
+def _cut(ranges: Ranges, max_offsets: int) -> Iterator[Ranges]:
+    """Splits the ranges into groups with at most `max_offsets` offsets each."""
     part: Ranges = {}
-    room = most
+    room = max_offsets
     for source, (first, end) in ranges.items():
         while first < end:
             until = min(end, first + room)
@@ -140,7 +142,7 @@ def _cut(ranges: Ranges, most: int) -> Iterator[Ranges]:
             first = until
             if not room:
                 yield part
-                part, room = {}, most
+                part, room = {}, max_offsets
     if part:
         yield part
 
@@ -149,8 +151,8 @@ def _of_topics(found: pa.Table, ids: Mapping[str, str]) -> pa.Table:
     """Keeps the rows of these topics and adds their topic ids."""
     names = pa.array(list(ids), pa.string())
     found = found.filter(pc.is_in(found.column("kafka_topic"), value_set=names))
-    place = pc.index_in(found.column("kafka_topic"), value_set=names)
-    return found.append_column("topic_id", pa.array(list(ids.values()), pa.string()).take(place.combine_chunks()))
+    index = pc.index_in(found.column("kafka_topic"), value_set=names)
+    return found.append_column("topic_id", pa.array(list(ids.values()), pa.string()).take(index.combine_chunks()))
 
 
 def _still_there(source: Source, asked: tuple[int, int], facts: Mapping[str, TopicFacts]) -> Iterator[tuple[int, int]]:

@@ -121,7 +121,7 @@ class CatchUpProgress:
     @property
     def left(self) -> int:
         """The number of offsets left to read, including those without a record (compaction, transaction markers)."""
-        return sum(max(0, end - self._at[place]) for place, end in self._ends.items())
+        return sum(max(0, end - self._at[partition]) for partition, end in self._ends.items())
 
 
 def stream(spark: SparkSession, settings: LineageSettings, begin: Offsets) -> DataFrame:
@@ -159,10 +159,10 @@ def records(spark: SparkSession, settings: LineageSettings, batch: DataFrame) ->
             yield topic, _log_records(spark, settings, topic, rows.slice(start, end - start).to_pylist())
 
 
-def _first_pass(batch: DataFrame, most_bytes: int) -> pa.Table:
-    """Returns each record's location and size, and its content unless that is larger than `most_bytes`."""
+def _first_pass(batch: DataFrame, max_bytes: int) -> pa.Table:
+    """Returns each record's location and size, and its content unless that is larger than `max_bytes`."""
     with_size = batch.withColumn("bytes", F.expr(_BYTES_SQL))
-    content = F.when(F.col("bytes") <= most_bytes, F.struct("value", "headers")).alias("content")
+    content = F.when(F.col("bytes") <= max_bytes, F.struct("value", "headers")).alias("content")
     return with_size.select("topic", *_IN_TOPIC, "time_ms", "bytes", content).toArrow()
 
 
@@ -173,24 +173,24 @@ def _log_records(
     again = _refetched(spark, settings, topic, large) if large else {}
     found = []
     for row in rows:
-        place = row["partition"], row["offset"]
-        content = row["content"] or again.get(place)
+        location = row["partition"], row["offset"]
+        content = row["content"] or again.get(location)
         if content is None:
             raise EventsLost(
-                f"Record was deleted while the lineage job was reading it: {topic}[{place[0]}]@{place[1]}",
+                f"Record was deleted while the lineage job was reading it: {topic}[{location[0]}]@{location[1]}",
                 remedy="Nothing was skipped. Restart the job, which resumes from the tables",
             )
         headers = {header["key"]: header["value"] for header in content["headers"] or ()}
-        place_and_time = {name: row[name] for name in (*_IN_TOPIC, "time_ms")}
-        found.append(LogRecord(**place_and_time, value=content["value"], headers=headers))
+        location_and_time = {name: row[name] for name in (*_IN_TOPIC, "time_ms")}
+        found.append(LogRecord(**location_and_time, value=content["value"], headers=headers))
     return found
 
 
 def _refetched(
-    spark: SparkSession, settings: LineageSettings, topic: str, places: Sequence[tuple[int, int]]
+    spark: SparkSession, settings: LineageSettings, topic: str, locations: Sequence[tuple[int, int]]
 ) -> dict[tuple[int, int], Any]:
     ranges: dict[tuple[str, int], tuple[int, int]] = {}
-    for partition, offset in places:  # in ascending order
+    for partition, offset in locations:  # in ascending order
         first, _ = ranges.get((topic, partition), (offset, 0))
         ranges[topic, partition] = first, offset + 1
     rows = read_range(spark, settings, ranges).select(*_IN_TOPIC, F.struct("value", "headers").alias("content"))

@@ -85,7 +85,7 @@ class LineageTables:
         table at the same time.
         """
         for name, table in TABLES.items():
-            self._go_on()
+            self._check_stop()
             if delta_api.is_table(self._spark, self.path(name)):
                 self._open(name, table)
             else:
@@ -93,7 +93,7 @@ class LineageTables:
                 self._numbers[name] = self._versions[name] = 0
                 self._empty.add(name)
 
-    def _go_on(self) -> None:
+    def _check_stop(self) -> None:
         if self._is_stopping():
             raise Stopped
 
@@ -105,7 +105,7 @@ class LineageTables:
             if not self.is_waiting:
                 self.is_waiting = True
                 structlog.get_logger().info("waiting for another writer of the tables", tables=self._root)
-            self._go_on()
+            self._check_stop()
 
         try:
             with self._lock.held(waiting):
@@ -203,7 +203,7 @@ class LineageTables:
 
     def _query(self, sql: str) -> pa.Table | None:
         """See `resume.Query`."""
-        self._go_on()
+        self._check_stop()
         names = re.findall(r"\{(\w+)\}", sql)
         if names[0] in self._empty:
             return None
@@ -252,7 +252,7 @@ class LineageTables:
 
     def _in_parts(self, name: str, frame: DataFrame, by: str, row_bytes: str) -> Iterator[pa.Table]:
         """Yields rows in ranges of column `by` that roughly fit in memory. An empty table yields nothing."""
-        self._go_on()
+        self._check_stop()
         if name in self._empty:
             return
         rows_bytes = _only(frame.selectExpr(f"sum({row_bytes}) as bytes"))["bytes"] or 0
@@ -261,7 +261,7 @@ class LineageTables:
         ends = _only(frame.selectExpr(f"percentile_approx({by}, array({cuts})) as ends"))["ends"] if cuts else []
         edges = [None, *sorted(set(ends)), None] if parts else []
         for after, through in pairwise(edges):
-            self._go_on()
+            self._check_stop()
             part = frame if after is None else frame.where(F.col(by) > after)
             yield (part if through is None else part.where(F.col(by) <= through)).toArrow()
 

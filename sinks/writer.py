@@ -310,9 +310,9 @@ class LineageWriter:
     def _log_unusable(self, record: LogRecord, reason: str) -> None:
         if not self._unusable_logged:
             self._unusable_logged = True
-            place = f"{self._domain}.receipts[{record.partition}]@{record.offset}"
+            label = f"{self._domain}.receipts[{record.partition}]@{record.offset}"
             structlog.get_logger().error(
-                "skipping an invalid receipt", at=place, reason=reason, others="counted as unusable"
+                "skipping an invalid receipt", at=label, reason=reason, others="counted as unusable"
             )
 
     def _write_deliveries(self, receipts: list[tuple[LogRecord, Receipts]], written: RowCounts) -> None:

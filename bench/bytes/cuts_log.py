@@ -10,7 +10,7 @@ from totalorder.bench.domain import EVENT_PARTITIONS
 from totalorder.config import make_settings
 from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.kafka.librdkafka.producer import Publisher
+from totalorder.kafka.log.writer import LogWriter
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
 from totalorder.sequencer.wire.names import DomainTopics
@@ -35,7 +35,7 @@ class CutsLog:
         topics.create(topic for topic in own_topics(settings) if topic.name == self._topic)
         topics.close()
         self._admin = kafka_clients.admin(bootstrap_servers)
-        self._publisher = Publisher(bootstrap_servers, {}, self._topic)
+        self._publisher = LogWriter(bootstrap_servers, {}, self._topic)
         self._encoder = CutEncoder()
         control = DomainTopics(domain=domain).control
         places = [(control, 0), *(("events", partition) for partition in range(EVENT_PARTITIONS))]
@@ -54,7 +54,8 @@ class CutsLog:
 
     def write(self, batch: Batch, *, is_backlog: bool) -> None:
         """Sends the cut of a `Domain` batch and waits for the broker's acknowledgement."""
-        self._publisher.send(self._encoder.encode(self.cut_of(batch, is_backlog=is_backlog)))
+        record = self._encoder.encode(self.cut_of(batch, is_backlog=is_backlog))
+        self._publisher.send(record.value, record.headers)
         self._publisher.await_acknowledged(_TIMEOUT_S)
 
     def cut_of(self, batch: Batch, *, is_backlog: bool) -> Cut:
@@ -74,7 +75,7 @@ class CutsLog:
             sources=self._sources,
             begins=begins,
             slice_start=np.searchsorted(of_slice, np.arange(len(used) + 1)),
-            place=places,
+            source_index=places,
             count=advances[of_slice, places],
         )
 

@@ -28,9 +28,9 @@ def numbered(column: Ints, *, size: int) -> tuple[Ints, Ints]:
     if len(column) * _SPARSE < size:
         return np.unique(column, return_inverse=True)
     distinct = present(column, size=size)
-    place = np.zeros(size, dtype=np.int64)
-    place[distinct] = np.arange(len(distinct))
-    return distinct, place[column]
+    index = np.zeros(size, dtype=np.int64)
+    index[distinct] = np.arange(len(distinct))
+    return distinct, index[column]
 
 
 def sorted_order(column: Ints, *, size: int) -> Ints:
@@ -72,9 +72,9 @@ def spans(starts: Ints, lengths: Ints) -> Ints:
     return np.repeat(starts - before, lengths) + np.arange(lengths.sum(), dtype=np.int64)
 
 
-def check_within(name: str, column: Ints, least: int, most: int | None = None) -> None:
-    """Raises ValueError if a value in the column is below `least` or above `most`."""
-    if len(column) and (column.min() < least or (most is not None and column.max() > most)):
+def check_within(name: str, column: Ints, minimum: int, maximum: int | None = None) -> None:
+    """Raises ValueError if a value in the column is below `minimum` or above `maximum`."""
+    if len(column) and (column.min() < minimum or (maximum is not None and column.max() > maximum)):
         raise ValueError(f"{name} is out of range")
 
 

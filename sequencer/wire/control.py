@@ -475,10 +475,10 @@ def _skip(record: Mapping[str, Any], id_: str, nonce: str) -> Skip:
     )
 
 
-def _integer(record: Mapping[str, Any], name: str, least: int, most: int) -> int:
+def _integer(record: Mapping[str, Any], name: str, minimum: int, maximum: int) -> int:
     value = record[name]
-    if type(value) is not int or not least <= value <= most:
-        raise BadRequest(f"{name} {_short(value)} is not an integer from {least} to {most}")
+    if type(value) is not int or not minimum <= value <= maximum:
+        raise BadRequest(f"{name} {_short(value)} is not an integer from {minimum} to {maximum}")
     return value
 
 
@@ -495,16 +495,16 @@ def _topics(value: object) -> tuple[str, ...]:
     return tuple(sorted(value))
 
 
-def _kafka_text(record: Mapping[str, Any], name: str, most: int) -> str:
+def _kafka_text(record: Mapping[str, Any], name: str, max_length: int) -> str:
     value = record[name]
-    if not isinstance(value, str) or not 0 < len(value) <= most or not value.isascii() or not value.isprintable():
-        raise BadRequest(f"{name} {_short(value)} is not text of 1 to {most} characters of ASCII")
+    if not isinstance(value, str) or not 0 < len(value) <= max_length or not value.isascii() or not value.isprintable():
+        raise BadRequest(f"{name} {_short(value)} is not text of 1 to {max_length} characters of ASCII")
     return value
 
 
-def _ends(name: str, value: object, most: int) -> dict[int, int]:
+def _ends(name: str, value: object, limit: int) -> dict[int, int]:
     odd = BadRequest(f"{name} is not an object of partition numbers and offsets")
-    if not isinstance(value, dict) or len(value) > most:
+    if not isinstance(value, dict) or len(value) > limit:
         raise odd
     ends: dict[int, int] = {}
     for partition, end in value.items():

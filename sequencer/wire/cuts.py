@@ -74,12 +74,12 @@ class SlicePart(NamedTuple):
 class Cut:
     """The offset ranges of one batch, divided into slices at the offset samples.
 
-    `cut` counts from 1. `begins` holds the batch's start offset for each of `sources`. In slice s, source `place[i]`
-    advances by `count[i]` offsets, for each i in `range(slice_start[s], slice_start[s + 1])`. Within a slice the
-    sources ascend, and those that do not advance are omitted. There is one slice, possibly empty, for each sample in
-    the batch, and a final slice for the records after the last sample. `topic_order` breaks ties between equal
-    timestamps within a slice. `times` has each slice's time in the slice log, or is None for a version 1 cut. Invalid
-    values raise ValueError.
+    `cut` counts from 1. `begins` holds the batch's start offset for each of `sources`. In slice s, source
+    `source_index[i]` advances by `count[i]` offsets, for each i in `range(slice_start[s], slice_start[s + 1])`. Within
+    a slice the sources ascend, and those that do not advance are omitted. There is one slice, possibly empty, for each
+    sample in the batch, and a final slice for the records after the last sample. `topic_order` breaks ties between
+    equal timestamps within a slice. `times` has each slice's time in the slice log, or is None for a version 1 cut.
+    Invalid values raise ValueError.
     """
 
     domain: str
@@ -88,7 +88,7 @@ class Cut:
     sources: tuple[Source, ...]
     begins: Ints
     slice_start: Ints
-    place: Ints
+    source_index: Ints
     count: Ints
     topic_order: tuple[str, ...] = ()
     times: tuple[int, ...] | None = None
@@ -106,23 +106,28 @@ class Cut:
         ):
             raise ValueError("a slice's time is missing or out of range")
         # Sum as floats first, which cannot overflow. If this check passes, the integer sums cannot either.
-        most = self.begins + np.bincount(self.place, self.count, minlength=len(self.begins))
-        if (most >= _MAX_OFFSET).any():
+        float_ends = self.begins + np.bincount(self.source_index, self.count, minlength=len(self.begins))
+        if (float_ends >= _MAX_OFFSET).any():
             raise ValueError("a source's end offset is too large")
 
     def _check_advances(self) -> None:
         bounds = self.slice_start
-        if self.place.shape != self.count.shape or self.place.ndim != 1:
+        if self.source_index.shape != self.count.shape or self.source_index.ndim != 1:
             raise ValueError("the columns differ in length")
-        if len(bounds) < 2 or bounds[0] != 0 or bounds[-1] != len(self.place) or (bounds[1:] < bounds[:-1]).any():
+        if (
+            len(bounds) < 2
+            or bounds[0] != 0
+            or bounds[-1] != len(self.source_index)
+            or (bounds[1:] < bounds[:-1]).any()
+        ):
             raise ValueError("the slices do not match the advances")
-        if not len(self.place):
+        if not len(self.source_index):
             return
-        if self.count.min() < 1 or self.place.min() < 0 or self.place.max() >= len(self.sources):
+        if self.count.min() < 1 or self.source_index.min() < 0 or self.source_index.max() >= len(self.sources):
             raise ValueError("an advance has an unknown source or is not positive")
-        rises = self.place[1:] > self.place[:-1]
+        rises = self.source_index[1:] > self.source_index[:-1]
         firsts = bounds[1:-1]
-        rises[firsts[(firsts > 0) & (firsts < len(self.place))] - 1] = True
+        rises[firsts[(firsts > 0) & (firsts < len(self.source_index))] - 1] = True
         if not rises.all():
             raise ValueError("the sources of a slice do not ascend")
 
@@ -147,10 +152,10 @@ class Cut:
         """
         slices = [sorted(look) for look in looks]
         rest = np.array(ends, dtype=np.int64) - np.array(begins, dtype=np.int64)
-        for place, count in chain.from_iterable(slices):
-            if not 0 <= place < len(rest):
+        for source_index, count in chain.from_iterable(slices):
+            if not 0 <= source_index < len(rest):
                 raise ValueError("an offset sample refers to an unknown source")
-            rest[place] -= count
+            rest[source_index] -= count
         if (rest < 0).any():
             raise ValueError("an offset sample is beyond the batch's end")
         moved = np.flatnonzero(rest)
@@ -163,7 +168,7 @@ class Cut:
             sources=tuple(sources),
             begins=np.array(begins, dtype=np.int64),
             slice_start=np.cumsum([0, *map(len, slices)], dtype=np.int64),
-            place=np.array([place for place, _ in flat], dtype=np.int64),
+            source_index=np.array([source_index for source_index, _ in flat], dtype=np.int64),
             count=np.array([count for _, count in flat], dtype=np.int64),
             topic_order=tuple(topic_order),
             times=None if times is None else tuple(times),
@@ -178,13 +183,13 @@ class Cut:
     def ends(self) -> Ints:
         """The next offset after the batch, in the order of `sources`."""
         found = self.begins.copy()
-        np.add.at(found, self.place, self.count)
+        np.add.at(found, self.source_index, self.count)
         return found
 
     @property
     def looks(self) -> tuple[tuple[tuple[int, int], ...], ...]:
         """The advances of each offset sample since the previous one, in the form that `Cut.of` takes."""
-        pairs = list(zip(self.place.tolist(), self.count.tolist(), strict=True))
+        pairs = list(zip(self.source_index.tolist(), self.count.tolist(), strict=True))
         return tuple(tuple(pairs[start:end]) for start, end in pairwise(self.slice_start.tolist()))[:-1]
 
     @property
@@ -195,38 +200,38 @@ class Cut:
     @cached_property
     def begin(self) -> Ints:
         """The start offset of each advance, which covers `count` offsets."""
-        by_place = self._by_place
-        place, count = self.place[by_place], self.count[by_place]
+        by_source = self._by_source
+        source_index, count = self.source_index[by_source], self.count[by_source]
         taken = np.cumsum(count) - count
-        firsts = np.flatnonzero(differences(place, -1))
-        before = taken - np.repeat(taken[firsts], np.diff(np.append(firsts, len(place))))
+        firsts = np.flatnonzero(differences(source_index, -1))
+        before = taken - np.repeat(taken[firsts], np.diff(np.append(firsts, len(source_index))))
         found = np.empty_like(before)
-        found[by_place] = before
-        return found + self.begins[self.place]
+        found[by_source] = before
+        return found + self.begins[self.source_index]
 
     @cached_property
-    def _by_place(self) -> Ints:
+    def _by_source(self) -> Ints:
         """The indexes of the advances, grouped by source and ordered by slice."""
-        return np.argsort(self.place, kind="stable")
+        return np.argsort(self.source_index, kind="stable")
 
     @cached_property
     def parts(self) -> tuple[SlicePart, ...]:
         """All offset ranges of the batch, ordered by slice and source."""
-        columns = (self.slice_of, self.place, self.begin, self.begin + self.count)
+        columns = (self.slice_of, self.source_index, self.begin, self.begin + self.count)
         return tuple(
             SlicePart(number, self.sources[at], begin, end)
             for number, at, begin, end in zip(*(column.tolist() for column in columns), strict=True)
         )
 
-    def slices_at(self, place: Ints, offset: Ints) -> Ints:
+    def slices_at(self, source_index: Ints, offset: Ints) -> Ints:
         """Returns the slice number of each record, or -1 for a record outside the batch."""
         found = np.full(len(offset), -1, dtype=np.int64)
-        places, ends, numbers = (
-            column[self._by_place] for column in (self.place, self.begin + self.count, self.slice_of)
+        indexes, ends, numbers = (
+            column[self._by_source] for column in (self.source_index, self.begin + self.count, self.slice_of)
         )
-        for one in np.unique(place).tolist():
-            rows = np.flatnonzero((place == one) & (offset >= self.begins[one]) & (offset < self.ends[one]))
-            first, last = np.searchsorted(places, [one, one + 1])
+        for one in np.unique(source_index).tolist():
+            rows = np.flatnonzero((source_index == one) & (offset >= self.begins[one]) & (offset < self.ends[one]))
+            first, last = np.searchsorted(indexes, [one, one + 1])
             found[rows] = numbers[first:last][np.searchsorted(ends[first:last], offset[rows], side="right")]
         return found
 
@@ -293,9 +298,9 @@ def _check_within(name: str, value: object, least: int) -> None:
         raise ValueError(f"{name} is out of range")
 
 
-def _check_text(text: object, most: int) -> None:
-    if not isinstance(text, str) or not 0 < len(text) <= most:
-        raise ValueError(f"a name or id is not a string of 1 to {most} characters")
+def _check_text(text: object, max_length: int) -> None:
+    if not isinstance(text, str) or not 0 < len(text) <= max_length:
+        raise ValueError(f"a name or id is not a string of 1 to {max_length} characters")
     text.encode()
 
 
@@ -359,7 +364,7 @@ def encode_cut(cut: Cut, *, is_key: bool) -> WireRecord:
         cut=cut.cut,
         check=cut.begin_check,
         slices=len(cut.slice_start) - 1,
-        advances=len(cut.place),
+        advances=len(cut.source_index),
         widths=widths,
         sources=len(cut.sources),
         topics=topics if is_key else None,
@@ -393,12 +398,12 @@ def _check_limits(cut: Cut) -> None:
     found = {
         "sources": (len(cut.sources), MAX_CUT_SOURCES),
         "slices": (len(cut.slice_start) - 1, MAX_CUT_SLICES),
-        "advances": (len(cut.place), MAX_CUT_ADVANCES),
+        "advances": (len(cut.source_index), MAX_CUT_ADVANCES),
     }
-    for what, (size, most) in found.items():
-        if size > most:
+    for what, (size, limit) in found.items():
+        if size > limit:
             raise LimitExceeded(
-                f"Cut is too large: cut {cut.cut} has {size} {what}, and the limit is {most}",
+                f"Cut is too large: cut {cut.cut} has {size} {what}, and the limit is {limit}",
                 remedy="Use fewer partitions",
             )
 
@@ -412,9 +417,9 @@ def _source_columns(cut: Cut, topics: Sequence[tuple[str, str]]) -> dict[str, In
 
 def _steps_in_slices(cut: Cut) -> Ints:
     """Delta-codes the source indexes within each slice. The first index of a slice is stored unchanged."""
-    steps = differences(cut.place, 0)
+    steps = differences(cut.source_index, 0)
     firsts = _first_of_slices(cut.slice_start)
-    steps[firsts] = cut.place[firsts]
+    steps[firsts] = cut.source_index[firsts]
     return steps
 
 
@@ -460,7 +465,7 @@ class CutsAssembler:
         Raises WireError if the record is not a cut of this domain, EventsLost if earlier cuts are missing, and
         Contradiction if it does not continue the previous cut.
         """
-        incarnation, number = self._place(headers)
+        incarnation, number = self._identity(headers)
         if not self._newest:
             return self._begin(value, headers)
         newest = self._newest[-1]
@@ -499,7 +504,7 @@ class CutsAssembler:
         fitting = [known for known in reversed(self._newest) if cut.continues(known)]
         before = max(fitting, key=lambda known: len(set(known.sources) & set(cut.sources)), default=None)
         if before is None:
-            raise self._goes_on_from_another(cut.cut)
+            raise self._discontinuity(cut.cut)
         shown = (before, cut) if before is not self._newest[-1] else (cut,)
         self._before, self._newest = before, [cut]
         return shown
@@ -510,7 +515,7 @@ class CutsAssembler:
             return ()
         cut = self._read(value, headers, before)
         if before and not cut.continues(*before):
-            raise self._goes_on_from_another(cut.cut)
+            raise self._discontinuity(cut.cut)
         if cut.same_as(self._newest[-1]):
             return ()
         others = [known for known in self._newest if not known.same_as(cut)]
@@ -523,7 +528,7 @@ class CutsAssembler:
             raise self._error("it has no value")
         with _readable():
             head, columns = _unpack(value, has_times=headers["version"] != b"1")
-        if (head.domain, head.incarnation, head.cut) != (self._domain, *self._place(headers)):
+        if (head.domain, head.incarnation, head.cut) != (self._domain, *self._identity(headers)):
             raise self._error(f"its content is cut {head.cut} of {head.domain}")
         with _readable():
             if head.topics is not None:
@@ -531,15 +536,15 @@ class CutsAssembler:
             for known in before:
                 if known.end_check == head.check:
                     return _cut(head, columns, known.sources, known.ends, known.topic_order)
-        raise self._goes_on_from_another(head.cut)
+        raise self._discontinuity(head.cut)
 
-    def _goes_on_from_another(self, number: int) -> Contradiction:
+    def _discontinuity(self, number: int) -> Contradiction:
         return Contradiction(
             f"Conflicting cuts: cut {number} of {self._domain}.cuts does not continue the recorded cut {number - 1}",
             remedy=_TWO_WRITERS,
         )
 
-    def _place(self, headers: Mapping[str, bytes]) -> tuple[int, int]:
+    def _identity(self, headers: Mapping[str, bytes]) -> tuple[int, int]:
         if headers.get("kind") != KIND.encode():
             raise self._error(f"it has no header kind={KIND}")
         if headers.get("version") not in (b"1", str(VERSION).encode()):
@@ -577,9 +582,9 @@ def _unpack(value: bytes, *, has_times: bool) -> tuple[_Head, list[Ints]]:
 
 def _layout(head: _Head, has_times: bool) -> list[tuple[int, int]]:
     """Returns the length and width in bytes of each column, in stored order."""
-    for name, most in (("slices", MAX_CUT_SLICES), ("advances", MAX_CUT_ADVANCES), ("sources", MAX_CUT_SOURCES)):
+    for name, limit in (("slices", MAX_CUT_SLICES), ("advances", MAX_CUT_ADVANCES), ("sources", MAX_CUT_SOURCES)):
         size = getattr(head, name)
-        if type(size) is not int or not 0 <= size <= most:
+        if type(size) is not int or not 0 <= size <= limit:
             raise ValueError(f"{size!r} {name}")
     sizes = [head.sources] * 3 if head.topics is not None else []
     sizes += [head.slices, head.advances, head.advances, *([head.slices] if has_times else [])]
@@ -597,9 +602,9 @@ def _columns(layout: Iterable[tuple[int, int]], planes: memoryview) -> list[Ints
 
 def _key_cut(head: _Head, columns: Sequence[Ints]) -> Cut:
     topic, partition, begins, *advances = columns
-    places = zip(np.cumsum(topic).tolist(), np.cumsum(partition).tolist(), strict=True)
+    pairs = zip(np.cumsum(topic).tolist(), np.cumsum(partition).tolist(), strict=True)
     topics = {at: (name, topic_id) for at, (name, topic_id) in enumerate(map(_list, _list(head.topics)))}
-    sources = tuple(Source(*topics[at], number) for at, number in places)
+    sources = tuple(Source(*topics[at], number) for at, number in pairs)
     cut = _cut(head, advances, sources, begins, tuple(_list(head.topic_order)))
     if cut.begin_check != head.check:
         raise ValueError("the checksum does not match the start offsets")
@@ -628,7 +633,7 @@ def _cut(
         sources=sources,
         begins=begins,
         slice_start=slice_start,
-        place=climbed - np.repeat(before, lengths[lengths > 0]),
+        source_index=climbed - np.repeat(before, lengths[lengths > 0]),
         count=count,
         topic_order=topic_order,
         times=tuple(np.cumsum(times[0]).tolist()) if times else None,

@@ -28,11 +28,11 @@ def pack(magic: bytes, version: int, header: Mapping[str, Any], arrays: Mapping[
 
 
 def unpack(
-    magic: bytes, version: int, data: bytes, what: str, fields: Set[str], most_units: int
+    magic: bytes, version: int, data: bytes, what: str, fields: Set[str], max_units: int
 ) -> tuple[dict[str, Any], dict[str, npt.NDArray[np.int64]]]:
     """Returns the header, which must have exactly `fields`, and the arrays.
 
-    Raises StateError if the data is corrupt, is of another kind or version, or has more than `most_units` values in its
+    Raises StateError if the data is corrupt, is of another kind or version, or has more than `max_units` values in its
     header (safe_json.py).
     """
     if len(data) < _HEAD.size + _TAIL.size:
@@ -50,7 +50,7 @@ def unpack(
         raise StateError(f"Corrupt state: the {what} is damaged (checksum)", remedy=_REMEDY)
     with readable(what):
         text = data[_HEAD.size : _HEAD.size + length]
-        if not affordable(text, most_units):
+        if not affordable(text, max_units):
             raise ValueError("it has more values than the limit for a state")
         described = json.loads(text)
         if odd := described["header"].keys() ^ fields:

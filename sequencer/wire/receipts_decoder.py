@@ -79,10 +79,10 @@ def _check_plain(metadata: bytes) -> None:
 
     def field(table: int, number: int) -> int:
         """Returns the offset of a table's field, or 0 if the field is absent."""
-        places = table - struct.unpack_from("<i", metadata, table)[0]
-        (size,) = struct.unpack_from("<H", metadata, places)
-        place = 4 + 2 * number
-        (at,) = struct.unpack_from("<H", metadata, places + place) if place < size else (0,)
+        vtable = table - struct.unpack_from("<i", metadata, table)[0]
+        (size,) = struct.unpack_from("<H", metadata, vtable)
+        slot = 4 + 2 * number
+        (at,) = struct.unpack_from("<H", metadata, vtable + slot) if slot < size else (0,)
         return table + at if at else 0
 
     def follow(at: int) -> int:

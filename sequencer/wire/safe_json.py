@@ -18,14 +18,14 @@ _CONTAINER_UNITS = 4
 _QUOTE, _COMMA, _LIST, _OBJECT = (ord(char) for char in '",[{')
 
 
-def parse_json(text: bytes, most_bytes: int) -> Any:
+def parse_json(text: bytes, max_bytes: int) -> Any:
     """Parses UTF-8 JSON.
 
-    Raises ValueError if the text is invalid, is nested too deeply, exceeds `most_bytes` or has more values than any
+    Raises ValueError if the text is invalid, is nested too deeply, exceeds `max_bytes` or has more values than any
     totalorder format needs. Size and value count are checked before parsing.
     """
-    if len(text) > most_bytes:
-        raise ValueError(f"{len(text)} bytes of JSON, and the limit is {most_bytes}")
+    if len(text) > max_bytes:
+        raise ValueError(f"{len(text)} bytes of JSON, and the limit is {max_bytes}")
     if not affordable(text):
         raise ValueError(f"its JSON has more values than the limit of {MAX_JSON_UNITS}")
     try:
@@ -34,14 +34,14 @@ def parse_json(text: bytes, most_bytes: int) -> Any:
         raise ValueError("its JSON is nested too deeply") from None
 
 
-def affordable(text: bytes, most_units: int | None = None) -> bool:
-    """Returns whether a JSON text has at most `most_units` values, counting each container as several.
+def affordable(text: bytes, max_units: int | None = None) -> bool:
+    """Returns whether a JSON text has at most `max_units` values, counting each container as several.
 
-    `most_units` defaults to MAX_JSON_UNITS.
+    `max_units` defaults to MAX_JSON_UNITS.
     """
-    most = MAX_JSON_UNITS if most_units is None else most_units
+    limit = MAX_JSON_UNITS if max_units is None else max_units
     # This overcounts characters inside strings, but it is nearly always enough to decide.
-    if text.count(b",") + _CONTAINER_UNITS * (text.count(b"[") + text.count(b"{")) <= most:
+    if text.count(b",") + _CONTAINER_UNITS * (text.count(b"[") + text.count(b"{")) <= limit:
         return True
     units, inside = 0, False
     # Remove escape sequences first, because one may span two chunks.
@@ -53,7 +53,7 @@ def affordable(text: bytes, most_units: int | None = None) -> bool:
         inside = bool(in_name[-1])
         containers = np.count_nonzero(outside == _LIST) + np.count_nonzero(outside == _OBJECT)
         units += int(np.count_nonzero(outside == _COMMA)) + _CONTAINER_UNITS * int(containers)
-        if units > most:
+        if units > limit:
             return False
     return True
 

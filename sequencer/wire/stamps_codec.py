@@ -191,23 +191,23 @@ def _to_columns(rows: StampRows, used: Ints) -> tuple[dict[str, Ints], Ints]:
     delta from the previous entry for the same topic in total order, or from the base for the first one. A topic's base
     is n - 1 of its first row or, if it has no rows, n of its first entry.
     """
-    place, row_place = np.searchsorted(used, rows.entry_topic), np.searchsorted(used, rows.topic)
+    index, row_index = np.searchsorted(used, rows.entry_topic), np.searchsorted(used, rows.topic)
     lengths = np.diff(rows.entry_start)
-    apart = differences(place, 0)
+    apart = differences(index, 0)
     begins = rows.entry_start[:-1][lengths > 0]
-    apart[begins] = place[begins]
-    order, first = _mentions(place, rows.entry_start, rows.g, len(used))
+    apart[begins] = index[begins]
+    order, first = _mentions(index, rows.entry_start, rows.g, len(used))
     mentioned = rows.entry_n[order]
-    base, first_row = np.zeros(len(used), dtype=np.int64), np.flatnonzero(differences(row_place, -1))
-    base[place[order[first]]] = mentioned[first]
-    base[row_place[first_row]] = rows.n[first_row] - 1
+    base, first_row = np.zeros(len(used), dtype=np.int64), np.flatnonzero(differences(row_index, -1))
+    base[index[order[first]]] = mentioned[first]
+    base[row_index[first_row]] = rows.n[first_row] - 1
     more = differences(mentioned, 0)
-    more[first] = mentioned[first] - base[place[order[first]]]
+    more[first] = mentioned[first] - base[index[order[first]]]
     entry_n = np.empty_like(more)
     entry_n[order] = more
     offset, g = _first(rows)
     columns = {
-        "topic": differences(row_place, 0),
+        "topic": differences(row_index, 0),
         "source": rows.source,
         "offset": differences(rows.offset, offset),
         "g": differences(rows.g, g),
@@ -222,8 +222,8 @@ def _to_columns(rows: StampRows, used: Ints) -> tuple[dict[str, Ints], Ints]:
 
 def _sources_columns(stamped: StampedBatch) -> dict[str, Ints]:
     """Returns the source columns. The Kafka topic index and partition number are deltas from the previous source."""
-    place = {topic: at for at, topic in enumerate(_kafka_topics(stamped))}
-    topic = np.array([place[source.kafka_topic] for source in stamped.sources], dtype=np.int64)
+    index = {topic: at for at, topic in enumerate(_kafka_topics(stamped))}
+    topic = np.array([index[source.kafka_topic] for source in stamped.sources], dtype=np.int64)
     partition = np.array([source.partition for source in stamped.sources], dtype=np.int64)
     ends = np.array(stamped.ends, dtype=np.int64)
     return dict(zip(_SOURCE_COLUMNS, (differences(topic, 0), differences(partition, 0), ends), strict=True))
@@ -233,12 +233,12 @@ def _kafka_topics(stamped: StampedBatch) -> list[KafkaTopic]:
     return list(dict.fromkeys(source.kafka_topic for source in stamped.sources))
 
 
-def _mentions(place: Ints, entry_start: Ints, g: Ints, topics: int) -> tuple[Ints, Ints]:
+def _mentions(index: Ints, entry_start: Ints, g: Ints, topics: int) -> tuple[Ints, Ints]:
     """Returns the order that sorts the entries by (topic, g), and each topic's first index in that order."""
     by_g = np.argsort(g, kind="stable")
     in_pi = spans(entry_start[:-1][by_g], np.diff(entry_start)[by_g])
-    order = in_pi[sorted_order(place[in_pi], size=topics)]
-    return order, np.flatnonzero(differences(place[order], -1))
+    order = in_pi[sorted_order(index[in_pi], size=topics)]
+    return order, np.flatnonzero(differences(index[order], -1))
 
 
 def _directory(stamped: StampedBatch, rows: StampRows, used: Ints, base: Ints) -> dict[str, Any]:
@@ -319,7 +319,7 @@ class StampsAssembler:
         Raises WireError if the record is malformed, belongs to another domain or partition, or does not match its
         digest.
         """
-        batch, incarnation, part, parts = self._place(headers)
+        batch, incarnation, part, parts = self._identity(headers)
         if 0 <= batch < self._from_batch:
             return None
         key = (incarnation, batch, parts)
@@ -382,7 +382,7 @@ class StampsAssembler:
         while sum(each.size for each in self._attempts) > MAX_BATCH_BYTES:
             self._attempts.remove(next(each for each in self._attempts if each is not latest))
 
-    def _place(self, headers: Mapping[str, bytes]) -> tuple[int, int, int, int]:
+    def _identity(self, headers: Mapping[str, bytes]) -> tuple[int, int, int, int]:
         if headers.get("kind") != KIND.encode():
             raise self._error("it has no header kind=stamps")
         if headers.get("version") == b"2":
@@ -562,13 +562,13 @@ def _columns(planes: memoryview, directory: Mapping[str, Any]) -> dict[str, Ints
 def _sources(columns: Mapping[str, Ints], kafka_topics: Any) -> tuple[Source, ...]:
     """Reverses `_sources_columns`."""
     topics = [KafkaTopic(text(name), text(topic_id)) for name, topic_id in kafka_topics]
-    place = _checked(np.cumsum(columns["source_topic"]), len(topics))
+    index = _checked(np.cumsum(columns["source_topic"]), len(topics))
     partition = np.cumsum(columns["source_partition"])
     if len(partition) and not (partition.min() >= 0 and partition.max() <= MAX_PARTITION_NUMBER):
         raise ValueError("the number of a partition is out of range")
     if columns["end"].min(initial=0) < 0:
         raise ValueError("a partition has a negative end offset")
-    each = zip(place.tolist(), partition.tolist(), strict=True)
+    each = zip(index.tolist(), partition.tolist(), strict=True)
     sources = tuple(Source(topics[at].name, topics[at].topic_id, part) for at, part in each)
     if len(set(sources)) < len(sources):
         raise ValueError("duplicate event partition")
@@ -602,21 +602,21 @@ def _from_columns(columns: dict[str, Ints], first: Sequence[int], used: Ints, ba
 def _entries(columns: dict[str, Ints], entry_start: Ints, g: Ints, used: Ints, base: Ints) -> tuple[Ints, Ints]:
     """Returns the topic id and clock of each entry."""
     lengths = columns["entries"]
-    place = np.cumsum(columns.pop("entry_topic"))
-    place -= np.repeat(np.append(0, place)[entry_start[:-1]], lengths)
-    order, starts = _mentions(_checked(place, len(used)), entry_start, g, len(used))
+    index = np.cumsum(columns.pop("entry_topic"))
+    index -= np.repeat(np.append(0, index)[entry_start[:-1]], lengths)
+    order, starts = _mentions(_checked(index, len(used)), entry_start, g, len(used))
     risen = np.cumsum(columns.pop("entry_n")[order])
-    mentions = np.diff(np.append(starts, len(place)))
+    mentions = np.diff(np.append(starts, len(index)))
     risen -= np.repeat(np.append(0, risen)[starts], mentions)
-    entry_n = base[place]
+    entry_n = base[index]
     entry_n[order] += risen
-    return used[place], entry_n
+    return used[index], entry_n
 
 
-def _checked(place: Ints, size: int) -> Ints:
-    if len(place) and not (place.min() >= 0 and place.max() < size):
+def _checked(index: Ints, size: int) -> Ints:
+    if len(index) and not (index.min() >= 0 and index.max() < size):
         raise ValueError("a topic is not in the directory")
-    return place
+    return index
 
 
 def _occurrence(topic: Ints) -> Ints:

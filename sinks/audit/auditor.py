@@ -394,12 +394,12 @@ class Auditor:
             for name in (*(audit.view for audit in audits() if audit.view), *TABLES):
                 self._spark.catalog.dropTempView(name)
 
-    def ask(self, audit: Audit, values: Mapping[str, str] = {}, *, most_rows: int = 10) -> Result:
+    def ask(self, audit: Audit, values: Mapping[str, str] = {}, *, max_rows: int = 10) -> Result:
         """Runs one audit with `values` as its parameters."""
         values = {name: value for name, value in values.items() if name in audit.parameters}
         check_values({f"the audit {audit.name}": audit.parameters}, values)
         began = time.monotonic()
-        columns, rows = self.query(audit.sql, values, most_rows=most_rows + 1, where=f"the audit {audit.name}")
+        columns, rows = self.query(audit.sql, values, max_rows=max_rows + 1, where=f"the audit {audit.name}")
         seconds = time.monotonic() - began
         return Result(
             audit=audit,
@@ -408,17 +408,17 @@ class Auditor:
             rows_examined=self._examined(audit),
             seconds=seconds,
             columns=columns,
-            rows=tuple(rows[:most_rows]),
-            more=len(rows) > most_rows,
+            rows=tuple(rows[:max_rows]),
+            more=len(rows) > max_rows,
         )
 
     def query(
-        self, sql: str, values: Mapping[str, str] = {}, *, most_rows: int | None = None, where: str = "the query"
+        self, sql: str, values: Mapping[str, str] = {}, *, max_rows: int | None = None, where: str = "the query"
     ) -> tuple[tuple[str, ...], list[tuple[Any, ...]]]:
         """Returns the column names and first rows of a query. Times are returned as strings in UTC."""
         with spark_errors(where):
             frame = self._spark.sql(_bound(sql, values))
-            limited = frame if most_rows is None else frame.limit(most_rows)
+            limited = frame if max_rows is None else frame.limit(max_rows)
             return tuple(frame.columns), [tuple(row) for row in _readable(limited).collect()]
 
     def known(self) -> tuple[int, int]:

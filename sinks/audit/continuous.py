@@ -80,19 +80,19 @@ class ContinuousAudit:
             if last is not None and not changes.lowest and not any(self.violations.values()):
                 self._unproven_since_s = began_s if last.proven_g == last.newest_g else last.unproven_since_s
                 return last
-            with self._evidence.locked(self._go_on):
+            with self._evidence.locked(self._check_stop):
                 outcome = audit_incrementally(self._evidence, ask=self._run_audit)
             self.outcome, self._commits, self._unproven_since_s = outcome, changes.commits, outcome.unproven_since_s
             self._report(outcome, time.time() - began_s)
             return outcome
 
-    def _go_on(self) -> None:
+    def _check_stop(self) -> None:
         if self._stopping.is_set():
             raise Stopped
 
-    def _run_audit(self, auditor: Auditor, audit: Audit, most_rows: int) -> Result:
-        self._go_on()
-        return auditor.ask(audit, most_rows=most_rows)
+    def _run_audit(self, auditor: Auditor, audit: Audit, max_rows: int) -> Result:
+        self._check_stop()
+        return auditor.ask(audit, max_rows=max_rows)
 
     def _report(self, outcome: Outcome, took_s: float) -> None:
         for result in outcome.results:

@@ -54,21 +54,21 @@ def _on_a_cycle(received: Mapping[str, Sequence[str]]) -> str | None:
 
 def _shortest(received: Mapping[str, Sequence[str]], start: str) -> list[CycleLink]:
     """Returns the cycle through `start` with the fewest links. A link joins any two events of one subscriber."""
-    places: dict[str, list[tuple[str, int]]] = {}
+    indexes: dict[str, list[tuple[str, int]]] = {}
     for subscriber, events in received.items():
-        for place, event in enumerate(events):
-            places.setdefault(event, []).append((subscriber, place))
+        for index, event in enumerate(events):
+            indexes.setdefault(event, []).append((subscriber, index))
     reached_from = {subscriber: len(events) for subscriber, events in received.items()}
     links: dict[str, CycleLink] = {}
     queue = deque([start])
     while start not in links:
         earlier = queue.popleft()
-        for subscriber, place in places[earlier]:
-            for later in received[subscriber][place + 1 : reached_from[subscriber]]:
+        for subscriber, index in indexes[earlier]:
+            for later in received[subscriber][index + 1 : reached_from[subscriber]]:
                 if later not in links:
                     links[later] = CycleLink(subscriber, earlier, later)
                     queue.append(later)
-            reached_from[subscriber] = min(reached_from[subscriber], place + 1)
+            reached_from[subscriber] = min(reached_from[subscriber], index + 1)
     circle = [links[start]]
     while circle[0].earlier != start:
         circle.insert(0, links[circle[0].earlier])
@@ -96,8 +96,8 @@ def _stuck_at(store: sqlite3.Connection) -> list[CycleLink]:
         name = names.pop()
         heads.pop(name, None)
         if (row := orders[name].fetchone()) is not None:
-            place, event, recipients = row
-            heads[name] = place, event
+            index, event, recipients = row
+            heads[name] = index, event
             waiting.setdefault(event, []).append(name)
             if len(waiting[event]) == recipients:
                 names += waiting.pop(event)
@@ -106,8 +106,8 @@ def _stuck_at(store: sqlite3.Connection) -> list[CycleLink]:
     event = next(iter(waiting), None)
     while event is not None and event not in seen:
         seen[event] = len(links)
-        places = store.execute("SELECT subscriber, place FROM received WHERE event = ?", (event,))
-        name = next(name for name, place in places if place > heads[name][0])
+        indexes = store.execute("SELECT subscriber, place FROM received WHERE event = ?", (event,))
+        name = next(name for name, index in indexes if index > heads[name][0])
         links.append(CycleLink(name, heads[name][1], event))
         event = heads[name][1]
     return [] if event is None else links[seen[event] :][::-1]

@@ -87,7 +87,7 @@ class EmbeddedAuditor(Auditor):
         """Does nothing, because the tables are already read."""
 
     def query(
-        self, sql: str, values: Mapping[str, str] = {}, *, most_rows: int | None = None, where: str = "the query"
+        self, sql: str, values: Mapping[str, str] = {}, *, max_rows: int | None = None, where: str = "the query"
     ) -> tuple[tuple[str, ...], list[tuple[Any, ...]]]:
         """Returns the result that Spark would return. The query must have no parameters and return no times."""
         assert not values
@@ -99,13 +99,13 @@ class EmbeddedAuditor(Auditor):
             found = self._duck.execute(_translated(given))
             columns = tuple(column[0] for column in found.description)
             if not circles:
-                return columns, found.fetchall() if most_rows is None else found.fetchmany(most_rows)
+                return columns, found.fetchall() if max_rows is None else found.fetchmany(max_rows)
             search = CycleFinder()
             while rows := found.fetchmany(_FETCHED):
                 for row in rows:
                     search.eval(dict(zip(columns, row, strict=True)))
         links: list[tuple[Any, ...]] = list(map(tuple, search.terminate()))
-        return tuple(part.split()[0] for part in CycleFinder.RETURNS.split(",")), links[:most_rows]
+        return tuple(part.split()[0] for part in CycleFinder.RETURNS.split(",")), links[:max_rows]
 
 
 @contextmanager

@@ -72,8 +72,8 @@ class Evidence:
         return ProgressFiles(self.files)
 
     @contextlib.contextmanager
-    def locked(self, go_on: Callable[[], None] = lambda: None) -> Iterator[None]:
-        """Excludes other incremental audits and retention. `go_on` is called while it waits, and may raise."""
+    def locked(self, on_wait: Callable[[], None] = lambda: None) -> Iterator[None]:
+        """Excludes other incremental audits and retention. `on_wait` is called while it waits, and may raise."""
         lock: CommitLock
         if isinstance(self.files, HadoopStore) and self.files.scheme != "file":
             lock = TicketLock(HadoopStore(self.spark(), f"{self.root}/{FOLDER}"))
@@ -85,7 +85,7 @@ class Evidence:
             if not waits:
                 waits.append(True)
                 structlog.get_logger().info("waiting for another incremental audit", tables=self.root)
-            go_on()
+            on_wait()
 
         try:
             with lock.held(waiting):

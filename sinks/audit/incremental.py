@@ -53,7 +53,7 @@ def audit_incrementally(
     evidence: Evidence,
     *,
     acknowledge: bool = False,
-    ask: Callable[[Auditor, Audit, int], Result] = lambda auditor, audit, most: auditor.ask(audit, most_rows=most),
+    ask: Callable[[Auditor, Audit, int], Result] = lambda auditor, audit, limit: auditor.ask(audit, max_rows=limit),
 ) -> Outcome:
     """Checks what has changed since the last run, and records the result. The caller must hold `evidence.locked()`.
 

@@ -96,14 +96,14 @@ def write_report(
     """Queries the chart data and writes the report. Raises SettingsError if the file cannot be written."""
     columns, window = auditor.query(_WINDOW.format(events=MAX_EVENTS, lanes=MAX_LANES))
     latency, losses = choose(["latency", "losses"])
-    measured = auditor.ask(latency, most_rows=30_000)
+    measured = auditor.ask(latency, max_rows=30_000)
     figures = Figures(
         received=[Received(**dict(zip(columns, row, strict=True))) for row in window],
         bins=Counter(dict(auditor.query(LATENCIES)[1])),
         percentiles=by_group(_as_dicts(measured)),
         known=auditor.known(),
         not_judged=auditor.not_judged(),
-        lost=_as_dicts(auditor.ask(losses, most_rows=MAX_LOST + 1)),
+        lost=_as_dicts(auditor.ask(losses, max_rows=MAX_LOST + 1)),
         after_g=auditor.window.after.g,
         not_compared=not_compared,
     )
@@ -155,14 +155,14 @@ def page(results: Sequence[Result], figures: Figures, *, tables: str, now: datet
 
 def _lost(rows: Sequence[Mapping[str, Any]]) -> str:
     """Describes the events that were lost, for all subscribers or for one."""
-    places = [
+    locations = [
         f"{row['kafka_topic']}[{row['partition']}]@{row['first_lost']} to {row['last_lost']} "
         f"(Kafka's id {row['topic_id']}), {row['how']}{f' by {name}' if (name := row['subscriber']) else ''}, "
         f"at position {row['lost_g']:,}"
         for row in rows[:MAX_LOST]
     ]
     more = "; and more" if len(rows) > MAX_LOST else ""
-    return f"Lost: {'; '.join(places)}{more}."
+    return f"Lost: {'; '.join(locations)}{more}."
 
 
 def _headline(count: Mapping[Verdict, int], *, whole: bool) -> str:
@@ -237,15 +237,15 @@ def _pictures(received: Sequence[Received]) -> Iterator[str]:
     legend = "".join(
         f'<span><i class="c{_colour(topics, topic)}"></i>{escape(topic)}</span>' for topic in list(topics)[:_COLOURS]
     ) + ('<span><i class="c8"></i>others</span>' if len(topics) > _COLOURS else "")
-    places = {g: at for at, g in enumerate(sorted({one.g for one in received}))}
+    index_of = {g: at for at, g in enumerate(sorted({one.g for one in received}))}
     yield _section(
         "Delivery order",
-        f"Each column is one of {len(places)} events in total order, taken around the first out-of-order delivery if "
+        f"Each column is one of {len(index_of)} events in total order, taken around the first out-of-order delivery if "
         "there is one, or else from the middle. A dot means that the subscriber received the event. The line "
         "follows its delivery order, so it only moves right while the subscriber follows the total order. A step "
         "back is red.",
         f'<div class="legend">{legend}</div>'
-        f"{_lanes(received, _by_order(received, places), topics, _order_axis(places))}",
+        f"{_lanes(received, _by_order(received, index_of), topics, _order_axis(index_of))}",
     )
     first, last = min(one.at_ms for one in received), max(one.at_ms for one in received)
     yield _section(
@@ -265,9 +265,9 @@ def _lane_numbers(received: Sequence[Received]) -> dict[str, int]:
     return {name: lane for lane, name in enumerate(sorted({one.subscriber for one in received}))}
 
 
-def _by_order(received: Sequence[Received], places: Mapping[int, int]) -> list[_Dot]:
-    lanes, step = _lane_numbers(received), (_WIDTH - _LEFT - _RIGHT) / max(len(places) - 1, 1)
-    return [_Dot(lane=lanes[one.subscriber], x=_LEFT + step * places[one.g], received=one) for one in received]
+def _by_order(received: Sequence[Received], index_of: Mapping[int, int]) -> list[_Dot]:
+    lanes, step = _lane_numbers(received), (_WIDTH - _LEFT - _RIGHT) / max(len(index_of) - 1, 1)
+    return [_Dot(lane=lanes[one.subscriber], x=_LEFT + step * index_of[one.g], received=one) for one in received]
 
 
 def _by_time(received: Sequence[Received], first: int, last: int) -> list[_Dot]:
@@ -320,18 +320,18 @@ def _paths(dots: Sequence[_Dot]) -> str:
 
 
 def _joins(dots: Sequence[_Dot], topics: Mapping[str, int]) -> str:
-    places = {(dot.lane, dot.received.g): dot for dot in dots}
+    dot_of = {(dot.lane, dot.received.g): dot for dot in dots}
     return "".join(
         f'<path class="join s{_colour(topics, dot.received.topic)}" d="M{dot.x:.1f} {_y(lane):.1f}'
         f'L{below.x:.1f} {_y(lane + 1):.1f}"/>'
-        for (lane, g), dot in places.items()
-        if (below := places.get((lane + 1, g)))
+        for (lane, g), dot in dot_of.items()
+        if (below := dot_of.get((lane + 1, g)))
     )
 
 
-def _order_axis(places: Mapping[int, int]) -> str:
-    step = (_WIDTH - _LEFT - _RIGHT) / max(len(places) - 1, 1)
-    shown = [(g, at) for g, at in places.items() if at % 8 == 0]
+def _order_axis(index_of: Mapping[int, int]) -> str:
+    step = (_WIDTH - _LEFT - _RIGHT) / max(len(index_of) - 1, 1)
+    shown = [(g, at) for g, at in index_of.items() if at % 8 == 0]
     return "".join(_tick(_LEFT + step * at, f"g {g:,}") for g, at in shown)
 
 
@@ -435,28 +435,28 @@ def _histogram(bins: Mapping[int, int]) -> str:
     return _svg(_FLOOR + 44, "".join(content), "Deliveries by latency")
 
 
-def _round_steps(most: int) -> list[int]:
-    """Returns 0 and a few round numbers, the last of which is at least `most`."""
+def _round_steps(maximum: int) -> list[int]:
+    """Returns 0 and a few round numbers, the last of which is at least `maximum`."""
     step = next(
-        factor * 10**power for power in range(20) for factor in (1, 2, 5) if factor * 10**power * _MAX_STEPS >= most
+        factor * 10**power for power in range(20) for factor in (1, 2, 5) if factor * 10**power * _MAX_STEPS >= maximum
     )
-    return list(range(0, most + step, step))
+    return list(range(0, maximum + step, step))
 
 
-def _count_line(count: int, most: int, left: float, right: float) -> str:
-    y = _FLOOR - _TALL * count / most
+def _count_line(count: int, maximum: int, left: float, right: float) -> str:
+    y = _FLOOR - _TALL * count / maximum
     return (
         f'<text class="tick" x="{left - 8:.1f}" y="{y + 4:.1f}" text-anchor="end">{count:,}</text>'
         f'<line class="rail" x1="{left:.1f}" x2="{right:.1f}" y1="{y:.1f}" y2="{y:.1f}"/>'
     )
 
 
-def _bin(number: int, count: int, most: int, x: float, width: float, *, shown: bool) -> str:
-    tall = max(_TALL * count / most, 1)  # keeps very small bins visible
+def _bin(number: int, count: int, maximum: int, x: float, width: float, *, shown: bool) -> str:
+    tall = max(_TALL * count / maximum, 1)  # keeps very small bins visible
     tooltip = f"<title>{_edge(number)} to {_edge(number + 1)} ms: {count:,} deliveries</title>"
     size = f'x="{x + 1:.1f}" y="{_FLOOR - tall:.1f}" width="{width - 2:.1f}" height="{tall:.1f}"'
-    place = f'x="{x + width / 2:.1f}" y="{_FLOOR - tall - 4:.1f}"'
-    text = f'<text class="tick" {place} text-anchor="middle">{count:,}</text>' if shown else ""
+    coordinates = f'x="{x + width / 2:.1f}" y="{_FLOOR - tall - 4:.1f}"'
+    text = f'<text class="tick" {coordinates} text-anchor="middle">{count:,}</text>' if shown else ""
     return f'<rect class="bar" {size}>{tooltip}</rect>{text}'
 
 
@@ -487,8 +487,8 @@ def _edge(number: int) -> str:
 def _bars(kind: str, rows: Sequence[Mapping[str, Any]]) -> str:
     captions = [" / ".join(f"{row[f'to_delivery_{p}']:,}" for p in ("p50", "p95", "p99")) for row in rows]
     room = 16 + max((_text_width(text, _SMALL) for text in captions), default=0)
-    most = max((row["to_delivery_p99"] for row in rows), default=0)
-    scale = (_WIDTH - _LEFT - room) / max(most, 1)
+    maximum = max((row["to_delivery_p99"] for row in rows), default=0)
+    scale = (_WIDTH - _LEFT - room) / max(maximum, 1)
     content = [
         _bar(kind, row, text, scale, 8 + 24 * at) for at, (row, text) in enumerate(zip(rows, captions, strict=True))
     ]

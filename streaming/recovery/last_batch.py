@@ -1,6 +1,7 @@
 """Finds where the last batch of a recovered domain ends, and writes its missing responses and stamps."""
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 
 from totalorder.config import Settings
@@ -8,7 +9,7 @@ from totalorder.errors import StateError
 from totalorder.jobs.reading.chunk import Chunk
 from totalorder.jobs.reading.ranges import Range, SliceEnd
 from totalorder.jobs.topics.topic_admin import TopicAdmin
-from totalorder.kafka.kafka_python import writer
+from totalorder.kafka.log.writer import LogWriter
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.engine import Effects
 from totalorder.sequencer.recovery import Recovery, StampsLog
@@ -113,7 +114,7 @@ class LastBatchRepair:
                 continue
             if not again:
                 made.control.take(effects.controls)
-                made.go_on(after, effects)
+                made.advance(after, effects)
             stamps = tuple(one for one in effects.stamps if one.partition in missed)
             return LastBatch(answers=_missing(effects, answered), stamps=stamps, cut=cut, is_over=True)
         raise StateError(
@@ -137,7 +138,6 @@ class LastBatchRepair:
         """
         # Imported here because recovery reads no events when the last batch is complete.
         from totalorder.jobs.reading import task
-        from totalorder.jobs.reading.topic_ids import present_ids
 
         settings, control = self._settings, self._settings.own_topics.control
         present = self._topics.ids({source.topic for source in cut.sources})
@@ -151,7 +151,7 @@ class LastBatchRepair:
         def read(ranges: Sequence[Range]) -> list[Chunk]:
             source = SourceSettings.of(settings, "")
             plan = source.plan(cut=cut.cut, topic_order=cut.topic_order, ranges=ranges, by_slice=cut.by_slice)
-            return list(task.read(plan, verify=present_ids)) if ranges else []
+            return list(task.read(plan)) if ranges else []
 
         chunks = read([wanted for wanted in ranges if wanted.topic == control])
         # Former keys do not apply: the job read the events of a skip that it rejected. If they expired, reading fails.
@@ -178,19 +178,15 @@ def _skipped_offsets(chunks: Sequence[Chunk], signatures: Signatures | None) -> 
 def write(settings: Settings, last: LastBatch) -> None:
     """Writes the missing records of the last batch. As in the job, responses are written before stamps."""
     names = settings.own_topics
-    if not (last.answers or last.stamps):
-        return
-    with writer.writer(settings) as producer:
-        sent = [
-            producer.send(names.grants, key=answer_key(answer), value=encode_answer(answer), partition=0)
-            for answer in last.answers
-        ]
-        for one in last.stamps:
+    with closing(LogWriter.of(settings, names.grants)) as grants:
+        for answer in last.answers:
+            grants.send(encode_answer(answer), key=answer_key(answer))
+        grants.await_acknowledged(settings.broker_timeout_s)
+    for one in last.stamps:
+        with closing(LogWriter.of(settings, names.stamps, one.partition)) as stamps:
             for part in encode_stamps(one):
-                headers = list(part.headers)
-                sent.append(producer.send(names.stamps, value=part.value, headers=headers, partition=one.partition))
-        for each in sent:
-            each.get(settings.broker_timeout_s)
+                stamps.send(part.value, part.headers)
+            stamps.await_acknowledged(settings.broker_timeout_s)
 
 
 def _time_of(made: Recovery, answered: BatchResponses) -> int:

@@ -117,7 +117,7 @@ class SliceQueue:
             self._own_place = self._places(log.layout)
             self.has_gap |= self._keep(enumerate(log.ends.tolist()), log.layout, is_backlog=True)
         elif piece is not None:
-            self._keep(zip(piece.places, piece.ends, strict=True), piece.layout, is_backlog=piece.is_backlog)
+            self._keep(zip(piece.indexes, piece.ends, strict=True), piece.layout, is_backlog=piece.is_backlog)
 
     def _places(self, layout: Layout) -> list[int]:
         return [self._place_of.get(source, -1) for source in layout.sources]

@@ -72,7 +72,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
 
 def ask(engine: Engine, world: World, *names: str, **values: str) -> list[Result]:
     auditor = engine(world)
-    return [auditor.ask(AUDITS[name], values, most_rows=100) for name in names]
+    return [auditor.ask(AUDITS[name], values, max_rows=100) for name in names]
 
 
 def rows(result: Result) -> list[dict[str, Any]]:
@@ -229,7 +229,7 @@ def test_disagreeing_pairs_match_the_reference(engine: Engine) -> None:
                 expected.add((one, other))
     world = honest_world([change("r", "a"), *events("a")])
     world.tables["deliveries"] = deliveries
-    result = engine(world).ask(AUDITS["pairwise-order"], most_rows=100_000)
+    result = engine(world).ask(AUDITS["pairwise-order"], max_rows=100_000)
     found = {tuple(sorted((row["one"], row["other"]))) for row in rows(result)}
     assert found == expected
     assert 20 < len(expected) < 600

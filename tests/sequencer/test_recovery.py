@@ -222,7 +222,7 @@ def test_recovery_with_other_shards_continues_with_the_same_stamps(seed: int) ->
     for _ in range(5):
         batch = lost.next_batch()
         lost.write(batch, None)
-        made.go_on(*made.run(batch))
+        made.advance(*made.run(batch))
         if len(lost.stamped) == done:
             continue
         expected = {one.partition: one.digest for one in lost.stamped[done:]}

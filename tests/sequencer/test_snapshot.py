@@ -135,7 +135,7 @@ def test_other_shards_go_on_from_a_snapshot(seed: int) -> None:
     for _ in range(5):
         batch, done = lost.next_batch(), len(lost.stamped)
         lost.write(batch, None)
-        made.go_on(*made.run(batch))
+        made.advance(*made.run(batch))
         if len(lost.stamped) > done:
             expected = {one.partition: one.digest for one in lost.stamped[done:]}
             assert {one.partition: one.digest for one in made.last} == expected

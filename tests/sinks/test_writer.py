@@ -149,7 +149,7 @@ def test_many_deliveries_are_written_in_several_appends_and_a_crash_between_them
 
 @pytest.mark.slow
 @pytest.mark.parametrize("most_bytes", [1, 500, 2_000])
-def test_each_write_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch, most_bytes: int) -> None:
+def test_each_write_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch, max_bytes: int) -> None:
     """Uses a large and a small batch, changes that affect several groups, and many receipts."""
     world = DomainWorld()
     world.batch(Change("r", frozenset("abc")), *[("abc"[at % 3], b"1") for at in range(300)])
@@ -157,14 +157,14 @@ def test_each_write_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch, most_by
     for first in range(1, 300, 50):
         world.report(world.deliver("r", "abc", first=first, count=50))
     expected = written_at_once(world)
-    monkeypatch.setattr(chunking, "AT_ONCE_BYTES", most_bytes)
+    monkeypatch.setattr(chunking, "AT_ONCE_BYTES", max_bytes)
     tables = MemoryTables()
     run_once(world, tables)
     assert contents(tables) == expected
     for name in ("cuts", "events", "batches", "deliveries"):
-        most_rows = max(size for table, size in tables.sizes if table == name)
-        assert most_rows <= (50 if name == "deliveries" else 1 + most_bytes // 160), "a record's receipts stay together"
-    assert max(len(intervals) for intervals in tables.merged) <= max(1, -(-most_bytes // 100))
+        max_rows = max(size for table, size in tables.sizes if table == name)
+        assert max_rows <= (50 if name == "deliveries" else 1 + max_bytes // 160), "a record's receipts stay together"
+    assert max(len(intervals) for intervals in tables.merged) <= max(1, -(-max_bytes // 100))
 
 
 def test_a_crash_between_two_parts_of_one_batch_heals(monkeypatch: pytest.MonkeyPatch) -> None:

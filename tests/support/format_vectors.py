@@ -458,7 +458,12 @@ def cuts_made() -> list[Cut]:
         topic_order=("payments",),
     )
     second = replace(
-        begun, cut=2, begins=begun.ends, slice_start=np.array([0, 1]), place=np.array([1]), count=np.array([2**40])
+        begun,
+        cut=2,
+        begins=begun.ends,
+        slice_start=np.array([0, 1]),
+        source_index=np.array([1]),
+        count=np.array([2**40]),
     )
     joined = Cut.of(
         domain=DOMAIN,

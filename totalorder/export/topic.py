@@ -15,17 +15,16 @@ from totalorder.export.settings import ExportSettings
 from totalorder.export.state import TopicState
 from totalorder.kafka.kafka_python import replication
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic
-from totalorder.kafka.librdkafka.inspector import TopicInfo
-from totalorder.kafka.librdkafka.transactions import State, check_topic_name
-from totalorder.kafka.producing.writer import BatchWriter
+from totalorder.kafka.producing.inspector import TopicInfo
+from totalorder.kafka.producing.state import State, StateWriter, check_topic_name
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Lost, place
+from totalorder.subscriber.event import Event, Lost, event_label
 
 _DESCRIBE_S = 10.0
 """How often a busy export checks the topic's id, partitions, configs and end offsets."""
 
 
-class OrderedTopic(BatchWriter):
+class OrderedTopic(StateWriter):
     """Call `prepare`, `take_over`, and then `write` and `commit` in turn. The caller's state must not have "export".
 
     Args:
@@ -106,13 +105,13 @@ class OrderedTopic(BatchWriter):
         return info
 
     def take_over(self) -> State | None:
-        """See TransactionalWriter. It also checks the last records, and the writer is active only if they pass."""
+        """See StateWriter. It also checks the last records, and the writer is active only if they pass."""
         self._tuning["message.max.bytes"] = str(self._limits.record_bytes)
         saved = super().take_over()
         try:
             ranges = self._load(saved)
         except BaseException:
-            self._drop_producer()
+            self.give_up()
             raise
         self._place = records.Placement(self._settings.partition_by, len(ranges))
         self._next = [offsets.stop for offsets in ranges]
@@ -195,14 +194,15 @@ class OrderedTopic(BatchWriter):
                 return at, self._limits.bad_time(event, is_old=times.item(row) < oldest_ms)
             if records.has_looped(event, self.name):
                 return at, Unwritable(
-                    f"Exports feed each other: {place(event)} is a copy of a record that was exported to {self.name}",
+                    f"Exports feed each other: {event_label(event)} is a copy of a record that was exported to "
+                    f"{self.name}",
                     remedy=f"Remove {event.kafka_topic} from this export's topics, and run it once with "
                     "`--reset --start saved`",
                 )
         return len(found.sequence), None
 
-    def commit(self, state: State | None) -> None:
-        """See TransactionalWriter. `state["position"]`, if there is one, is where a Reader would continue."""
+    def commit(self, state: State | None = None) -> None:
+        """See StateWriter. `state["position"]`, if there is one, is where a Reader would continue."""
         state = {**((self.saved or {}) if state is None else state)}
         if self.state.since == self.state.sequence and (self.state.origin is None or self._resets):
             self.state.origin = state.get("position")
@@ -210,9 +210,17 @@ class OrderedTopic(BatchWriter):
         self.committed, self.commits, self.uncommitted = self.committed + self.uncommitted, self.commits + 1, 0
         self._committed_lasts = list(self.state.lasts)
 
+    def abort(self) -> None:
+        """See TransactionalWriter. It always ends the writer, because `state` includes the discarded records."""
+        if self.is_open:
+            try:
+                super().abort()
+            finally:
+                self.give_up()
+
     def _before_commit(self) -> None:
         """Compares the offsets with the number of records. They differ if anything else has happened to the topic."""
-        self._flush()
+        self.flush()
         state, written = self.state, [number for number, count in enumerate(self._counts) if count]
         first = {at.partition: offset for at, offset in self._producer.first_offsets.items() if at.topic == self.name}
         is_expected = all(first[number] == self._next[number] for number in written)

@@ -16,12 +16,12 @@ from totalorder.export.sources import domains_of, parse_any_position
 from totalorder.export.state import TopicState
 from totalorder.export.topic import OrderedTopic
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE
-from totalorder.kafka.librdkafka.inspector import TopicInspector
+from totalorder.kafka.producing.inspector import TopicInspector
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.subscriber import Event, Lost, Position, Reader
-from totalorder.subscriber.event import place
+from totalorder.subscriber.event import event_label
 from totalorder.subscriber.live_position import LiveMismatch, compare, confirmed_of
 
 _POLL_EVENTS, _POLL_S = 2_000, 0.5
@@ -234,7 +234,7 @@ class _Comparison:
                     return
                 while event is not None and self._source_in(record) != _source_of(event) and _follows(record, event):
                     if not self._verdict.earlier:  # otherwise its record may have expired, or precede the comparison
-                        raise _difference(record, f"{place(event)} is missing before it")
+                        raise _difference(record, f"{event_label(event)} is missing before it")
                     event = next(events, None)
                 if event is not None and self._source_in(record) == _source_of(event):
                     self._compare(chain([(record, 0)], steps), chain([event], events))
@@ -280,11 +280,11 @@ class _Comparison:
             elif self._compacted:
                 verdict.unverifiable, self._compacted = verdict.unverifiable + 1, self._compacted - 1
             else:
-                expected = "no further event" if event is None else place(event)
+                expected = "no further event" if event is None else event_label(event)
                 raise _difference(record, "it is {}[{}]@{}, but the order has ".format(*source[1:]) + expected)
         if event is not None:
             raise Contradiction(
-                f"Difference at the end of {self._settings.to}: {place(event)} is missing", remedy=_REPAIR
+                f"Difference at the end of {self._settings.to}: {event_label(event)} is missing", remedy=_REPAIR
             )
 
     def _precedes(self, event: Event, record: Record | None, reached: int) -> bool:
@@ -319,7 +319,7 @@ class _Comparison:
             "partition": record.partition == self._place(event),
         }
         for name in (name for name, is_equal in facts.items() if not is_equal):
-            raise _difference(record, f"it has the wrong {name} for {place(event)}")
+            raise _difference(record, f"it has the wrong {name} for {event_label(event)}")
         self._verdict.equal += 1
         self._seen.add((getattr(event, "site", ""), event.kafka_topic))
 

@@ -171,10 +171,10 @@ class FederationAuditor:
         """The number of deliveries of a federation whose events the tables do not have yet."""
         self._examined = dict(zip((audit.name for audit in AUDITS), (events, merged, deliveries), strict=True))
 
-    def ask(self, audit: Audit, *, most_rows: int = 10) -> Result:
+    def ask(self, audit: Audit, *, max_rows: int = 10) -> Result:
         """Run one of `AUDITS`."""
         began, examined = time.monotonic(), self._examined[audit.name]
-        columns, rows = self._auditor.query(audit.sql, most_rows=most_rows + 1, where=f"the audit {audit.name}")
+        columns, rows = self._auditor.query(audit.sql, max_rows=max_rows + 1, where=f"the audit {audit.name}")
         is_judged = self._knows_seals or audit.name != _NEEDS_SEALS
         return Result(
             audit=audit,
@@ -183,8 +183,8 @@ class FederationAuditor:
             rows_examined=examined,
             seconds=time.monotonic() - began,
             columns=columns,
-            rows=tuple(rows[:most_rows]),
-            more=len(rows) > most_rows,
+            rows=tuple(rows[:max_rows]),
+            more=len(rows) > max_rows,
         )
 
 

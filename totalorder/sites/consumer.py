@@ -17,7 +17,7 @@ from totalorder.sites.session.links import Links
 from totalorder.sites.session.runs import payload_of
 from totalorder.sites.session.stream import MergedStream, SiteWait
 from totalorder.sites.session.threads import KafkaLinks
-from totalorder.subscriber.api.source import Source
+from totalorder.subscriber.api.source import StreamSource
 from totalorder.subscriber.delivery.budget import BATCH_BYTES
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live_position import AnyPosition
@@ -61,7 +61,7 @@ class FederationMetrics(Metrics):
     waiting_for: tuple[SiteWait, ...]
 
 
-class FederationSource(Source):
+class FederationSource(StreamSource):
     """The merged events of several sites. It filters before it numbers them, so dropped events have no receipts."""
 
     def __init__(self, options: Options) -> None:
@@ -87,19 +87,19 @@ class FederationSource(Source):
             raise SettingsError("Missing argument: a federation needs topics", remedy='Pass names such as "eu/orders"')
         return self._federation.topics_by_site(topics)
 
-    def _check_place(self, name: str, place: object, *words: str) -> None:
+    def _check_point(self, name: str, point: object, *words: str) -> None:
         """Raise SettingsError unless the value is one of `words`, a time or a position of this federation."""
-        if isinstance(place, FederationPosition):
-            place.check_federation(self._federation.name)
-        elif isinstance(place, AnyPosition):
+        if isinstance(point, FederationPosition):
+            point.check_federation(self._federation.name)
+        elif isinstance(point, AnyPosition):
             raise SettingsError(
-                f"Position belongs to one domain: {name} = {place}",
+                f"Position belongs to one domain: {name} = {point}",
                 remedy="Use a FederationPosition, such as event.position of a reader of this federation",
             )
-        elif name == "start" or isinstance(place, datetime):
-            check_start(place, *words)
+        elif name == "start" or isinstance(point, datetime):
+            check_start(point, *words)
         else:
-            check_choice(name, place, *words)
+            check_choice(name, point, *words)
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -108,36 +108,36 @@ class FederationSource(Source):
         """Return the lane of the next item that may be delivered now."""
 
     @abstractmethod
-    def _take(self, lane: Lane, most: int) -> tuple[Delivery, list[Item], bool]:
-        """Take up to `most` items of one slice. Returns the first delivery, and whether they may be redeliveries."""
+    def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, list[Item], bool]:
+        """Take up to `max_events` items of one slice. Returns the first delivery, and whether they may repeat."""
 
     def _note(self, part: SitePart) -> None:
         """Record that the application receives these items."""
 
     def take(self) -> SiteItem | None:
-        """See Source."""
+        """See StreamSource."""
         return parts[0].made(0) if (parts := self._ready(1)) else None
 
-    def take_batch(self, most: int) -> SiteBatch[Any]:
-        """See Source."""
-        return batch_of(self._ready(most))
+    def take_batch(self, max_events: int) -> SiteBatch[Any]:
+        """See StreamSource."""
+        return batch_of(self._ready(max_events))
 
     def empty_batch(self) -> SiteBatch[Any]:
-        """See Source."""
+        """See StreamSource."""
         return SiteBatch([])
 
     def pump(self, timeout_s: float) -> None:
-        """See Source. The sites' threads do the reading, so it only waits."""
+        """See StreamSource. The sites' threads do the reading, so it only waits."""
         if timeout_s > 0:
             self.stream.wait(timeout_s)
 
-    def _ready(self, most: int) -> list[SitePart]:
+    def _ready(self, max_events: int) -> list[SitePart]:
         self._notify_listeners()
         if self._deferred is not None:
             raise self._deferred
         found: list[SitePart] = []
         dropped = size = 0
-        while most > 0 and size < BATCH_BYTES and dropped < _MAX_DROPPED:
+        while max_events > 0 and size < BATCH_BYTES and dropped < _MAX_DROPPED:
             try:
                 lane = self._peek()
             except Error as error:
@@ -154,13 +154,13 @@ class FederationSource(Source):
             if is_lost and not self._skips_lost:
                 raise loss_error(lane.site, payload)
             before = lane.size
-            delivery, items, is_redelivered = self._take(lane, most)
+            delivery, items, is_redelivered = self._take(lane, max_events)
             if self.selection is not None and not is_lost:
                 passed = [item for item in items if self.selection.passes(payload_of(item))]
                 items, dropped = passed, dropped + len(items) - len(passed)
             if items:
                 found.append(self._deliver(delivery, items, is_redelivered=is_redelivered))
-                most, size = most - len(items), size + before - lane.size
+                max_events, size = max_events - len(items), size + before - lane.size
         return found
 
     def _deliver(self, delivery: Delivery, items: list[Item], *, is_redelivered: bool) -> SitePart:
@@ -176,16 +176,16 @@ class FederationSource(Source):
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """See Source. The names include their sites, as in "eu/orders"."""
+        """See StreamSource. The names include their sites, as in "eu/orders"."""
         return topic_names(self.stream.merge.schedule[0].topics)
 
     @property
     def finished(self) -> bool:
-        """See Source."""
+        """See StreamSource."""
         return not self.stream.merge.lanes
 
     def metrics(self) -> FederationMetrics:
-        """See Source."""
+        """See StreamSource."""
         merge, waits = self.stream.merge, tuple(self.stream.waits())
         buffered = sum(len(lane.items) for lane in merge.lanes.values())
         is_held = buffered or self.stream.is_stalled  # an idle federation always awaits its sites
@@ -209,5 +209,5 @@ class FederationSource(Source):
         )
 
     def describe(self) -> str:
-        """See Source."""
+        """See StreamSource."""
         return f"of federation {self.name!r}: sites {', '.join(self.stream.merge.lanes) or 'none'}"

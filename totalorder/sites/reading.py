@@ -21,9 +21,9 @@ class FederationReadingSource(FederationSource, ReadingSource):
     def __init__(self, options: Options) -> None:
         super().__init__(options)
         chosen, start, until = self._topics_of(options.topics), options.start, options.until
-        self._check_place("start", start, "earliest", "now")
+        self._check_point("start", start, "earliest", "now")
         if until is not None:
-            self._check_place("until", until, "now")
+            self._check_point("until", until, "now")
         self._last = until.key if isinstance(until, FederationPosition) else None
         if self._last is not None and (options.live or options.late_limits):
             raise SettingsError(
@@ -55,10 +55,14 @@ class FederationReadingSource(FederationSource, ReadingSource):
             self._is_over = (lane.next_ms, lane.rank, lane.items[0][0].g or 0) > self._last
         return None if self._is_over else lane
 
-    def _take(self, lane: Lane, most: int) -> tuple[Delivery, list[Item], bool]:
+    def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, list[Item], bool]:
         delivery = self.stream.merge.take(lane)
         may_end = self._last is not None and (delivery.time_ms, lane.rank) == self._last[:2]
-        return delivery, [delivery.item, *self.stream.merge.take_more(delivery, 0 if may_end else most - 1)], False
+        return (
+            delivery,
+            [delivery.item, *self.stream.merge.take_more(delivery, 0 if may_end else max_events - 1)],
+            False,
+        )
 
     @property
     def finished(self) -> bool:
@@ -76,5 +80,5 @@ class FederationReadingSource(FederationSource, ReadingSource):
         return self.position
 
     def close(self, failure: Error | None) -> None:  # noqa: ARG002
-        """See Source."""
+        """See StreamSource."""
         self.stream.close()

@@ -41,7 +41,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         check_name(options.id, self.name)
         if len(options.id) > _MAX_ID_CHARS:
             raise SettingsError(f"Subscriber id too long: the limit is {_MAX_ID_CHARS} characters with federation=")
-        self._check_place("start", options.start, "saved", "now", "earliest")
+        self._check_point("start", options.start, "saved", "now", "earliest")
         if store is not None and options.late_limits:
             raise SettingsError(
                 "Not available with positions=: max_wait_ms and max_buffered_events",
@@ -82,8 +82,8 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
                 self.is_stopped = True
         return None if self.is_paused or (self.is_draining and self.is_stopped) else lane
 
-    def _take(self, lane: Lane, most: int) -> tuple[Delivery, list[Item], bool]:
-        return self.subscription.take(lane, most)
+    def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, list[Item], bool]:
+        return self.subscription.take(lane, max_events)
 
     def _note(self, part: SitePart) -> None:
         self.subscription.last_delivered = self._delivered
@@ -207,13 +207,13 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         return self.subscription.position
 
     def metrics(self) -> FederationMetrics:
-        """See Source."""
+        """See StreamSource."""
         unacknowledged = self._delivered - self.subscription.acknowledged
         generation = self.subscription.ownership.process.generation
         return replace(super().metrics(), unacknowledged=unacknowledged, generation=generation)
 
     def close(self, failure: Error | None) -> None:
-        """See Source."""
+        """See StreamSource."""
         if self._receipts is not None:
             with suppress(Error):
                 self._receipts.finish(waits=failure is None)

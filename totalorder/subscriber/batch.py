@@ -249,8 +249,8 @@ class EventBatch(Generic[Handed]):
             return pa.array(getattr(self, name), convert(EMPTY).type)
 
         def topics(part: EventColumns) -> Any:
-            ids, places = numbered(part.topic, size=int(part.topic.max()) + 1)
-            return pa.array([part.names[number] for number in ids.tolist()], pa.string()).take(places)
+            ids, indexes = numbered(part.topic, size=int(part.topic.max()) + 1)
+            return pa.array([part.names[number] for number in ids.tolist()], pa.string()).take(indexes)
 
         topic = pa.concat_arrays(list(map(topics, parts))) if parts else pa.array(self.topic, pa.string())
         columns: dict[str, Any] = {
@@ -349,10 +349,12 @@ class RowBatch(EventBatch[Handed]):
         RowBatch.__init__(batch, lost, events, self.origin, self._deserializer)
         return batch
 
-    def split(self, most: int) -> tuple[Self, Self]:
+    def split(self, max_events: int) -> tuple[Self, Self]:
         """See EventBatch."""
-        count = max(0, most - len(self.lost))
-        return self._of(self.lost[:most], self._events[:count]), self._of(self.lost[most:], self._events[count:])
+        count = max(0, max_events - len(self.lost))
+        return self._of(self.lost[:max_events], self._events[:count]), self._of(
+            self.lost[max_events:], self._events[count:]
+        )
 
     def select(self, mask: Iterable[bool]) -> Self:
         """See EventBatch."""

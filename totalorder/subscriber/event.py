@@ -253,7 +253,7 @@ class TypedEvent(Event, Generic[P]):
             return self._deserializer(self)
         except Exception as error:
             raise PayloadError(
-                f"the payload of {place(self)} cannot be read: {describe_error(error)}",
+                f"the payload of {event_label(self)} cannot be read: {describe_error(error)}",
                 remedy="The raw bytes are in `value`. With run(), use retry= to try again or park= to move such "
                 "events to a dead-letter topic",
             ) from error
@@ -271,7 +271,7 @@ def describe_error(error: BaseException) -> str:
     return words.encode("utf-8", "replace").decode()  # lone surrogates cannot be written as UTF-8
 
 
-def place(event: Event | Lost) -> str:
+def event_label(event: Event | Lost) -> str:
     """Describe the location of an event, for messages."""
     if isinstance(event, Lost):
         return f"the loss notice for {event.kafka_topic}[{event.partition}]@{event.first_offset}, g {event.g}"

@@ -304,12 +304,12 @@ def fold(checksum: int, topic: int, partition: int, offset: int, crc: int) -> in
     return (checksum * _BASE + topic + (partition << 16) + offset * _SPREAD + crc) % _PRIME
 
 
-def fold_all(checksum: int, places: _Ints, offsets: _Ints, crcs: _Ints) -> list[int]:
-    """Return the checksum after each event. Its place is `fold(0, topic, partition, 0, 0)`.
+def fold_all(checksum: int, partition_terms: _Ints, offsets: _Ints, crcs: _Ints) -> list[int]:
+    """Return the checksum after each event. Its partition term is `fold(0, topic, partition, 0, 0)`.
 
     Dividing each event's term by its power of the base turns the recurrence into a sum. No product exceeds 64 bits.
     """
-    terms = ((offsets % _PRIME).view(np.uint64) * _SPREAD + (places + crcs).view(np.uint64)) % _PRIME
+    terms = ((offsets % _PRIME).view(np.uint64) * _SPREAD + (partition_terms + crcs).view(np.uint64)) % _PRIME
     found: list[int] = []
     for start in range(0, len(terms), _FOLDED):
         some = terms[start : start + _FOLDED]

@@ -38,7 +38,7 @@ def _check(name: str, value: object, words: tuple[str, ...]) -> None:
         )
 
 
-def check_place(start: object, origin: Position, *, now_ms: int) -> None:
+def check_start_point(start: object, origin: Position, *, now_ms: int) -> None:
     """Raise SettingsError if `start` is a position in another order than `origin`, or a time in the future."""
     if isinstance(start, AnyPosition):
         start.check_order(origin)

@@ -49,7 +49,7 @@ class Slice:
     offset: int
     time_ms: int
     layout: Layout
-    places: Sequence[int]
+    indexes: Sequence[int]
     begins: Sequence[int]
     ends: Sequence[int]
     is_standby: bool = False
@@ -57,7 +57,7 @@ class Slice:
     @property
     def ranges(self) -> list[SliceRange]:
         """The offsets of each partition that advanced."""
-        return list(map(SliceRange, map(self.layout.sources.__getitem__, self.places), self.begins, self.ends))
+        return list(map(SliceRange, map(self.layout.sources.__getitem__, self.indexes), self.begins, self.ends))
 
     @property
     def is_backlog(self) -> bool:
@@ -122,21 +122,21 @@ class SliceLog:
         """Every reader does this 200 times a second, mostly for a few entries, which numpy would make slower."""
         assert self.layout is not None
         self.time_ms = max(record.time_ms, self.time_ms + 1)
-        known, reached = self.layout.places_by_hash, self.ends.data
+        known, reached = self.layout.indexes_by_hash, self.ends.data
         begins: dict[int, int] = {}
         for topic, partition, end in record.advances.tolist():
             partitions = known.get(topic, ())
-            if partition < len(partitions) and end > reached[place := partitions[partition]]:
-                begins.setdefault(place, reached[place])
-                reached[place] = end
-        places = sorted(begins)
+            if partition < len(partitions) and end > reached[index := partitions[partition]]:
+                begins.setdefault(index, reached[index])
+                reached[index] = end
+        indexes = sorted(begins)
         return Slice(
             offset=offset,
             time_ms=self.time_ms,
             layout=self.layout,
-            places=places,
-            begins=[begins[place] for place in places],
-            ends=[reached[place] for place in places],
+            indexes=indexes,
+            begins=[begins[index] for index in indexes],
+            ends=[reached[index] for index in indexes],
             is_standby=record.is_standby,
         )
 

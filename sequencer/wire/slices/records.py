@@ -99,9 +99,9 @@ class Layout:
         return tuple(Source(*topic, number) for topic, partitions in self.topics for number in range(partitions))
 
     @cached_property
-    def place_of(self) -> Mapping[Source, int]:
+    def index_of(self) -> Mapping[Source, int]:
         """The place of each partition."""
-        return {source: place for place, source in enumerate(self.sources)}
+        return {source: index for index, source in enumerate(self.sources)}
 
     @cached_property
     def ranks(self) -> Mapping[str, int]:
@@ -122,14 +122,14 @@ class Layout:
         return np.array([topic_hash(topic_id) for (_, topic_id), _ in self.topics], np.int64)
 
     @cached_property
-    def places_by_hash(self) -> Mapping[int, range]:
+    def indexes_by_hash(self) -> Mapping[int, range]:
         """The places of each topic's partitions, by its `topic_hash`."""
         bounds = pairwise(accumulate((partitions for _, partitions in self.topics), initial=0))
         return {hashed: range(*both) for hashed, both in zip(self._hashes.tolist(), bounds, strict=True)}
 
-    def advances(self, places: Ints, ends: Ints) -> npt.NDArray[np.void]:
+    def advances(self, indexes: Ints, ends: Ints) -> npt.NDArray[np.void]:
         """Returns the entries of a sample record that give these partitions these end offsets."""
-        entries = self._names[places]
+        entries = self._names[indexes]
         entries["end"] = ends
         return entries
 
@@ -239,11 +239,11 @@ def _layout(head: Any) -> Layout:
     )
 
 
-def _check_number(value: object, least: int, most: int) -> None:
-    if type(value) is not int or not least <= value <= most:
+def _check_number(value: object, minimum: int, maximum: int) -> None:
+    if type(value) is not int or not minimum <= value <= maximum:
         raise ValueError("a number is out of range")
 
 
-def _check_text(text: object, most: int) -> None:
-    if not isinstance(text, str) or not 0 < len(text) <= most or not (text.isascii() and text.isprintable()):
-        raise ValueError(f"a name or id is not 1 to {most} printable ASCII characters")
+def _check_text(text: object, max_length: int) -> None:
+    if not isinstance(text, str) or not 0 < len(text) <= max_length or not (text.isascii() and text.isprintable()):
+        raise ValueError(f"a name or id is not 1 to {max_length} printable ASCII characters")

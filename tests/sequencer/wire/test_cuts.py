@@ -38,7 +38,7 @@ def read(assembler: CutsAssembler, *records: WireRecord) -> list[Cut]:
 
 def says(cut: Cut) -> tuple[object, ...]:
     """Returns all fields of a cut as plain values."""
-    columns = (cut.begins, cut.slice_start, cut.place, cut.count)
+    columns = (cut.begins, cut.slice_start, cut.source_index, cut.count)
     return (cut.domain, cut.incarnation, cut.cut, cut.sources, cut.topic_order, *[c.tolist() for c in columns])
 
 
@@ -63,7 +63,7 @@ def test_slices_match_the_reference(run: list[Cut]) -> None:
         at = dict(zip(one.sources, one.begins.tolist(), strict=True))
         slices = []
         for number, (start, end) in enumerate(zip(one.slice_start[:-1], one.slice_start[1:], strict=True)):
-            for place, count in zip(one.place[start:end].tolist(), one.count[start:end].tolist(), strict=True):
+            for place, count in zip(one.source_index[start:end].tolist(), one.count[start:end].tolist(), strict=True):
                 source = one.sources[place]
                 slices.append(SlicePart(number, source, at[source], at[source] + count))
                 at[source] += count
@@ -456,7 +456,7 @@ def test_the_largest_cut_fits(monkeypatch: pytest.MonkeyPatch) -> None:
         sources=sources,
         begins=rng.integers(0, 2**40, len(sources)),
         slice_start=np.cumsum([0, *map(len, rows)]),
-        place=np.concatenate(rows),
+        source_index=np.concatenate(rows),
         count=rng.integers(1, 1000, sum(map(len, rows))),
     )
     record = encode_cut(largest, is_key=True)
@@ -486,6 +486,6 @@ def test_cuts_take_few_bytes(partitions: int, seed: int) -> None:
             ends=at.tolist(),
             looks=[[(place, 1) for place in look] for look in looks],
         )
-        advances += len(one.place)
+        advances += len(one.source_index)
         sizes.append(len(encoder.encode(one).value))
     assert sum(sizes) < 2 * advances + 200 * len(sizes)

@@ -155,7 +155,7 @@ class ThreadSequencer:
             for at, records in consumer.poll(timeout_ms=50).items():
                 if at.topic == self.names.slices:
                     pieces = (self._log.add(record.offset, record.value) for record in records)
-                    self._slices += [piece for piece in pieces if piece is not None and len(piece.places)]
+                    self._slices += [piece for piece in pieces if piece is not None and len(piece.indexes)]
                 elif not self._asked.is_set():
                     self._fetched[at] += records
             if not self._asked.is_set():
@@ -185,7 +185,7 @@ class ThreadSequencer:
         """Return the records of the slices that have been fetched completely."""
         rows: list[Row] = []
         for number in range(len(self._slices)):
-            ranges = [part for part in self._slices[0].ranges if part.source in self._layout.place_of]
+            ranges = [part for part in self._slices[0].ranges if part.source in self._layout.index_of]
             ends = {TopicPartition(part.source.topic, part.source.partition): part.end for part in ranges}
             if any(self._next[at] < end for at, end in ends.items()):
                 break

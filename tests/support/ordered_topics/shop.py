@@ -20,7 +20,7 @@ from totalorder.export.settings import ExportSettings
 from totalorder.export.verify import verify
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.topic_creation import NewTopic
-from totalorder.kafka.librdkafka.inspector import TopicInspector
+from totalorder.kafka.producing.inspector import TopicInspector
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.subscriber import Reader
 

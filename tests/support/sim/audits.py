@@ -55,7 +55,7 @@ class DuckAuditor(EmbeddedAuditor):
 
 def ask_all(auditor: Auditor, names: Sequence[str] = ()) -> list[Result]:
     """Run the named audits without a row limit. The default is all audits that need no parameter."""
-    return [auditor.ask(audit, most_rows=_ALL_ROWS) for audit in choose(names)]
+    return [auditor.ask(audit, max_rows=_ALL_ROWS) for audit in choose(names)]
 
 
 def rows_of(result: Result) -> list[dict[str, Any]]:

@@ -286,7 +286,7 @@ def _run_again(
         if digests.items() <= found.items() and there.items() <= given.items():
             if not again:
                 made.control.take(effects.controls)
-                made.go_on(after, effects)
+                made.advance(after, effects)
             return _Last(cut, batch=batch, effects=effects, missed=missed)
     raise AssertionError(f"no rerun reproduces the existing output of batch {number}")
 

@@ -15,7 +15,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.live.events import LivePart, live_batch
 from totalorder.subscriber.live.keys import unknown_keys
-from totalorder.subscriber.live.places import StampedPlaces
+from totalorder.subscriber.live.places import StampedPositions
 from totalorder.subscriber.position import Position
 
 
@@ -29,8 +29,8 @@ def part_of(count):
     block = RecordBlock.of([Record("", 0, n**3, data(), data(), own, n + 1) for n, own in enumerate(headers)])
     sources = [Source("a", str(uuid4()), 0), Source(f"topic-{count}", str(uuid4()), 12)]
     rows = np.array(rng.sample(range(count), count))
-    places = StampedPlaces((0,), np.arange(1, count + 1), unknown_keys(count), are_ascending=False)
-    return LivePart(EventColumns(block[rows], rows % 2, sources, rows % 2, "ab"), 1, 0, places, ORIGIN)
+    positions = StampedPositions((0,), np.arange(1, count + 1), unknown_keys(count), are_ascending=False)
+    return LivePart(EventColumns(block[rows], rows % 2, sources, rows % 2, "ab"), 1, 0, positions, ORIGIN)
 
 
 ORIGIN = Position(domain="shop", log="LOGID", g=0)

@@ -67,7 +67,7 @@ def run(
         ),
     ] = None,
     param: Parameters = None,
-    most_rows: Annotated[
+    max_rows: Annotated[
         int, typer.Option("--rows", min=0, metavar="N", help="Show at most this many rows per audit.")
     ] = 10,
     html: Annotated[
@@ -110,7 +110,7 @@ def run(
         if tables is not None or only or sql or param or html is not None:
             raise SettingsError("--federation cannot be combined with --tables, --only, --sql, --param or --html")
         _, conf = located(config, "unused", spark)  # The federation file has the roots.
-        raise typer.Exit(_audit_sites(federation, conf, most_rows, as_json=as_json))
+        raise typer.Exit(_audit_sites(federation, conf, max_rows, as_json=as_json))
     tables, conf = located(config, tables, spark)
     # Validate as much as possible before starting Spark, which takes seconds.
     values = parameters(param)
@@ -132,9 +132,9 @@ def run(
             root, session, on_spark=engine == "spark" or bool(sql or values), report_step=notice_if_slow
         )
         if incremental:
-            results = _audit_new(evidence, most_rows, acknowledge=acknowledge, as_json=as_json)
+            results = _audit_new(evidence, max_rows, acknowledge=acknowledge, as_json=as_json)
         else:
-            results = _audit_window(evidence, points, asked, values, most_rows, html, own=bool(sql), as_json=as_json)
+            results = _audit_window(evidence, points, asked, values, max_rows, html, own=bool(sql), as_json=as_json)
     raise typer.Exit(1 if violated(results) else 0)
 
 
@@ -143,7 +143,7 @@ def _audit_window(
     points: tuple[int | datetime | None, int | datetime | None],
     asked: Sequence["Audit"],
     values: Mapping[str, str],
-    most_rows: int,
+    max_rows: int,
     html: Path | None,
     *,
     own: bool,
@@ -168,7 +168,7 @@ def _audit_window(
         results = []
         for audit in asked:
             with screen.running(audit.titled(values)):
-                results.append(auditor.ask(audit, values, most_rows=most_rows))
+                results.append(auditor.ask(audit, values, max_rows=max_rows))
             screen.show(results[-1])
         if at_floor:
             not_compared += [crossing.what for crossing in boundary.crossings(auditor, NO_POSITION)]
@@ -181,7 +181,7 @@ def _audit_window(
     return results
 
 
-def _audit_new(evidence: "Evidence", most_rows: int, *, acknowledge: bool, as_json: bool) -> Sequence["Result"]:
+def _audit_new(evidence: "Evidence", max_rows: int, *, acknowledge: bool, as_json: bool) -> Sequence["Result"]:
     """Runs the audits on what has arrived since the last incremental run."""
     from totalorder.sinks.audit.incremental import audit_incrementally, judging
 
@@ -189,8 +189,8 @@ def _audit_new(evidence: "Evidence", most_rows: int, *, acknowledge: bool, as_js
 
     def ask(auditor: "Auditor", audit: "Audit", counted: int) -> "Result":
         with screen.running(audit.title):
-            result = auditor.ask(audit, most_rows=max(counted, most_rows))
-        screen.show(replace(result, rows=result.rows[:most_rows], more=result.more or len(result.rows) > most_rows))
+            result = auditor.ask(audit, max_rows=max(counted, max_rows))
+        screen.show(replace(result, rows=result.rows[:max_rows], more=result.more or len(result.rows) > max_rows))
         return result
 
     with evidence.locked():
@@ -220,7 +220,7 @@ def time_of(flag: str, text: str) -> datetime:
     )
 
 
-def _audit_sites(path: str, spark: Mapping[str, str], most_rows: int, *, as_json: bool) -> int:
+def _audit_sites(path: str, spark: Mapping[str, str], max_rows: int, *, as_json: bool) -> int:
     """Runs the audits across sites, and returns the exit code."""
     from totalorder.sinks.audit.auditor import check_root, violated
     from totalorder.sites import audit
@@ -240,7 +240,7 @@ def _audit_sites(path: str, spark: Mapping[str, str], most_rows: int, *, as_json
         screen, results = _Lines() if as_json else _Board([one.title for one in audit.AUDITS]), []
         for one in audit.AUDITS:
             with screen.running(one.title):
-                results.append(auditor.ask(one, most_rows=most_rows))
+                results.append(auditor.ask(one, max_rows=max_rows))
             screen.show(results[-1])
         if isinstance(screen, _Board):
             screen.show_violations()

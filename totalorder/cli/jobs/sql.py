@@ -24,7 +24,7 @@ def run(
         str, typer.Argument(metavar="SELECT…", help="Spark SQL on the tables in docs/reference/lineage-schema.md.")
     ],
     tables: Tables = None,
-    most_rows: Annotated[int, typer.Option("--rows", min=1, metavar="N", help="Show at most this many rows.")] = 1000,
+    max_rows: Annotated[int, typer.Option("--rows", min=1, metavar="N", help="Show at most this many rows.")] = 1000,
     param: Parameters = None,
     spark: Spark = None,
     as_json: Json = False,
@@ -39,11 +39,11 @@ def run(
     with opened(*located(config, tables, spark), [query]) as auditor:
         auditor.check({"the query": query}, values)
         with notice_if_slow("Running the query …"):
-            columns, rows = auditor.query(query, values, most_rows=most_rows + 1)
+            columns, rows = auditor.query(query, values, max_rows=max_rows + 1)
     if as_json:
-        for row in rows[:most_rows]:
+        for row in rows[:max_rows]:
             print(json_line(dict(zip(columns, row, strict=True))))
         return
     from rich.console import Console
 
-    show_rows(Console(highlight=False), columns, rows[:most_rows], more=len(rows) > most_rows)
+    show_rows(Console(highlight=False), columns, rows[:max_rows], more=len(rows) > max_rows)

@@ -73,11 +73,11 @@ class Membership:
             return None
         peer = peer or Peer(source, address, now)
         peer.heard = now
-        self._place(peer, address)
+        self._set_address(peer, address)
         self.gossip([address])
         return peer
 
-    def _place(self, peer: Peer, address: Address) -> None:
+    def _set_address(self, peer: Peer, address: Address) -> None:
         if self._addresses.get(peer.address) is peer:
             del self._addresses[peer.address]
         elif address in self._addresses:
@@ -140,7 +140,7 @@ class Membership:
             if source in self._peers:
                 self._peers[source].name = name
             elif source != self._source and address not in self._own and (occupant is None or occupant.heard < heard):
-                self._place(Peer(source, address, heard, name, candidacy), address)
+                self._set_address(Peer(source, address, heard, name, candidacy), address)
                 self.gossip([address], brief=True)
 
 

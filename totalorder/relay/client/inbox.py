@@ -11,7 +11,7 @@ from totalorder.subscriber import Event, LiveEvent, LivePosition, Lost, Position
 from totalorder.subscriber.batch import RowBatch
 from totalorder.subscriber.event import Handed
 from totalorder.subscriber.live.events import LiveBatch
-from totalorder.subscriber.live.places import Place
+from totalorder.subscriber.live.places import PositionParts
 from totalorder.subscriber.live_position import AnyPosition, confirmed_of
 
 
@@ -112,8 +112,8 @@ class Inbox:
                 remedy='Use on_lost="skip" (--on-lost skip) to receive a Lost in their place',
             )
         self.losses += 1
-        place = (e.topic, e.kafka_topic, e.topic_id, e.partition, e.first_offset, e.last_offset)
-        return Lost(*place, e.n, e.g, None, self.delivered + 1, self.origin)
+        location = (e.topic, e.kafka_topic, e.topic_id, e.partition, e.first_offset, e.last_offset)
+        return Lost(*location, e.n, e.g, None, self.delivered + 1, self.origin)
 
     def _event(self, e: EventEntry, position: Sequence[AnyPosition]) -> Event:
         record = (e.topic, e.kafka_topic, e.topic_id, e.partition, e.offset, e.key, e.value, e.headers, e.timestamp_ms)
@@ -123,10 +123,10 @@ class Inbox:
         at = (e.topic_id, e.partition, e.offset)
         if position and isinstance(live := position[0], LivePosition) and live.window is not None:
             self._key, self.delivered_live = live.key, self.delivered_live + 1
-            place = Place(live.confirmed.g, "e", live.key, at, (*live.window, 0))
+            parts = PositionParts(live.confirmed.g, "e", live.key, at, (*live.window, 0))
         else:
-            place = Place(e.g, "b", self._key, at, None)
-        return LiveEvent.without_stamp(event, event.sequence, place)
+            parts = PositionParts(e.g, "b", self._key, at, None)
+        return LiveEvent.without_stamp(event, event.sequence, parts)
 
     def take_batch(self, max_events: int) -> RowBatch[Any]:
         """Return the next losses and then the next events, up to the next loss."""

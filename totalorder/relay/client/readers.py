@@ -82,7 +82,7 @@ class RelayReader(Reader[Handed]):
     ) -> None:
         self._request = partial(RelaySource, relays=relays, where=where, token=token, tls=tls)
         self._open(Options.of(locals(), without=("relays", "where", "token", "tls")))
-        self._guard = _LenientGuard(self._kind, goes_on=self._goes_on)
+        self._guard = _LenientGuard(self._kind, restart_hint=self._restart_hint)
 
     def _new_source(self, options: Options) -> RelaySource:
         source = self._request(options)
@@ -155,17 +155,17 @@ class AsyncRelayReader(AsyncReader[Handed]):
         if self._closed:
             raise self._internals.closed_error(self._kind)
 
-    async def _next_slice(self, most: int, timeout_s: float, *, progress: bool) -> EventBatch[Handed]:
+    async def _next_slice(self, max_events: int, timeout_s: float, *, progress: bool) -> EventBatch[Handed]:
         """Poll without blocking, before and after a wait on the loop. A cancelled wait has taken nothing."""
         reader, source = self._reader, self._internals.source
         before = source.progress if progress else None
         self._arrived.clear()
-        if (batch := reader.poll_batch(most)) or reader.finished or (progress and source.progress != before):
+        if (batch := reader.poll_batch(max_events)) or reader.finished or (progress and source.progress != before):
             return batch
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._arrived.wait()
-        return batch if self._closed else reader.poll_batch(most)
+        return batch if self._closed else reader.poll_batch(max_events)
 
     async def metrics(self) -> Metrics:
         """Return a snapshot of the metrics."""

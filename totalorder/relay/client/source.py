@@ -169,23 +169,23 @@ class RelaySource(ReadingSource):
         return False
 
     def take_at_once(self) -> Any:
-        """See Source."""
+        """See StreamSource."""
         return self.take() if isinstance(self._inbox.front, EventEntry) else None
 
     def take(self) -> Event | Lost | None:
-        """See Source."""
+        """See StreamSource."""
         return self._inbox.take() if self._is_ready() else None
 
-    def take_batch(self, most: int) -> EventBatch[Any] | None:
-        """See Source."""
-        return self._inbox.take_batch(most) if self._is_ready() else None
+    def take_batch(self, max_events: int) -> EventBatch[Any] | None:
+        """See StreamSource."""
+        return self._inbox.take_batch(max_events) if self._is_ready() else None
 
     def empty_batch(self) -> EventBatch[Any]:
-        """See Source."""
+        """See StreamSource."""
         return self._inbox.take_batch(0)
 
     def pump(self, timeout_s: float) -> None:
-        """See Source."""
+        """See StreamSource."""
         self._arrived.wait(timeout_s)
         self._arrived.clear()
 
@@ -211,11 +211,11 @@ class RelaySource(ReadingSource):
 
     @property
     def finished(self) -> bool:
-        """See Source."""
+        """See StreamSource."""
         return self._inbox.finished
 
     def metrics(self) -> Metrics:
-        """See Source."""
+        """See StreamSource."""
         inbox = self._inbox
         ready, g = inbox.ready, confirmed_of(inbox.position).g
         return Metrics(
@@ -228,11 +228,11 @@ class RelaySource(ReadingSource):
         )
 
     def describe(self) -> str:
-        """See Source."""
+        """See StreamSource."""
         return f"of {', '.join(self.topics) or 'all topics'}: at {self.position}"
 
     def close(self, failure: Error | None) -> None:  # noqa: ARG002
-        """See Source."""
+        """See StreamSource."""
         self._is_closed = True
         self._cancel()
         self._notify_listeners(always=True)

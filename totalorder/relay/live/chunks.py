@@ -7,7 +7,7 @@ import msgspec
 from totalorder.errors import Error
 from totalorder.relay.core.spans import START, WHOLE_DOMAIN, Entry, EventEntry, Key, LiveEntry, LiveSpan
 from totalorder.subscriber.event import Event
-from totalorder.subscriber.live.events import place_in
+from totalorder.subscriber.live.events import parts_of
 from totalorder.subscriber.live_position import UNBOUNDED, AnyPosition, LivePosition, confirmed_of
 
 
@@ -33,13 +33,13 @@ class LiveChunker:
     def add_events(self, events: Iterable[Event]) -> None:
         """Do `add` for each event of a live Reader, without building its position."""
         for event in events:
-            place = place_in(event)
-            assert place is not None, "a relay's live event has no position"
-            if place.kind in "ek":
-                last_g = place.g + (0 if place.window is None else min(place.window[0], UNBOUNDED))
-                self._append(LiveEntry(0, event.topic, 0, *event[1:9], place.key, last_g))
+            parts = parts_of(event)
+            assert parts is not None, "a relay's live event has no position"
+            if parts.kind in "ek":
+                last_g = parts.g + (0 if parts.window is None else min(parts.window[0], UNBOUNDED))
+                self._append(LiveEntry(0, event.topic, 0, *event[1:9], parts.key, last_g))
             else:
-                self._restart(place.g)
+                self._restart(parts.g)
 
     def _append(self, entry: LiveEntry) -> None:
         if entry.sort_key <= self._through:

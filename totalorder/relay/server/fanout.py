@@ -222,10 +222,10 @@ class Fanout:
         for session in sessions:
             if not session.writable:
                 continue
-            place = (session.cursor, session.lead)
-            if place not in pages:
-                pages[place] = _live_page(view.page(rings, session.cursor), lane, *place)
-            page = pages[place]
+            resume_point = (session.cursor, session.lead)
+            if resume_point not in pages:
+                pages[resume_point] = _live_page(view.page(rings, session.cursor), lane, *resume_point)
+            page = pages[resume_point]
             if isinstance(page, Refusal):
                 session.is_ending = True
                 self._loop.call_soon(self.end, session, page)  # The caller is iterating over the sessions.
@@ -233,7 +233,7 @@ class Fanout:
             moved |= page.through > session.cursor
             session.cursor, session.lead = page.through, page.lead
             if page.stamped or page.live:
-                key = (*place, session.position, session.format)
+                key = (*resume_point, session.position, session.format)
                 if key not in frames:
                     frames[key] = self._live_frame(session, page, now)
                 session.transport.write(frames[key])

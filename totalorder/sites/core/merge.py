@@ -24,16 +24,16 @@ class Item(NamedTuple):
     """An event or loss notice of one site.
 
     An event before its stamp has `within` and no `g`. A loss that may affect any topic has no `topic`. A loss with
-    `slice_ms` 0 belongs to no slice, and directly follows the item before it. `place` is the Kafka partition and offset
-    in a live stream. With `row`, the item is that event of a `payload` which it shares with its neighbours. `size`
-    is the event's bytes.
+    `slice_ms` 0 belongs to no slice, and directly follows the item before it. `record` is the Kafka partition and
+    offset in a live stream. With `row`, the item is that event of a `payload` which it shares with its neighbours.
+    `size` is the event's bytes.
     """
 
     slice_ms: int
     g: int | None
     topic: str | None
     payload: Any
-    place: tuple[Hashable, int] | None = None
+    record: tuple[Hashable, int] | None = None
     stamp: AwaitedStamp | None = None
     within: Within | None = None
     row: int | None = None
@@ -117,7 +117,7 @@ class Lane:
         for item in items:
             slice_ms = item.slice_ms or self.frontier_ms + 1
             if slice_ms <= self.frontier_ms or (
-                item.place is not None and self._is_repeated(item.slice_ms, *item.place)
+                item.record is not None and self._is_repeated(item.slice_ms, *item.record)
             ):
                 continue
             self.items.append((item if item.slice_ms else item._replace(slice_ms=slice_ms), now))
@@ -324,17 +324,17 @@ class Merge:
         self._remove(lane)
         return Delivery(lane.site, item, time_ms, is_late, self._base[2], self._withins())
 
-    def take_more(self, taken: Delivery, most: int) -> list[Item]:
-        """Directly after `take`, deliver up to `most` more events of the same slice and payload. See `Delivery.of`.
+    def take_more(self, taken: Delivery, max_events: int) -> list[Item]:
+        """Directly after `take`, deliver up to `max_events` more of the same slice and payload. See `Delivery.of`.
 
         No other site's event can come between them, so they need no `peek`.
         """
         lane, first, found = self.lanes[taken.site], taken.item, list[Item]()
         items, slice_ms, payload = lane.items, first.slice_ms, first.payload
-        if most <= 0 or first.row is None or (first.g is not None and lane.unstamped is not None):
+        if max_events <= 0 or first.row is None or (first.g is not None and lane.unstamped is not None):
             return found
         wanted = topics_at(self.schedule, taken.time_ms)[lane.site]
-        for item, _ in islice(items, most):
+        for item, _ in islice(items, max_events):
             if item.slice_ms != slice_ms or item.payload is not payload or item.topic not in wanted:
                 break
             found.append(item)

@@ -149,12 +149,12 @@ class KafkaSiteClient:
 
     def _read(self, at: Partition, prefix: bytes) -> dict[bytes, bytes]:
         offset, found = self._saved.get((at, prefix)) or (self.transport.beginning_offsets([at])[at], {})
-        came: list[int] = []
+        received: list[int] = []
         self.transport.read(at, offset)
         try:
-            for _ in read_compacted_to_end(self.transport, at, lambda: sum(came)):
+            for _ in read_compacted_to_end(self.transport, at, lambda: sum(received)):
                 records = self.transport.poll(_POLL_S)
-                came.append(len(records))
+                received.append(len(records))
                 for record in records:
                     if record.key is not None and record.key.startswith(prefix):
                         found.pop(record.key, None)

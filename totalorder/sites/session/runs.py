@@ -41,16 +41,16 @@ class TimedRun:
     def items(self, stamps: AwaitedStamps | None) -> list[Item]:
         """Return an item for each event. A live stream passes its `stamps`."""
         absent: Iterable[Any] = repeat(None)
-        places = awaited = withins = absent
+        record_ids = awaited = withins = absent
         if stamps is not None:
             sources, offsets = self.columns.each_source(), self.columns.records.offsets.tolist()
-            places, awaited = zip(sources, offsets, strict=True), map(stamps.of, sources, offsets)
+            record_ids, awaited = zip(sources, offsets, strict=True), map(stamps.of, sources, offsets)
             if self.keys is not None:
                 refs = {source: topic_ref(source.topic_id) for source in set(sources)}
                 withins = map(Within._make, zip(*self.keys.T.tolist(), map(refs.get, sources), strict=True))
         gs = absent if self.g is None else self.g.tolist()
         topics, sizes = self.columns.topics(), self.columns.records.sizes.tolist()
-        fields = zip(self.times_ms, gs, topics, repeat(self), places, awaited, withins, count(), sizes)
+        fields = zip(self.times_ms, gs, topics, repeat(self), record_ids, awaited, withins, count(), sizes)
         return list(map(tuple.__new__, repeat(Item), fields))
 
 

@@ -76,9 +76,9 @@ class StoredPosition:
         if not self._acked:
             return
         with suppress(StoreUnavailable):  # a later call finds out
-            place = check_held(self._holder, self._store.read(self._holder)).position
+            position = check_held(self._holder, self._store.read(self._holder)).position
             for at in range(len(self._acked) - 1, -1, -1):
-                if str(self._acked[at][1]) == place:
+                if str(self._acked[at][1]) == position:
                     (self.sequence, self.done), self._acked = self._acked[at], self._acked[at + 1 :]
                     return
 

@@ -263,17 +263,17 @@ class Subscription:
             else:
                 self._allowed, self._allowed_ms = request.reserved, request.passed_ms
 
-    def take(self, lane: Lane, most: int) -> tuple[Delivery, list[Item], bool]:
+    def take(self, lane: Lane, max_events: int) -> tuple[Delivery, list[Item], bool]:
         """Take the item that `peek` found, and the next ones of its slice, which the same reservation covers.
 
-        Returns the first delivery, up to `most` items, and whether a previous process may have delivered them. The
-        caller increases `last_delivered` if the application receives them.
+        Returns the first delivery, up to `max_events` items, and whether a previous process may have delivered them.
+        The caller increases `last_delivered` if the application receives them.
         """
         delivery, flagged = self.stream.merge.take(lane), self._flagged.get(lane.site, (0, 0))
         items, self._active_until = [delivery.item], self._links.now() + _ACTIVE_S
         is_redelivered = (delivery.item.slice_ms, delivery.item.g or 0) <= flagged
         if not is_redelivered or (delivery.item.slice_ms, NEVER) <= flagged:
-            items += self.stream.merge.take_more(delivery, most - 1)
+            items += self.stream.merge.take_more(delivery, max_events - 1)
         self._delivered[lane.site] = (items[-1].through_ms, NEVER if items[-1].g is None else items[-1].g)
         return delivery, items, is_redelivered
 

@@ -180,8 +180,8 @@ class KafkaLinks:
     def _item(self, site: Site, slice_ms: int, found: Event | Lost, stamps: AwaitedStamps) -> Item:
         source = Source(found.kafka_topic, found.topic_id, found.partition)
         if isinstance(found, Lost):
-            place = (source, found.last_offset) if self._live and slice_ms else None
-            return Item(slice_ms, found.g, found.topic, found, place)
+            record = (source, found.last_offset) if self._live and slice_ms else None
+            return Item(slice_ms, found.g, found.topic, found, record)
         if not slice_ms:
             raise EventsLost(
                 f"Event has no slice time: {found.kafka_topic}[{found.partition}]@{found.offset} at site {site.name!r} "

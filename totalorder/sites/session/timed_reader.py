@@ -26,17 +26,17 @@ Timed = TimedRun | tuple[int, Event | Lost]
 class _RunReading(TimedReading):
     """Delivers runs, and single items where the stamps need a check for each."""
 
-    def deliver_timed(self, time_ms: int, most: int) -> Timed | None:
-        """Deliver up to `most` items. `time_ms` is the result of `next_time`."""
+    def deliver_timed(self, time_ms: int, max_events: int) -> Timed | None:
+        """Deliver up to `max_events` items. `time_ms` is the result of `next_time`."""
         if not self._stamped.ready:
-            return self._unstamped_run(most)
-        block = self._stamped.ready.block(most) if time_ms and not self.ledger.pending else None
+            return self._unstamped_run(max_events)
+        block = self._stamped.ready.block(max_events) if time_ms and not self.ledger.pending else None
         if block is not None and (run := self._stamped_run(block, time_ms)) is not None:
             return run
         return None if (item := self.deliver_next()) is None else (time_ms, item)
 
-    def _unstamped_run(self, most: int) -> TimedRun:
-        part, keys = self._deliver_run(most)
+    def _unstamped_run(self, max_events: int) -> TimedRun:
+        part, keys = self._deliver_run(max_events)
         columns = part.events
         make = partial(part.made, range(len(columns)))
         return TimedRun(columns=columns, times_ms=keys[:, TIME].tolist(), make_events=make, keys=keys)
@@ -69,18 +69,18 @@ class _TimedSource(LiveReadingSource):
         self.live = _RunReading(self.session, self._connect_live(), self.options)
         return self.live
 
-    def take_timed(self, most: int) -> list[Timed]:
-        """Return up to `most` items. They end at about `BATCH_BYTES`."""
+    def take_timed(self, max_events: int) -> list[Timed]:
+        """Return up to `max_events` items. They end at about `BATCH_BYTES`."""
         found, ready, size = list[Timed](), self.session.ready, 0
-        while most > 0 and size < BATCH_BYTES and (time_ms := self.live.next_time()) is not None:
+        while max_events > 0 and size < BATCH_BYTES and (time_ms := self.live.next_time()) is not None:
             if found and ready and isinstance(ready.front, Lost):
                 break  # it may raise
-            if (timed := self.live.deliver_timed(time_ms, most)) is not None:
+            if (timed := self.live.deliver_timed(time_ms, max_events)) is not None:
                 found.append(timed)
                 if isinstance(timed, TimedRun):
-                    most, size = most - len(timed.times_ms), size + timed.columns.records.payload
+                    max_events, size = max_events - len(timed.times_ms), size + timed.columns.records.payload
                 else:
-                    most, size = most - 1, size + (0 if isinstance(timed[1], Lost) else bytes_of(timed[1]))
+                    max_events, size = max_events - 1, size + (0 if isinstance(timed[1], Lost) else bytes_of(timed[1]))
         return found
 
 
@@ -90,7 +90,7 @@ class TimedReader(EventStream[Handed]):
     It has no `until`, `where` or `deserializer`. Its constructor raises Error if the domain has no slice log.
     """
 
-    _kind, _goes_on = "Reader", "start it from the last position that you stored"
+    _kind, _restart_hint = "Reader", "start it from the last position that you stored"
     _source: _TimedSource
 
     def __init__(self, topics: Iterable[str] | None = None, *, start: Start = "earliest", **settings: Any) -> None:

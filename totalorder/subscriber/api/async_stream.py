@@ -199,7 +199,7 @@ class AsyncStream(Generic[S, Handed]):
         return item
 
     async def _take(
-        self, most: int, timeout_s: float, has_moved: Callable[[], bool] | None = None
+        self, max_events: int, timeout_s: float, has_moved: Callable[[], bool] | None = None
     ) -> EventBatch[Handed]:
         if self._taking:
             raise Error(
@@ -208,24 +208,28 @@ class AsyncStream(Generic[S, Handed]):
             )
         self._taking = True
         try:
-            return await self._taken(most, self._clock() + timeout_s, has_moved)
+            return await self._taken(max_events, self._clock() + timeout_s, has_moved)
         finally:
             self._taking = False
 
-    async def _taken(self, most: int, deadline: float, has_moved: Callable[[], bool] | None) -> EventBatch[Handed]:
+    async def _taken(
+        self, max_events: int, deadline: float, has_moved: Callable[[], bool] | None
+    ) -> EventBatch[Handed]:
         """Return the next batch, starting with any events that a cancelled call left in `_slice` or `_kept`."""
         stream = self._started
         self._open_owner()
         while not self._closed:
             if self._kept and not self._held:
                 stream._check()
-                batch, rest = self._kept.popleft().split(most)
+                batch, rest = self._kept.popleft().split(max_events)
                 if rest:
                     self._kept.appendleft(rest)
                     self._note_split(batch)
                 return batch
             remaining = deadline - self._clock()
-            if taken := await self._next_slice(most, max(0.0, min(remaining, SLICE_S)), progress=has_moved is not None):
+            if taken := await self._next_slice(
+                max_events, max(0.0, min(remaining, SLICE_S)), progress=has_moved is not None
+            ):
                 self._kept.append(taken)
                 continue
             if self._kept and self._held and (stream.finished or stream.stopped):
@@ -234,11 +238,11 @@ class AsyncStream(Generic[S, Handed]):
                 break
         return stream._source.empty_batch()
 
-    async def _next_slice(self, most: int, timeout_s: float, *, progress: bool) -> EventBatch[Handed]:
+    async def _next_slice(self, max_events: int, timeout_s: float, *, progress: bool) -> EventBatch[Handed]:
         """Poll once in the thread. If cancelled, leave the result (events or an error) for the next call."""
         if self._slice is None:
             self._before_slice()
-            self._slice = self._submit(partial(self._started._poll_batch, most, timeout_s, progress=progress))
+            self._slice = self._submit(partial(self._started._poll_batch, max_events, timeout_s, progress=progress))
         if not self._slice.done():
             await asyncio.wait([self._slice])
         done, self._slice = self._slice, None

@@ -40,11 +40,11 @@ os.register_at_fork(after_in_child=_Here.note)
 class CallGuard:
     """Admits one call at a time and records its failure, which every later call raises again.
 
-    `kind` is the public name of the guarded class. `goes_on` describes where a new instance resumes.
+    `kind` is the public name of the guarded class. `restart_hint` describes where a new instance resumes.
     """
 
-    def __init__(self, kind: str, *, goes_on: str) -> None:
-        self._kind, self._goes_on = kind, goes_on
+    def __init__(self, kind: str, *, restart_hint: str) -> None:
+        self._kind, self._restart_hint = kind, restart_hint
         self.failure: Error | None = None
         self._spared: Error | None = None
         self._vacancy = [None]
@@ -133,7 +133,9 @@ class CallGuard:
             raise defect from error
 
     def _defect(self, error: BaseException) -> Defect | None:
-        stopped = f"No more events are delivered and no position is saved. Create a new {self._kind}: {self._goes_on}"
+        stopped = (
+            f"No more events are delivered and no position is saved. Create a new {self._kind}: {self._restart_hint}"
+        )
         return defect_in(error, stopped=stopped)
 
     def _note(self, error: BaseException) -> None:
@@ -148,6 +150,6 @@ class CallGuard:
             # Fetched records or part of an acknowledgement may have been lost.
             self.failure = Interrupted(
                 f"A call was interrupted by {type(error).__name__} and may have left the state inconsistent",
-                remedy=f"Create a new {self._kind}: {self._goes_on}. A signal handler may call stop(), but must not "
-                "raise",
+                remedy=f"Create a new {self._kind}: {self._restart_hint}. A signal handler may call stop(), but must "
+                "not raise",
             )

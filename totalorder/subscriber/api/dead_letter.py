@@ -13,7 +13,7 @@ from totalorder.errors import BrokerUnavailable, Error, SettingsError, WireError
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
-from totalorder.subscriber.event import Event, Lost, describe_error, place
+from totalorder.subscriber.event import Event, Lost, describe_error, event_label
 from totalorder.subscriber.monitoring.reporter import LOG
 
 VERSION = 1
@@ -199,7 +199,7 @@ class DeadLetterWriter:
             raise
         except Error as refused:
             raise Error(
-                f"Cannot park {place(event)} on {self._at.topic}: {refused.what}",
+                f"Cannot park {event_label(event)} on {self._at.topic}: {refused.what}",
                 remedy="The event is not acknowledged. A parked record can be a few kB larger than its event, so "
                 "increase the topic's max.message.bytes",
             ) from refused

@@ -29,12 +29,12 @@ class StampedReadingSource(DomainSource, ReadingSource):
         check_until(options.until)
         self._choice = checked_choice("a Reader", options.topics, options.pattern)
         self.transport = self._connect()
-        self._feed = self.session = ReaderSession(self.transport, options, self._choice)
+        self._delivery = self.session = ReaderSession(self.transport, options, self._choice)
         self._reporter = self.session.reporter
         self.news, self.on_tick = self._reporter.news, self._reporter.on_tick
         self._delivered = self._losses = 0
         try:
-            self._feed = self._open_feed()
+            self._delivery = self._open_feed()
             self.has_fast_path = self.selection is None
             self.session.start()
             if (topics := self.session.machine.kafka_topics) and options.warn_unseen and self._topic_list is not None:
@@ -47,35 +47,35 @@ class StampedReadingSource(DomainSource, ReadingSource):
         return self.session
 
     def take_at_once(self) -> Any:
-        """See Source."""
-        event = self._feed.at_once()
+        """See StreamSource."""
+        event = self._delivery.at_once()
         self._delivered += event is not None
         return event
 
     def _is_ready(self) -> bool:
-        return bool(self._feed.available)
+        return bool(self._delivery.available)
 
     def take(self) -> Event | Lost | None:
-        """See Source."""
+        """See StreamSource."""
         item = super().take()
         self._delivered += item is not None
         self._losses += isinstance(item, Lost)
         return item
 
-    def take_batch(self, most: int) -> EventBatch[Any] | None:
-        """See Source."""
-        if batch := super().take_batch(most):
+    def take_batch(self, max_events: int) -> EventBatch[Any] | None:
+        """See StreamSource."""
+        if batch := super().take_batch(max_events):
             self._delivered += len(batch) + len(batch.lost)
             self._losses += len(batch.lost)
         return batch
 
     def empty_batch(self) -> EventBatch[Any]:
-        """See Source."""
+        """See StreamSource."""
         return EventBatch((), (), self.session.ready.origin)
 
     def pump(self, timeout_s: float) -> None:
-        """See Source."""
-        self._feed.pump(timeout_s)
+        """See StreamSource."""
+        self._delivery.pump(timeout_s)
         self._reporter.check(self.session.waits)
 
     @property
@@ -95,7 +95,7 @@ class StampedReadingSource(DomainSource, ReadingSource):
 
     @property
     def finished(self) -> bool:
-        """See Source."""
+        """See StreamSource."""
         return self.session.machine.done and not self.session.ready
 
     @property
@@ -109,7 +109,7 @@ class StampedReadingSource(DomainSource, ReadingSource):
         return self.transport.silent_s
 
     def metrics(self) -> Metrics:
-        """See Source."""
+        """See StreamSource."""
         ready, hold, (events, stamps) = self.session.ready, self._reporter.hold, self.session.machine.held
         time_ms = ready.front.timestamp_ms if ready and isinstance(ready.front, Event) else -1
         age_s = self.options.wall_clock() - time_ms / 1000 if time_ms >= 0 else 0.0
@@ -118,24 +118,24 @@ class StampedReadingSource(DomainSource, ReadingSource):
             losses=self._losses,
             filtered=self.filtered,
             compacted=self.compacted,
-            ready=self._feed.available,
+            ready=self._delivery.available,
             buffered_events=events,
             waiting_stamps=stamps,
             g=self.session.delivered_g,
             hold=hold,
             stalled=self._reporter.stalled,
-            lag_events=self._feed.available,
+            lag_events=self._delivery.available,
             lag_s=max(0.0, age_s, 0.0 if hold is None else hold.for_s),
             silent_s=self.silent_s,
         )
 
     def describe(self) -> str:
-        """See Source."""
+        """See StreamSource."""
         chosen = named(self.topics) if self._choice.pattern is None else f"pattern {self._choice.pattern!r}"
         return f"of domain {self.name!r}, {chosen}: at g {self.session.delivered_g}"
 
     def close(self, failure: Error | None) -> None:  # noqa: ARG002
-        """See Source."""
+        """See StreamSource."""
         self.transport.close()
 
 
@@ -160,21 +160,21 @@ class LiveReadingSource(StampedReadingSource):
     @property
     def live_frontier(self) -> LivePosition | None:
         """See Reader."""
-        return None if (place := self.live.frontier) is None else place.position(self.session.origin)
+        return None if (parts := self.live.frontier) is None else parts.position(self.session.origin)
 
     @property
     def progress(self) -> object:
-        """See Source."""
+        """See StreamSource."""
         return self.live.frontier, self.session.frontier_g
 
     def metrics(self) -> Metrics:
-        """See Source."""
+        """See StreamSource."""
         return replace(super().metrics(), live=self.live.delivered_live, unconfirmed=self.live.ledger.pending)
 
     def close(self, failure: Error | None) -> None:
-        """See Source."""
+        """See StreamSource."""
         try:
             super().close(failure)
         finally:
-            if self._feed is not self.session:
+            if self._delivery is not self.session:
                 self.live.close()

@@ -7,7 +7,7 @@ from totalorder.kafka.factory import live_transport_of, transport_of
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.subscriber.api.source import Source
+from totalorder.subscriber.api.source import StreamSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.session import LiveSession
@@ -15,10 +15,10 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.stamped import StampedSession
 
 
-class DomainSource(Source):
-    """Delivers from `_feed`, which is a stamped session or a live session above one."""
+class DomainSource(StreamSource):
+    """Delivers from `_delivery`, which is a stamped session or a live session above one."""
 
-    _feed: StampedSession[Any] | LiveSession[Any]
+    _delivery: StampedSession[Any] | LiveSession[Any]
 
     def __init__(self, options: Options) -> None:
         options.check_one_domain()
@@ -50,27 +50,27 @@ class DomainSource(Source):
         """Handle the events that the filter may have dropped."""
 
     def take(self) -> Event | Lost | None:
-        """See Source."""
+        """See StreamSource."""
         if not self._is_ready():
             return None
         if self.selection is None:
-            return self._feed.deliver_next()
+            return self._delivery.deliver_next()
         try:
-            for _ in range(self._feed.available):
-                if (event := self._feed.deliver_next()) is None or self.selection.passes(event):
+            for _ in range(self._delivery.available):
+                if (event := self._delivery.deliver_next()) is None or self.selection.passes(event):
                     return event
             return None
         finally:
             self._after_filter()
 
-    def take_batch(self, most: int) -> EventBatch[Any] | None:
-        """See Source."""
+    def take_batch(self, max_events: int) -> EventBatch[Any] | None:
+        """See StreamSource."""
         if not self._is_ready():
             return None
         if self.selection is None:
-            return self._feed.deliver_batch(most)
+            return self._delivery.deliver_batch(max_events)
         while True:
-            selected = self.selection.of_batch(batch := self._feed.deliver_batch(most))
+            selected = self.selection.of_batch(batch := self._delivery.deliver_batch(max_events))
             self._after_filter()
-            if selected or not batch or not self._feed.available:
+            if selected or not batch or not self._delivery.available:
                 return selected

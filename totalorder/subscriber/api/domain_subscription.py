@@ -31,7 +31,7 @@ _LIVE = (LiveEvent, LiveBatch)
 class StampedSubscriptionSource(DomainSource, SubscriptionSource):
     """A subscription at a domain's sequencer, delivered by its stamps."""
 
-    _feed: Session | LiveSubscription
+    _delivery: Session | LiveSubscription
     _turn: Turn | None = None
 
     def __init__(self, options: Options, guard: CallGuard) -> None:
@@ -60,13 +60,13 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
 
     def _start(self, options: Options, choice: TopicFilter) -> None:
         transport = self.transport = self._connect()
-        self._feed = self.session = Session(transport, options)
+        self._delivery = self.session = Session(transport, options)
         self.news, self.on_tick = self.session.reporter.news, self.session.reporter.on_tick
         self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=options.id, wall_clock=options.wall_clock)
         try:
-            self._feed = self._open_feed()
+            self._delivery = self._open_feed()
             self.has_fast_path = self.selection is None
-            self.take_at_once = self._feed.at_once  # type: ignore[method-assign]
+            self.take_at_once = self._delivery.at_once  # type: ignore[method-assign]
             self.session.start(choice)
             self._warn_of_unseen()
         except BaseException:
@@ -86,11 +86,11 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
 
     def _is_ready(self) -> bool:
         """See DomainSource. Raises if the subscription has ended."""
-        self._feed.tick()
+        self._delivery.tick()
         if self.is_draining and self._is_drained():
             self.is_stopped = True
             return False
-        if self._feed.available and not self.is_paused:
+        if self._delivery.available and not self.is_paused:
             return True
         subscription = self.session.subscription
         if (end := subscription.finished) is not None and not (end.reason == "unsubscribed" and subscription.ending):
@@ -106,11 +106,11 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
     def _after_filter(self) -> None:
         """Advance the position past filtered events, unless a returned event before them is unacknowledged."""
         if self.selection and self.session.stored is None and self._acknowledged >= self.selection.returned:
-            self._feed.acknowledge_filtered()
+            self._delivery.acknowledge_filtered()
 
     def pump(self, timeout_s: float) -> None:
-        """See Source."""
-        self._feed.pump(timeout_s)
+        """See StreamSource."""
+        self._delivery.pump(timeout_s)
 
     def check_successor(self) -> None:
         """See SubscriptionSource."""
@@ -119,11 +119,11 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
     def rest(self, timeout_s: float) -> None:
         """See SubscriptionSource."""
         self.session.follow()
-        self._feed.pump(timeout_s)
+        self._delivery.pump(timeout_s)
 
     def pause(self, *, is_paused: bool) -> None:
         """See SubscriptionSource."""
-        self.is_paused = self._feed.held = is_paused
+        self.is_paused = self._delivery.held = is_paused
 
     # --- acknowledgements ---------------------------------------------------------------------------------------------
 
@@ -132,7 +132,7 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         origin = self.session.ready.origin
         if item.origin is not origin and item.origin != origin and not is_rebuilt(item):
             return False
-        if item.sequence > self._feed.last_delivered:
+        if item.sequence > self._delivery.last_delivered:
             return False
         if isinstance(item, _LIVE):
             return self.options.live
@@ -142,7 +142,7 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
 
     def acknowledge(self, item: Delivered) -> None:
         """See SubscriptionSource."""
-        self._feed.acknowledge(item.sequence)
+        self._delivery.acknowledge(item.sequence)
         if self.selection is not None:
             self._acknowledged = max(self._acknowledged, item.sequence)
             self._after_filter()
@@ -213,12 +213,12 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
 
     @property
     def topics(self) -> tuple[str, ...]:
-        """See Source."""
+        """See StreamSource."""
         return self.session.machine.topics
 
     @property
     def position(self) -> Position | None:
-        """See Source."""
+        """See StreamSource."""
         origin, g = self.session.ready.origin, self.session.machine.acknowledged_g
         return None if origin is None else origin.at(g)
 
@@ -230,11 +230,11 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
 
     @property
     def finished(self) -> bool:
-        """See Source."""
+        """See StreamSource."""
         return self.session.subscription.finished is not None and not self.session.ready
 
     def metrics(self) -> Metrics:
-        """See Source."""
+        """See StreamSource."""
         session, machine, reporter = self.session, self.session.machine, self.session.reporter
         held, (lag_events, lag_s) = machine.buffered(), session.lag()
         return Metrics(
@@ -260,13 +260,13 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         )
 
     def describe(self) -> str:
-        """See Source."""
+        """See StreamSource."""
         return f"{self.options.id!r} of domain {self.name!r}, {named(self.topics)}: at g {self.session.machine.g}"
 
     # --- shutdown -----------------------------------------------------------------------------------------------------
 
     def close(self, failure: Error | None) -> None:
-        """See Source."""
+        """See StreamSource."""
         try:
             if isinstance(failure, Interrupted | Defect):
                 self._disconnect()  # the last saved position remains valid
@@ -327,12 +327,12 @@ class LiveSubscriptionSource(StampedSubscriptionSource):
 
     @property
     def position(self) -> Position | None:
-        """See Source."""
+        """See StreamSource."""
         self.live.pass_acknowledgements()
         return super().position
 
     def metrics(self) -> Metrics:
-        """See Source."""
+        """See StreamSource."""
         return self.live.adjusted(super().metrics(), self.options.wall_clock())
 
     def _disconnect(self) -> None:
@@ -340,7 +340,7 @@ class LiveSubscriptionSource(StampedSubscriptionSource):
         self.live.close()
 
     def _close_sessions(self, *, save: bool, failure: Error | None) -> None:
-        if self._feed is self.session:  # the live client could not connect
+        if self._delivery is self.session:  # the live client could not connect
             self.session.close(save=save)
         else:  # a failed handler leaves the sessions intact
             self.live.finish(save=save, wait=save and isinstance(failure, HandlerFailed | None))

@@ -8,7 +8,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar, cast
 
 from totalorder.errors import Error
 from totalorder.subscriber.api.call_guard import CallGuard
-from totalorder.subscriber.api.source import Source
+from totalorder.subscriber.api.source import StreamSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Handed, with_payload
 from totalorder.subscriber.monitoring.metrics import Metrics
@@ -17,7 +17,7 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.validation import check_count, check_timeout
 
 T = TypeVar("T")
-S_co = TypeVar("S_co", bound=Source, covariant=True)
+S_co = TypeVar("S_co", bound=StreamSource, covariant=True)
 ITERATE_S = 0.5
 """The longest wait before a stop request is noticed."""
 
@@ -26,20 +26,20 @@ class EventStream(ABC, Generic[Handed]):
     """The base class of Subscriber and Reader. Their constructors call `_open`."""
 
     _kind: str
-    _goes_on: str
+    _restart_hint: str
     """See CallGuard."""
     _closed_error: type[Error] = Error
-    _source: Source
+    _source: StreamSource
     _closed = False
 
     def _open(self, options: Options) -> None:
-        self._guard, self._deserializer = CallGuard(self._kind, goes_on=self._goes_on), options.deserializer
+        self._guard, self._deserializer = CallGuard(self._kind, restart_hint=self._restart_hint), options.deserializer
         self._callbacks = {Granted: options.on_granted, Changed: options.on_change, Stalled: options.on_stalled}
         with self._guard.reporting_defects():
             self._source = self._new_source(options)
 
     @abstractmethod
-    def _new_source(self, options: Options) -> Source:
+    def _new_source(self, options: Options) -> StreamSource:
         """Connect to the source that the options select."""
 
     _session = property(lambda self: self._source.session, doc="A domain's session, for tests.")
@@ -69,7 +69,7 @@ class EventStream(ABC, Generic[Handed]):
             raise self._after_close(self._kind)
 
     def _after_close(self, kind: str) -> Error:
-        return self._closed_error(f"this {kind} is closed", remedy=f"Create a new one: {self._goes_on}")
+        return self._closed_error(f"this {kind} is closed", remedy=f"Create a new one: {self._restart_hint}")
 
     def poll(self, timeout_s: float = 0.0) -> Handed | None:
         """Return the next event.

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from totalorder.errors import HandlerFailed, SettingsError
-from totalorder.subscriber.event import Event, Lost, describe_error, place
+from totalorder.subscriber.event import Event, Lost, describe_error, event_label
 from totalorder.subscriber.validation import check_count, check_seconds
 
 _MAX_DOUBLINGS = 64
@@ -66,7 +66,7 @@ class FailurePolicy:
         wait_s = None if self.retry is None else self.retry.wait_s(attempts)
         if wait_s is None and (self.park is None or isinstance(event, Lost)):
             raise HandlerFailed(
-                f"the handler failed on {place(event)} at attempt {attempts}: {describe_error(error)}",
+                f"the handler failed on {event_label(event)} at attempt {attempts}: {describe_error(error)}",
                 remedy="The event is not acknowledged and will be redelivered to the next Subscriber with this id. "
                 "Fix the handler, or pass retry= to try again or park= to move such events to a dead-letter topic",
             ) from error

@@ -15,7 +15,7 @@ from typing import Any
 
 from totalorder.errors import AlreadyDone, Error, SettingsError, StoreUnavailable
 from totalorder.subscriber.api.failure_policy import FailurePolicy
-from totalorder.subscriber.event import Event, Lost, describe_error, place
+from totalorder.subscriber.event import Event, Lost, describe_error, event_label
 from totalorder.subscriber.monitoring.tracing import handler_span
 from totalorder.subscriber.positions.store import PositionStore
 
@@ -101,7 +101,9 @@ class HandlerLoop:
 
     async def _park(self, event: Event | Lost, failure: Exception, attempts: int) -> None:
         where = await self._do(partial(self._owned._park, event, failure, attempts))
-        _LOG.warning("parked %s as %s after attempt %d: %s", place(event), where, attempts, describe_error(failure))
+        _LOG.warning(
+            "parked %s as %s after attempt %d: %s", event_label(event), where, attempts, describe_error(failure)
+        )
 
     def _may_be_parked(self, event: Event | Lost) -> bool:
         """Return whether a previous process may have parked the event and then failed to commit its position."""
@@ -118,7 +120,7 @@ class HandlerLoop:
                 return failure
             if not is_open():
                 raise SettingsError(
-                    f"The handler ended the transaction of {place(event)}, so its position was not saved with it",
+                    f"The handler ended the transaction of {event_label(event)}, so its position was not saved with it",
                     remedy="Do not commit, roll back or close the connection: run() does that. To roll back, raise. "
                     "The event will be redelivered, so undo what the handler has committed",
                 )
@@ -179,7 +181,7 @@ def _after(event: Event | Lost, error: Exception, attempts: int, plan: FailurePo
     if wait_s is not None:
         _LOG.warning(
             "the handler failed on %s at attempt %d: %s; retrying in %g s",
-            place(event),
+            event_label(event),
             attempts,
             describe_error(error),
             wait_s,
@@ -247,7 +249,7 @@ def _ended_by_signals(stop: Callable[[], None] | None, current: list[Event | Los
             _LOG.warning(
                 "%s: run() will return after %s is handled and acknowledged; a second signal ends it immediately",
                 signal.Signals(number).name,
-                place(event),
+                event_label(event),
             )
 
     if stop is not None and threading.current_thread() is threading.main_thread():

@@ -90,7 +90,7 @@ class Reader(EventStream[Handed]):
         Error: The domain does not exist.
     """
 
-    _kind, _goes_on = "Reader", "start it from the last position that you stored"
+    _kind, _restart_hint = "Reader", "start it from the last position that you stored"
     _source: ReadingSource
 
     def __init__(

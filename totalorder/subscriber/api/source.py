@@ -21,7 +21,7 @@ from totalorder.subscriber.options import Options
 Delivered = Event | Lost | EventBatch[Any]
 
 
-class Source(ABC):
+class StreamSource(ABC):
     """Supplies events in their order. After an error, only `close` may be called."""
 
     has_fast_path = False
@@ -56,8 +56,8 @@ class Source(ABC):
         """Do the work that is due, and return the next item that passes the filter, without waiting for one."""
 
     @abstractmethod
-    def take_batch(self, most: int) -> EventBatch[Any] | None:
-        """Like `take`, for up to `most` items. Without any, the result is None or an empty batch."""
+    def take_batch(self, max_events: int) -> EventBatch[Any] | None:
+        """Like `take`, for up to `max_events` items. Without any, the result is None or an empty batch."""
 
     def empty_batch(self) -> EventBatch[Any]:
         """Return the result of a `poll_batch` that found nothing."""
@@ -105,7 +105,7 @@ class Source(ABC):
         """Disconnect. `failure` is the error that ended delivery, which decides whether a position may be saved."""
 
 
-class ReadingSource(Source):
+class ReadingSource(StreamSource):
     """The source of a Reader."""
 
     @property
@@ -115,7 +115,7 @@ class ReadingSource(Source):
 
     @property
     def progress(self) -> object:
-        """See Source."""
+        """See StreamSource."""
         return self.frontier
 
     @property
@@ -134,7 +134,7 @@ class ReadingSource(Source):
         return 0.0
 
 
-class SubscriptionSource(Source):
+class SubscriptionSource(StreamSource):
     """The source of a Subscriber: it also acknowledges, saves and changes its topics."""
 
     is_paused = False

@@ -22,7 +22,7 @@ from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
 from totalorder.subscriber.api.handler_loop import run
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Handed, Lost, place, position_of
+from totalorder.subscriber.event import Event, Handed, Lost, event_label, position_of
 from totalorder.subscriber.monitoring.monitor import Changed, Granted, Stalled
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
@@ -147,7 +147,7 @@ class Subscriber(EventStream[Handed]):
         Defect: An internal invariant of totalorder failed.
     """
 
-    _kind, _goes_on = "Subscriber", "it resumes from the saved position"
+    _kind, _restart_hint = "Subscriber", "it resumes from the saved position"
     _closed_error = SubscriptionEnded
     _source: SubscriptionSource
 
@@ -260,7 +260,7 @@ class Subscriber(EventStream[Handed]):
         if isinstance(event, EventBatch) and not event:
             return
         if not self._source.has_delivered(event):
-            what = event if isinstance(event, EventBatch) else place(event)
+            what = event if isinstance(event, EventBatch) else event_label(event)
             raise ForeignEvent(
                 f"ack() was given {what}, which subscriber {self._id!r} has not delivered",
                 remedy="Acknowledge an event with the Subscriber that returned it, in the same process",
@@ -354,7 +354,7 @@ class Subscriber(EventStream[Handed]):
         """Stop delivering, because acknowledging any later event would also acknowledge this one."""
         if self._guard.failure is None:
             self._guard.failure = HandlerFailed(
-                f"run() ended without acknowledging {place(event)}",
+                f"run() ended without acknowledging {event_label(event)}",
                 remedy="Create a new Subscriber with this id; it starts with that event",
             )
 

@@ -61,8 +61,8 @@ class EventColumns:
         """Return the columns of Event from `topic` to `timestamp_ms`. There must be an event."""
         records = self.records
         if len(self) < _REPEATS * len(self.sources):
-            places = list(zip(*self.each_source(), strict=True))
+            by_field = list(zip(*self.each_source(), strict=True))
         else:
-            places = np.array(self.sources, object).T.take(self.source, axis=1).tolist()
+            by_field = np.array(self.sources, object).T.take(self.source, axis=1).tolist()
         payloads = records.keys(), records.values(), records.headers()
-        return [self.topics(), *places, records.offsets.tolist(), *payloads, records.timestamps.tolist()]
+        return [self.topics(), *by_field, records.offsets.tolist(), *payloads, records.timestamps.tolist()]

@@ -193,10 +193,10 @@ class Released(NamedTuple):
 def release(rows: Rows, here: Bools, state_of: Callable[[int], EventPartition]) -> Released:
     """Mark rows as delivered, and take the events of those that are `here` from the buffers."""
     grouped, blocks, topics, counts = BySource(rows), [], [], []
-    came, offsets = here[grouped.order], grouped.offset
-    are_all_here = bool(came.all())
+    arrived, offsets = here[grouped.order], grouped.offset
+    are_all_here = bool(arrived.all())
     for number, start, end in grouped.spans:
-        state, count = state_of(number), end - start if are_all_here else int(came[start:end].sum())
+        state, count = state_of(number), end - start if are_all_here else int(arrived[start:end].sum())
         assert state.pending_offsets.next == offsets.item(start), "g order must follow offset order"
         before, state.delivered_to = state.delivered_to, offsets.item(end - 1) + 1
         assert before < state.delivered_to, f"{source_name(state.source)} is delivered again below offset {before}"
@@ -205,7 +205,7 @@ def release(rows: Rows, here: Bools, state_of: Callable[[int], EventPartition]) 
         blocks += state.release(count)
         counts.append((state, end - start))
     in_blocks = np.empty(len(rows), np.int64)
-    in_blocks[grouped.order] = came.cumsum() - 1
+    in_blocks[grouped.order] = arrived.cumsum() - 1
     order = in_blocks[here]
     records = RecordBlock.joined(blocks)[order]
     assert (records.offsets == rows.offset[here]).all(), "the delivered events must be the first buffered ones"
@@ -219,7 +219,7 @@ def altered_value(rows: Rows, here: Bools, records: RecordBlock, sources: Sequen
         return None
     number, offset, stamped = rows.table[3:6, here][:, wrong[0]].tolist()
     crc = records.crcs.item(wrong[0])
-    return f"{place(sources[number], offset)} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}"
+    return f"{record_label(sources[number], offset)} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}"
 
 
 def runs(found: npt.NDArray[np.int8], records: RecordBlock) -> Iterator[tuple[int, int, int, RecordBlock]]:
@@ -231,7 +231,7 @@ def runs(found: npt.NDArray[np.int8], records: RecordBlock) -> Iterator[tuple[in
         records = records[count:]
 
 
-def place(source: Source, offset: int) -> str:
+def record_label(source: Source, offset: int) -> str:
     """Format an offset of an event partition, for messages."""
     return f"{source_name(source)}@{offset}"
 

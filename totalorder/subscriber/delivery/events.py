@@ -20,7 +20,7 @@ from totalorder.subscriber.delivery.event_partition import (
     MissingEvent,
     altered_value,
     held_of,
-    place,
+    record_label,
     release,
     source_name,
     statuses,
@@ -222,7 +222,7 @@ class Events:
         if self._unstamped.pop(source, None) is not None and (part := self._passed_first(state)) is not None:
             offset, topic = state.held[:2, 0].tolist()
             raise self._contradicts(
-                f"{place(source, offset)} of topic {self._sets.names[topic]!r} has no stamp, though "
+                f"{record_label(source, offset)} of topic {self._sets.names[topic]!r} has no stamp, though "
                 f"{part.name} is complete through offset {part.frontier[source] - 1} of that partition"
             )
 
@@ -248,7 +248,7 @@ class Events:
 
     def _mistaken(self, state: EventPartition, offset: int, stamped: int, topic: str | None) -> Contradiction:
         return self._contradicts(
-            f"{place(state.source, offset)} is stamped as an event of {self._sets.names[stamped]!r}, but by "
+            f"{record_label(state.source, offset)} is stamped as an event of {self._sets.names[stamped]!r}, but by "
             f"topic_by={self._sets.topic_by!r} it belongs to {topic!r}"
         )
 
@@ -301,19 +301,22 @@ class Events:
         if disorder is not None:
             (offset, _, g), (other_offset, _, other) = (column.tolist() for column in disorder)
             raise self._contradicts(
-                f"{place(source, offset)} is stamped twice, as g {g} and {other}"
+                f"{record_label(source, offset)} is stamped twice, as g {g} and {other}"
                 if offset == other_offset
-                else f"{place(source, offset)} is stamped as g {g}, but {place(source, other_offset)} as g {other}"
+                else f"{record_label(source, offset)} is stamped as g {g}, "
+                f"but {record_label(source, other_offset)} as g {other}"
             )
         if source in self._skipped and len(skipped := np.flatnonzero(self._is_skipped(source, stamped[0]))):
             offset, _, g = stamped[:, skipped[0]].tolist()
-            raise self._contradicts(f"{place(source, offset)} is stamped as g {g}, but was already reported as lost")
+            raise self._contradicts(
+                f"{record_label(source, offset)} is stamped as g {g}, but was already reported as lost"
+            )
         state, first = self.read.get(source), stamped.item(0, 0)
         if state is None:
             state = self.begin(source, first)
         elif first < state.delivered_to:
             raise self._contradicts(
-                f"{place(source, first)} is stamped after delivery has passed offset {state.delivered_to - 1}"
+                f"{record_label(source, first)} is stamped after delivery has passed offset {state.delivered_to - 1}"
             )
         elif first < state.read_from:
             self.begin(source, first)
@@ -351,7 +354,7 @@ class Events:
     def release(self, rows: Rows, here: Bools) -> tuple[RecordBlock, list[EventPartition]]:
         """Mark rows as delivered. `here` is true for those whose events have arrived.
 
-        Returns the records of those, and the affected partitions, which the caller passes to `go_on`.
+        Returns the records of those, and the affected partitions, which the caller passes to `after_delivery`.
         """
         released = release(rows, here, self.state)
         stamped = rows.topic[here]
@@ -362,7 +365,7 @@ class Events:
             raise self._contradicts(altered)
         return released.records, [state for state, _ in released.counts]
 
-    def go_on(self, states: list[EventPartition]) -> None:
+    def after_delivery(self, states: list[EventPartition]) -> None:
         """Check, resume or stop partitions after some of their events were delivered."""
         for state in states:
             self.check_first(state)

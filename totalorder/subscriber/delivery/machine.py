@@ -29,7 +29,7 @@ from totalorder.subscriber.delivery.effects import (
     Switched,
     Tag,
 )
-from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, MissingEvent, place, runs
+from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, MissingEvent, record_label, runs
 from totalorder.subscriber.delivery.events import EventBlock, Events, ranges
 from totalorder.subscriber.delivery.order import Found, Line, Order, Pool
 from totalorder.subscriber.delivery.rows import Rows, groups
@@ -634,7 +634,7 @@ class DeliveryMachine:
         last = self._sets.switches[0].g if self._sets.switches else _NEVER
         wrong = self._order.settle(self._stamps.complete_g, last, by_entries=not self._sets.in_frontier_order)
         if wrong is not None:
-            at = place(self._events.sources[int(wrong.source[0])], int(wrong.offset[0]))
+            at = record_label(self._events.sources[int(wrong.source[0])], int(wrong.offset[0]))
             raise self._contradicts(f"{at} has g {wrong.g[0]}, but its entries put events with a greater g before it")
         self._events.frontier_moved(self._stamps.read_batch, self._stamps.read_g)
 
@@ -672,7 +672,7 @@ class DeliveryMachine:
                         rows=run, first=first + start, sources=sources, names=names, early=self._sets.early
                     )
                 )
-        self._events.go_on(partitions)
+        self._events.after_delivery(partitions)
         self._stamps.deliver(rows.mark)
 
     def _follow(self, rows: Rows) -> None:
@@ -687,7 +687,7 @@ class DeliveryMachine:
         wrong = np.flatnonzero(differences(rows.g, self._g) <= 0)
         if len(wrong) and self._sets.min_subscriptions == 1:
             first = int(wrong[0])
-            event = place(self._events.sources[int(rows.source[first])], int(rows.offset[first]))
+            event = record_label(self._events.sources[int(rows.source[first])], int(rows.offset[first]))
             passed = int(rows.g[first - 1]) if first else self._g
             raise self._contradicts(f"{event} has g {rows.g[first]}, but delivery has already passed g {passed}")
         self._g = max(self._g, int(rows.g.max()))

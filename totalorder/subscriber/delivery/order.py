@@ -160,8 +160,8 @@ class Line:
             rows = _merged(known)
             if by_entries and (wrong := _ahead_of_entries(rows, self._clock)) is not None:
                 return rows.part(wrong, wrong + 1)
-            self._place(rows)
-        while by_entries and self._place_by_entries(last):
+            self._enqueue(rows)
+        while by_entries and self._enqueue_by_entries(last):
             pass
         return None
 
@@ -174,7 +174,7 @@ class Line:
         through = min([certain, *(int(queue[0].g[_MAX_SIZE - 1]) for queue in queues if len(queue[0]) > _MAX_SIZE)])
         return [front for queue in queues for front in _fronts(queue, through)]
 
-    def _place(self, rows: Rows) -> None:
+    def _enqueue(self, rows: Rows) -> None:
         for topic, at in groups(rows.topic):
             self._clock[topic] = int(rows.n[at][-1])
         while self._placed and (len(self._placed[-1]) < _SMALL or self._placed[-1].g[-1] > rows.g[0]):
@@ -182,7 +182,7 @@ class Line:
             rows = _merged([self._placed.pop(), rows])
         self._placed.append(rows)
 
-    def _place_by_entries(self, last: int) -> bool:
+    def _enqueue_by_entries(self, last: int) -> bool:
         """Queue some rows on the basis of their entries. Returns whether more may follow."""
         # Entries protect the rows beyond the look-ahead in the same way as rows that are not known yet.
         heads = [queue[0].part(0, _LOOK_AHEAD) for queue in self._unplaced.values() if queue]
@@ -193,7 +193,7 @@ class Line:
         through = int(merged.g[count - 1])
         for queue in self._unplaced.values():
             _fronts(queue, through)
-        self._place(merged.part(0, count))
+        self._enqueue(merged.part(0, count))
         return True
 
     def _certain(self, rows: Rows, last: int) -> int:
@@ -213,20 +213,20 @@ class Line:
         rows = self._placed[0]
         if not events.has_come(int(rows.source[0]), int(rows.offset[0])):
             return None
-        most = min(_MAX_SIZE, int(np.searchsorted(rows.g, through, side="right")))
-        count = min(_FIRST, most)
-        while count < most and events.has_come(int(rows.source[count - 1]), int(rows.offset[count - 1])):
-            count = min(4 * count, most)
+        limit = min(_MAX_SIZE, int(np.searchsorted(rows.g, through, side="right")))
+        count = min(_FIRST, limit)
+        while count < limit and events.has_come(int(rows.source[count - 1]), int(rows.offset[count - 1])):
+            count = min(4 * count, limit)
         found = events.statuses(rows.part(0, count))
         missing = np.flatnonzero(found == NOT_YET)
-        came = int(missing[0]) if len(missing) else count
-        if not came:
+        arrived = int(missing[0]) if len(missing) else count
+        if not arrived:
             return None
-        if came == len(rows):
+        if arrived == len(rows):
             self._placed.popleft()
         else:
-            self._placed[0] = rows.part(came, len(rows))
-        return rows.part(0, came), found[:came]
+            self._placed[0] = rows.part(arrived, len(rows))
+        return rows.part(0, arrived), found[:arrived]
 
 
 class Pool:
@@ -298,9 +298,9 @@ class Pool:
                 picked[at] = True
         if not picked.any():
             return None
-        places = np.flatnonzero(picked)
+        indexes = np.flatnonzero(picked)
         self._rows = self._rows.take(np.flatnonzero(~picked))
-        return rows.take(places), found[places]
+        return rows.take(indexes), found[indexes]
 
 
 def _fronts(queue: deque[Rows], through: int) -> list[Rows]:
@@ -330,9 +330,9 @@ def _ahead_of_entries(rows: Rows, clock: Clock) -> int | None:
     begin, end = int(rows.starts[0]), int(rows.starts[-1])
     topics, least = rows.gates[:, begin:end]
     row = np.repeat(np.arange(len(rows)), np.diff(rows.starts))
-    places = {topic: np.arange(len(rows))[at] for topic, at in groups(rows.topic)}
+    indexes = {topic: np.arange(len(rows))[at] for topic, at in groups(rows.topic)}
     wrong = []
     for topic, at in groups(topics):
-        before = np.searchsorted(places[topic], row[at]) if topic in places else 0
+        before = np.searchsorted(indexes[topic], row[at]) if topic in indexes else 0
         wrong += row[at][clock[topic] + before < least[at]].tolist()[:1]
     return min(wrong, default=None)

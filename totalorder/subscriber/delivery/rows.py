@@ -155,12 +155,12 @@ def groups(column: Ints) -> Iterator[tuple[int, Ints | slice]]:
     if bool((column == column[0]).all()):
         yield int(column[0]), slice(None)
         return
-    least, most = int(column.min()), int(column.max())
-    if most - least < _CLOSE:
-        found = ((number, (column == number).nonzero()[0]) for number in range(least, most + 1))
-        yield from ((number, places) for number, places in found if len(places))
+    lowest, highest = int(column.min()), int(column.max())
+    if highest - lowest < _CLOSE:
+        found = ((number, (column == number).nonzero()[0]) for number in range(lowest, highest + 1))
+        yield from ((number, indexes) for number, indexes in found if len(indexes))
         return
-    order = sorted_order(column, size=most + 1)
+    order = sorted_order(column, size=highest + 1)
     ordered = column[order]
     bounds = np.flatnonzero(ordered[1:] != ordered[:-1]) + 1
     for start, end in pairwise([0, *bounds.tolist(), len(column)]):
@@ -169,11 +169,11 @@ def groups(column: Ints) -> Iterator[tuple[int, Ints | slice]]:
 
 def _few_groups(column: list[int]) -> Iterator[tuple[int, Ints | slice]]:
     """Group a short column with a loop, which is faster than NumPy calls at this size."""
-    places: dict[int, list[int]] = {}
+    indexes: dict[int, list[int]] = {}
     for at, number in enumerate(column):
-        places.setdefault(number, []).append(at)
-    for number, found in places.items():
-        yield number, slice(None) if len(places) == 1 else np.array(found)
+        indexes.setdefault(number, []).append(at)
+    for number, found in indexes.items():
+        yield number, slice(None) if len(indexes) == 1 else np.array(found)
 
 
 def among(column: Ints, numbers: Collection[int]) -> npt.NDArray[np.bool_]:

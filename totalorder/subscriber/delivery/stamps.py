@@ -125,8 +125,8 @@ class Stamps:
             before = through
         pending = Rows.joined([part for part in parts if len(part)])
         if len(pending):
-            for place, at in groups(pending.source.copy()):
-                pending.source[at] = number_of(batch.sources[place])
+            for number, at in groups(pending.source.copy()):
+                pending.source[at] = number_of(batch.sources[number])
         return pending
 
     def _of(self, rows: StampRows, at: Ints, topics: Mapping[int, str]) -> Rows:
@@ -136,8 +136,8 @@ class Stamps:
         bounds = np.flatnonzero(topic[1:] != topic[:-1]) + 1
         for start, end in pairwise([0, *bounds.tolist(), len(at)]):
             if int(topic[start]) in topics:
-                places = at[start:end]
-                new.append(places[self._sets.count(int(topic[start]), rows.n[places], rows.g[places])])
+                indexes = at[start:end]
+                new.append(indexes[self._sets.count(int(topic[start]), rows.n[indexes], rows.g[indexes])])
         found = np.concatenate(new)
         found = found[np.argsort(rows.g[found], kind="stable")]
         columns = (rows.topic, rows.n, rows.g, rows.source, rows.offset, rows.crc)
@@ -279,12 +279,12 @@ def _gates(rows: StampRows, at: Ints, topics: Mapping[int, str]) -> tuple[Ints, 
     """Return `starts` and `gates` for the rows at `at`: their entries for the other topics of a set."""
     begins = rows.entry_start[at]
     lengths = rows.entry_start[at + 1] - begins
-    places = spans(begins, lengths)
-    topic = rows.entry_topic[places]
+    indexes = spans(begins, lengths)
+    topic = rows.entry_topic[indexes]
     kept = among(topic, topics) & (topic != np.repeat(rows.topic[at], lengths))
     if not kept.all():
         lengths = np.bincount(np.repeat(np.arange(len(at)), lengths)[kept], minlength=len(at))
-        places, topic = places[kept], topic[kept]
+        indexes, topic = indexes[kept], topic[kept]
     starts = np.zeros(len(at) + 1, dtype=np.int64)
     np.cumsum(lengths, out=starts[1:])
-    return starts, np.stack((topic, rows.entry_n[places]))
+    return starts, np.stack((topic, rows.entry_n[indexes]))

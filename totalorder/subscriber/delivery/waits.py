@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.delivery.event_partition import EventPartition, place
+from totalorder.subscriber.delivery.event_partition import EventPartition, record_label
 from totalorder.subscriber.delivery.events import Events
 from totalorder.subscriber.delivery.order import Order
 from totalorder.subscriber.delivery.stamps import Stamps
@@ -51,7 +51,7 @@ class Wait:
     g: int | None = None
 
     def __str__(self) -> str:
-        event = "" if self.source is None or self.offset is None else place(self.source, self.offset)
+        event = "" if self.source is None or self.offset is None else record_label(self.source, self.offset)
         if self.kind == "event":
             return f"event {event} of topic {self.topic!r}, which is stamped (g {self.g})"
         if self.kind == "stamps":

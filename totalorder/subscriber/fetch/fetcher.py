@@ -32,14 +32,14 @@ from totalorder.subscriber.fetch.stamps_scanner import first_offset, headers_of
 
 
 class FetchListener(Protocol):
-    """The owner of a machine. Each method passes the resulting read effects to `Fetcher.apply` before it returns."""
+    """The owner of a machine. Each method passes its read effects to `DomainFetcher.apply` before it returns."""
 
     def take_answer(self, answer: Answer, /) -> None:
         """Process the next grants record."""
         ...
 
     def take_gap(self, *, is_open: bool) -> None:
-        """Process the opening or closing of a gap in grants. See Fetcher.has_gap."""
+        """Process the opening or closing of a gap in grants. See DomainFetcher.has_gap."""
         ...
 
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
@@ -67,7 +67,7 @@ class FetchListener(Protocol):
         ...
 
 
-class Fetcher:
+class DomainFetcher:
     """Reads a domain's stamps and events as a machine directs. Other code may read from the same Transport."""
 
     def __init__(self, transport: Transport, domain: str, fed: FetchListener) -> None:
@@ -169,8 +169,8 @@ class Fetcher:
         except EventsLost as error:
             if not error.gone or error.gone.keys() - self.event_partitions.keys() - {self._cuts.source}:
                 raise
-            for place, offset in error.gone.items():
-                source = Source(*place)
+            for partition, offset in error.gone.items():
+                source = Source(*partition)
                 if source == self._cuts.source:
                     self._transport.read(self._cuts, offset)
                 elif source in self.event_partitions:  # an earlier loss may have completed a change that drops it

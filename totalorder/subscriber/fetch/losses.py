@@ -2,25 +2,25 @@
 
 from totalorder.errors import EventsLost
 from totalorder.subscriber.delivery.effects import DeliverLost
-from totalorder.subscriber.delivery.event_partition import GONE, place
+from totalorder.subscriber.delivery.event_partition import GONE, record_label
 from totalorder.subscriber.monitoring.monitor import named
 
-GO_ON_WITHOUT = (
+SKIP_REMEDY = (
     'on_lost="skip" (--on-lost skip) continues and reports each loss in order, unless min_subscriptions = 2; '
     'start="now" (--start now) discards all pending events'
 )
 """The remedy for a Subscriber."""
-READ_ON_WITHOUT = (
+READER_SKIP_REMEDY = (
     'on_lost="skip" (--on-lost skip) continues and reports each loss in order; start="earliest" starts after the loss'
 )
 """The remedy for a Reader."""
 
 
-def not_skipped(loss: DeliverLost, go_on: str) -> EventsLost:
-    """Return the error for a loss. `go_on` explains how to continue without the events."""
+def not_skipped(loss: DeliverLost, loss_remedy: str) -> EventsLost:
+    """Return the error for a loss. `loss_remedy` explains how to continue without the events."""
     source, remedy = loss.source, "Increase the retention of the topic"
     what = (
-        f"Events lost: {place(source, loss.begin)} to {loss.end - 1} were removed from Kafka before they were "
+        f"Events lost: {record_label(source, loss.begin)} to {loss.end - 1} were removed from Kafka before they were "
         f"stamped (g {loss.g})"
     )
     if loss.n:
@@ -28,9 +28,9 @@ def not_skipped(loss: DeliverLost, go_on: str) -> EventsLost:
         if loss.found == GONE:
             why = f"the Kafka topic {source.topic} with id {source.topic_id} was deleted or recreated"
             remedy = "Delete a topic only after all subscribers have received its stamped events"
-        stamped = f"{place(source, loss.begin)} of topic {loss.topic!r} is stamped (g {loss.g}, n {loss.n})"
+        stamped = f"{record_label(source, loss.begin)} of topic {loss.topic!r} is stamped (g {loss.g}, n {loss.n})"
         what = f"Event lost: {stamped}, but Kafka no longer has it: {why}"
-    return EventsLost(what, remedy=f"{remedy}. {go_on}")
+    return EventsLost(what, remedy=f"{remedy}. {loss_remedy}")
 
 
 def without_order(lost: EventsLost, topics: tuple[str, ...], after_g: int) -> EventsLost:
@@ -38,5 +38,5 @@ def without_order(lost: EventsLost, topics: tuple[str, ...], after_g: int) -> Ev
     return EventsLost(
         f"{lost.what}. Without these stamps, the order of events of {named(topics)} after g {after_g} is unknown, "
         "though Kafka may still have the events",
-        remedy=f"{GO_ON_WITHOUT}. To prevent this, increase the retention of the stamps topic",
+        remedy=f"{SKIP_REMEDY}. To prevent this, increase the retention of the stamps topic",
     )

@@ -18,11 +18,11 @@ from totalorder.subscriber.position import Position
 class ReadyQueue:
     """Holds the blocks that a machine has ordered, and builds Event objects on demand.
 
-    Without `skips_lost`, a loss blocks the queue and raises an error with `go_on` as its remedy.
+    Without `skips_lost`, a loss blocks the queue and raises an error with `loss_remedy` as its remedy.
     """
 
-    def __init__(self, *, skips_lost: bool, go_on: str) -> None:
-        self._skips_lost, self._go_on = skips_lost, go_on
+    def __init__(self, *, skips_lost: bool, loss_remedy: str) -> None:
+        self._skips_lost, self._loss_remedy = skips_lost, loss_remedy
         self.origin: Position | None = None
         """The origin of the events' positions. None before the first grant, or if the domain has no positions."""
         self._items: deque[Deliveries | DeliverLost] = deque()
@@ -42,9 +42,9 @@ class ReadyQueue:
         self._count += _size(item)
         self._bytes += _bytes(item)
 
-    def is_full(self, most: int) -> bool:
-        """Return whether to stop reading events, because `most` of them are ready, or enough bytes."""
-        return self._count >= most or self._bytes > budget.BUFFER_BYTES // 4
+    def is_full(self, max_events: int) -> bool:
+        """Return whether to stop reading events, because `max_events` of them are ready, or enough bytes."""
+        return self._count >= max_events or self._bytes > budget.BUFFER_BYTES // 4
 
     @property
     def skips_lost(self) -> bool:
@@ -54,7 +54,7 @@ class ReadyQueue:
     def check_next(self) -> None:
         """Raise EventsLost if the next item is a loss that may not be skipped. The loss stays in the queue."""
         if self._items and isinstance(loss := self._items[0], DeliverLost) and not self.skips_lost:
-            raise not_skipped(loss, self._go_on)
+            raise not_skipped(loss, self._loss_remedy)
 
     def clear(self) -> None:
         """Discard all items."""
@@ -93,30 +93,30 @@ class ReadyQueue:
             return (item.source, item.begin) if item.n else None
         return item.sources[item.rows.source.item(self._at)], item.rows.offset.item(self._at)
 
-    def block(self, most: int) -> Deliveries | None:
-        """Return up to `most` events of the first block, which stay in the queue, or None if no event comes next.
+    def block(self, max_events: int) -> Deliveries | None:
+        """Return up to `max_events` events of the first block, which stay in the queue, or None if no event comes next.
 
         They end with the event that reaches `BATCH_BYTES`.
         """
         item = self._items[0] if self._items else None
-        return item.part(self._at, self._end(item, most)) if isinstance(item, Deliveries) else None
+        return item.part(self._at, self._end(item, max_events)) if isinstance(item, Deliveries) else None
 
-    def _end(self, item: Deliveries, most: int) -> int:
-        return self._at + item.records[self._at : self._at + most].count_reaching(budget.BATCH_BYTES)
+    def _end(self, item: Deliveries, max_events: int) -> int:
+        return self._at + item.records[self._at : self._at + max_events].count_reaching(budget.BATCH_BYTES)
 
-    def max_g(self, most: int) -> int:
-        """Return the greatest g among the first `most` deliverable items, or 0 if there are none."""
+    def max_g(self, max_events: int) -> int:
+        """Return the greatest g among the first `max_events` deliverable items, or 0 if there are none."""
         found, start = 0, self._at
         for item in self._items:
-            if most <= 0:
+            if max_events <= 0:
                 break
             if isinstance(item, DeliverLost):
                 if not self.skips_lost:
                     break
-                found, most = max(found, item.g), most - 1
+                found, max_events = max(found, item.g), max_events - 1
             else:
-                g = item.rows.g[start : start + most]
-                found, most = max(found, int(g.max())), most - len(g)
+                g = item.rows.g[start : start + max_events]
+                found, max_events = max(found, int(g.max())), max_events - len(g)
             start = 0
         return found
 
@@ -132,14 +132,14 @@ class ReadyQueue:
             self._at = at + 1
         return event, item, at
 
-    def take(self, most: int, through: int, *, events_only: bool) -> Deliveries | DeliverLost | None:
+    def take(self, max_events: int, through: int, *, events_only: bool) -> Deliveries | DeliverLost | None:
         """Remove and return one loss, or events that `block` would return, with no g above `through`."""
         if not self._items:
             return None
         item = self._items[0]
         if isinstance(item, DeliverLost):
             return None if events_only or item.g > through else self.pop()[1]
-        end = self._end(item, most)
+        end = self._end(item, max_events)
         beyond = np.flatnonzero(item.rows.g[self._at : end] > through)
         end = self._at + int(beyond[0]) if len(beyond) else end
         return None if end == self._at else self.take_block(end - self._at)

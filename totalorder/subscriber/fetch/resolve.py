@@ -175,7 +175,7 @@ class PositionResolver:
             if position.confirmed.g < loss.g <= through:
                 raise _differs(position, f"Kafka removed records of {loss.topic!r} before the job read them")
 
-    def _waited(self, position: LivePosition, choice: TopicFilter, records: list[Record], came: bool) -> None:
+    def _waited(self, position: LivePosition, choice: TopicFilter, records: list[Record], received: bool) -> None:
         """Follow each poll of the stamps. Raise if the position's stamp can no longer come, or is overdue."""
         if self._clock() >= self._deadline:
             raise SequencerUnavailable(
@@ -184,8 +184,8 @@ class PositionResolver:
                 remedy="Check that `totalorder sequence` is running and keeps up, and start again. If it does, the "
                 "position is from the future, or its event was deleted before the job read it",
             )
-        self._others(records, came)
-        if not came:
+        self._others(records, received)
+        if not received:
             self._check_removed(position, choice)
 
     def _check_removed(self, position: LivePosition, choice: TopicFilter) -> None:

@@ -40,12 +40,12 @@ class _Run:
 class FetchedEvents:
     """The records that the live side has fetched and the stamped session has not taken.
 
-    Beyond the limits, the oldest records of the fullest partitions are dropped. `clock` returns seconds, and `most` is
-    about the number of records that `take` returns at a time.
+    Beyond the limits, the oldest records of the fullest partitions are dropped. `clock` returns seconds, and
+    `max_records` is about the number of records that `take` returns at a time.
     """
 
-    def __init__(self, clock: Callable[[], float], most: int) -> None:
-        self.clock, self._most = clock, most
+    def __init__(self, clock: Callable[[], float], max_records: int) -> None:
+        self.clock, self._max_records = clock, max_records
         self._runs: dict[Source, _Run] = {}
         self._records = self._bytes = 0
         self.awaited: set[Source] = set()
@@ -96,7 +96,7 @@ class FetchedEvents:
     def take(self, source: Source, offset: int) -> tuple[RecordBlock, int]:
         """Remove and return the next records from `offset`, which `end_from` must accept, and the next offset."""
         run, blocks, count, room = self._runs[source], [], 0, budget.BATCH_BYTES
-        while run.chunks and count < self._most and room > 0:
+        while run.chunks and count < self._max_records and room > 0:
             records = self._pop(run)
             if run.start > offset:
                 blocks.append(records)

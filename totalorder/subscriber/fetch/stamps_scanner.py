@@ -125,9 +125,9 @@ class StampsScanner:
         self, searches: Mapping[int, Search], requested: Mapping[int, int]
     ) -> Iterator[tuple[int, StampsProbe | None]]:
         """Poll once. Yield each probed partition's first record, or None once it is known to have none."""
-        came = self._poll()
+        received = self._poll()
         for number, offset in list(requested.items()):
-            record = next((one for one in came if one.partition == number and one.offset >= offset), None)
+            record = next((one for one in received if one.partition == number and one.offset >= offset), None)
             if record is not None:
                 yield number, probe_of(record, self._domain)
             elif self._transport.position(Partition(self._topic, number)) >= searches[number].end:

@@ -23,13 +23,13 @@ class PartitionBuffer:
 
 
 class Buffers:
-    """The buffers of all partitions being read. A partition is paused while it holds `most` records.
+    """The buffers of all partitions being read. A partition is paused while it holds `max_buffered` records.
 
     With `limits_bytes`, all partitions that no slice waits for are also paused while the buffers are `full`.
     """
 
-    def __init__(self, most: int, *, limits_bytes: bool = True) -> None:
-        self.most, self._limits_bytes = most, limits_bytes
+    def __init__(self, max_buffered: int, *, limits_bytes: bool = True) -> None:
+        self.max_buffered, self._limits_bytes = max_buffered, limits_bytes
         self.record_bytes = 1
         """The mean size of the records that arrived last."""
         self.is_full = False
@@ -84,7 +84,7 @@ class Buffers:
         buffer.records.append(records if is_new else records[records.count_below(buffer.position) :])
         buffer.position, self.record_bytes = end, 1 + records.size // len(records)
         self._bytes += records.memory
-        if buffer.records.count >= self.most and buffer.position >= needed:
+        if buffer.records.count >= self.max_buffered and buffer.position >= needed:
             self._pause(source)
 
     def _pause(self, source: Source) -> None:
@@ -106,7 +106,7 @@ class Buffers:
         for source, buffer in self._buffers.items():
             if self.is_full and source not in awaited:
                 self._pause(source)
-            elif buffer.is_paused and buffer.records.count <= self.most // 2:
+            elif buffer.is_paused and buffer.records.count <= self.max_buffered // 2:
                 self.resume(source)
         return fits
 
@@ -137,12 +137,12 @@ class Buffers:
         buffer = self._buffers.get(source)
         if buffer is None or offset <= buffer.start:
             return
-        if offset > buffer.position + self.most:
+        if offset > buffer.position + self.max_buffered:
             self._seek(source, offset)
             return
         buffer.records.drop_below(offset)
         buffer.start, buffer.position = offset, max(buffer.position, offset)
-        if buffer.is_paused and buffer.records.count <= self.most // 2 and not self.is_full:
+        if buffer.is_paused and buffer.records.count <= self.max_buffered // 2 and not self.is_full:
             self.resume(source)
 
     def note_deleted(self, source: Source, offset: int) -> None:

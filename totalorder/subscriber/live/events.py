@@ -11,7 +11,7 @@ from totalorder.subscriber.batch import RowBatch, stamped_texts
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.effects import Tag
 from totalorder.subscriber.event import Event, Handed, Lost, TypedEvent, with_payload as with_payload
-from totalorder.subscriber.live.places import LivePlaces, Place, StampedPlaces, expanded
+from totalorder.subscriber.live.places import LivePositions, PositionParts, StampedPositions, expanded
 from totalorder.subscriber.live_position import LivePosition, event_texts
 from totalorder.subscriber.position import Position
 
@@ -19,8 +19,8 @@ P = TypeVar("P")
 _STEP = 512
 """The number of events that a batch builds at a time."""
 _STAMP_FIELDS = ("n", "g", "entries")
-_PLACE = Event._fields.index("entries")
-"""The field in which a LiveEvent keeps its Place or FlatPlace."""
+_PARTS = Event._fields.index("entries")
+"""The field in which a LiveEvent keeps its PositionParts or FlatParts."""
 
 
 def _no_stamp(name: str) -> Error:
@@ -30,15 +30,15 @@ def _no_stamp(name: str) -> Error:
     )
 
 
-def _without_place(event: tuple[object, ...]) -> tuple[object, ...]:
-    """Return the fields to compare. The Place depends on which stamps the reader had, so it is left out."""
-    return (*event[:_PLACE], None, *event[_PLACE + 1 :]) if isinstance(event, LiveEvent) else tuple(event)
+def _without_parts(event: tuple[object, ...]) -> tuple[object, ...]:
+    """Return the fields to compare. The PositionParts depend on which stamps the reader had, so they are left out."""
+    return (*event[:_PARTS], None, *event[_PARTS + 1 :]) if isinstance(event, LiveEvent) else tuple(event)
 
 
-def place_in(event: Event) -> Place | None:
-    """Return the Place of a LiveEvent, if it has one."""
-    place: Any = event[_PLACE]
-    return expanded(place) if isinstance(place, tuple) else None
+def parts_of(event: Event) -> PositionParts | None:
+    """Return the PositionParts of a LiveEvent, if it has one."""
+    parts: Any = event[_PARTS]
+    return expanded(parts) if isinstance(parts, tuple) else None
 
 
 class LiveEvent(Event):
@@ -59,7 +59,7 @@ class LiveEvent(Event):
         tag: Tag | None,
         sequence: int,
         origin: Position | None,
-        place: Place | None = None,
+        place: PositionParts | None = None,
     ) -> "LiveEvent":
         """Create the event for a Kafka record."""
         name, partition, offset, key, value, headers, time_ms, topic_id = record
@@ -67,7 +67,7 @@ class LiveEvent(Event):
         return tuple.__new__(cls, (*where, key, value, headers, time_ms, None, None, place, tag, sequence, origin))
 
     @classmethod
-    def without_stamp(cls, event: Event, sequence: int, place: Place | None = None) -> "LiveEvent":
+    def without_stamp(cls, event: Event, sequence: int, place: PositionParts | None = None) -> "LiveEvent":
         """Create the event for a stamped one, with another delivery number."""
         return tuple.__new__(cls, (*event[:9], None, None, place, event.tag, sequence, event.origin))
 
@@ -98,23 +98,23 @@ class LiveEvent(Event):
         Raises:
             Error: The reader has `max_wait_ms` or `max_buffered_events`, or the domain's name is too long.
         """
-        place = place_in(self)
-        if place is None or self.origin is None:
+        parts = parts_of(self)
+        if parts is None or self.origin is None:
             raise Error(
                 "This live event has no position: with max_wait_ms or max_buffered_events, an earlier event may still "
                 "follow, and resuming here would skip it",
                 remedy="Leave out both limits, or use the `position` of the Subscriber or Reader",
             )
-        return place.position(self.origin)
+        return parts.position(self.origin)
 
     def __eq__(self, other: object) -> bool:
-        return _without_place(self) == _without_place(other) if isinstance(other, tuple) else NotImplemented
+        return _without_parts(self) == _without_parts(other) if isinstance(other, tuple) else NotImplemented
 
     def __ne__(self, other: object) -> bool:
         return not self == other
 
     def __hash__(self) -> int:
-        return hash(_without_place(self))
+        return hash(_without_parts(self))
 
     def _with_payload(self, deserializer: Callable[[Event], object]) -> Event:
         return TypedLiveEvent.of(self, deserializer)
@@ -131,7 +131,7 @@ class TypedLiveEvent(LiveEvent, TypedEvent[P]):  # type: ignore[misc]
 class LateLost(Lost):
     """A loss notice that comes after live events which follow it in the order."""
 
-    place: Place
+    place: PositionParts  # pickles have this name
 
     @property
     def position(self) -> LivePosition:  # type: ignore[override]
@@ -146,36 +146,38 @@ class LivePart(NamedTuple):
     events: EventColumns
     first: int
     redelivered: int
-    places: LivePlaces | StampedPlaces | None
+    positions: LivePositions | StampedPositions | None
     origin: Position | None
 
     def made(self, rows: range) -> Iterator[LiveEvent]:
         """Build some of the events."""
         fields = self.events[some := slice(rows.start, rows.stop)].fields()
-        places = repeat(None) if self.places is None else self.places.of(some, fields[2:5])
+        positions = repeat(None) if self.positions is None else self.positions.of(some, fields[2:5])
         tags = chain(repeat("redelivered", self.redelivered - rows.start), repeat(None))
-        rest = repeat(None), repeat(None), places, tags, count(self.first + rows.start), repeat(self.origin)
+        rest = repeat(None), repeat(None), positions, tags, count(self.first + rows.start), repeat(self.origin)
         return map(tuple.__new__, repeat(LiveEvent), zip(*fields, *rest, strict=False))
 
     def texts(self, rows: range) -> list[str]:
         """Return `position_text` of some of the events."""
-        places, some = self.places, slice(rows.start, rows.stop)
-        if places is None or self.origin is None:
+        positions, some = self.positions, slice(rows.start, rows.stop)
+        if positions is None or self.origin is None:
             return list(map(position_text, self.made(rows)))
-        if isinstance(places, StampedPlaces):
-            return stamped_texts(self.origin, places.g[some])
+        if isinstance(positions, StampedPositions):
+            return stamped_texts(self.origin, positions.g[some])
         topics = [topic_ref(source.topic_id) for source in self.events[some].each_source()]
-        spans = (places.last_g[some] - places.g).tolist()
-        events = zip(places.keys[some].tolist(), topics, spans, places.checksums[some], strict=True)
-        return event_texts(self.origin.at(places.g), places.scope, places.prefix, places.earlier + rows.start, events)
+        spans = (positions.last_g[some] - positions.g).tolist()
+        events = zip(positions.keys[some].tolist(), topics, spans, positions.checksums[some], strict=True)
+        return event_texts(
+            self.origin.at(positions.g), positions.scope, positions.prefix, positions.earlier + rows.start, events
+        )
 
 
 def position_text(event: Event) -> str:
     """Return the text of an event's position. That of a live event whose stamp came first is a Position's."""
-    kind, origin, place = type(event), event.origin, place_in(event)
-    if origin is None or not (kind is Event or (kind is LiveEvent and place is not None and place.window is None)):
+    kind, origin, parts = type(event), event.origin, parts_of(event)
+    if origin is None or not (kind is Event or (kind is LiveEvent and parts is not None and parts.window is None)):
         return str(event.position)
-    return f"{origin.domain}/{origin.log}/{event.g if place is None else place.g}"
+    return f"{origin.domain}/{origin.log}/{event.g if parts is None else parts.g}"
 
 
 class LazyEvents(Sequence[Event]):

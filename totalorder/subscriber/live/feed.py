@@ -38,7 +38,7 @@ class LiveFeed:
         self._open_at = 0.0
         self._invalid = 0
         self._warned = ""
-        self.fetched = FetchedEvents(self._clock, machine.buffers.most)
+        self.fetched = FetchedEvents(self._clock, machine.buffers.max_buffered)
         """The fetched events, for the stamped session."""
         self.restarts = 0
         """How often the machine was restarted."""
@@ -147,7 +147,7 @@ class LiveFeed:
                 source = CONTROL if at == self._control else at.source
                 self.fetched.add(source, records)
                 self._machine.records(source, records)
-        fetched.clear()  # see Fetcher.pump
+        fetched.clear()  # see DomainFetcher.pump
         for records in slices:
             self._machine.log_records(records)
             self._report_invalid()
@@ -205,8 +205,8 @@ class LiveFeed:
         return []
 
     def _truncated(self, lost: EventsLost) -> list[Source]:
-        places = truncated_by(lost)
-        return [source for source in self._machine.buffers if (source.topic, source.partition) in places]
+        partitions = truncated_by(lost)
+        return [source for source in self._machine.buffers if (source.topic, source.partition) in partitions]
 
     def _denied(self, error: Error) -> Error:
         return Error(

@@ -88,7 +88,7 @@ Confirmed = tuple[Sequence[int], int, Sequence[int] | Ints, Sequence[int] | Ints
 """Deliveries with stamps: their ascending numbers, the first one's number in the stamped session, their g and n."""
 
 
-def place_of(item: Event | Lost) -> tuple[Source, int] | None:
+def record_of(item: Event | Lost) -> tuple[Source, int] | None:
     """Return the partition and offset of a stamped event, even a deleted one. Other losses have none."""
     source = Source(item.kafka_topic, item.topic_id, item.partition)
     if isinstance(item, Event):
@@ -155,7 +155,7 @@ class Ledger:
         """Return whether a stamped item is the oldest unconfirmed delivery."""
         head = self.unconfirmed.head
         if isinstance(item, Lost):
-            return place_of(item) == (head.source, head.offset)
+            return record_of(item) == (head.source, head.offset)
         is_same = item.offset == head.offset and (item.kafka_topic, item.topic_id, item.partition) == head.source
         return is_same and crc32(item.value or b"") == head.crc
 

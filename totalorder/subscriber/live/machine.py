@@ -305,20 +305,20 @@ class LiveMachine:
             self._advance()
         return row
 
-    def take_run(self, most: int, g_limit: int) -> tuple[EventColumns, Ints, Ints]:
-        """Remove up to `most` events that are not late. Only the first slice may have a `g_bound` above `g_limit`.
+    def take_run(self, max_events: int, g_limit: int) -> tuple[EventColumns, Ints, Ints]:
+        """Remove up to `max_events` events that are not late. Only the first slice's `g_bound` may exceed `g_limit`.
 
         Returns the events, their keys and the `g_bound` of each.
         """
         run, bound, times, bounds = self._ordered, self._g_bound, list[int](), list[int]()
-        last_ms = run.time_ms((most := run.count_reaching(budget.BATCH_BYTES, most)) - 1)
+        last_ms = run.time_ms((max_events := run.count_reaching(budget.BATCH_BYTES, max_events)) - 1)
         for queued in self._slices:
             bound += queued.positions
             if times and (queued.time_ms > last_ms or bound > g_limit):
                 break
             times.append(queued.time_ms)
             bounds.append(bound)
-        events, keys = run.take(min(most, run.count_through(times[-1])))
+        events, keys = run.take(min(max_events, run.count_through(times[-1])))
         self._advance()
         return events, keys, np.array(bounds)[np.array(times).searchsorted(keys[:, TIME])]
 
@@ -507,9 +507,14 @@ class LiveMachine:
         found, size, layout = list[QueuedSlice](), 0, self._slices[0].layout
         if len(self._slices) == 1 or self._given_up or self.late.unfetched:
             return found
-        most = min(_RUN, budget.BATCH_BYTES // self.buffers.record_bytes)
+        max_events = min(_RUN, budget.BATCH_BYTES // self.buffers.record_bytes)
         for queued in self._slices:
-            if size >= most or queued.layout is not layout or CONTROL in queued.ends or not self._may_order(queued):
+            if (
+                size >= max_events
+                or queued.layout is not layout
+                or CONTROL in queued.ends
+                or not self._may_order(queued)
+            ):
                 break
             for source, end in queued.ends.items():
                 if (buffer := self.buffers.get(source)) is None:

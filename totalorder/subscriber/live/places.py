@@ -21,7 +21,7 @@ from totalorder.subscriber.live_position import (
 from totalorder.subscriber.position import Position
 
 
-class Place(NamedTuple):
+class PositionParts(NamedTuple):
     """The parts of a LivePosition. `window` has the span, events and scope, and two checksums for `without_prefix`."""
 
     g: int
@@ -41,36 +41,43 @@ class Place(NamedTuple):
         return LivePosition(origin.at(self.g), self.kind, self.key, record, window)
 
 
+Place = PositionParts
+PositionParts.__qualname__ = "Place"  # pickled live events name this module and this class, in every release
+
 Located = tuple[str, int, int]
 """A record's topic id, partition and offset."""
-FlatPlace = tuple[int, int, int, int, str, int, int]
-"""The usual Place of a stamped event, at a fraction of the cost: g, slice time, τ, rank, and the parts of Located."""
+FlatParts = tuple[int, int, int, int, str, int, int]
+"""The usual PositionParts of a stamped event, but much cheaper: g, slice time, τ, rank, and the parts of Located."""
 
 
-def expanded(place: Place | FlatPlace) -> Place:
-    """Return either form as a Place."""
-    return place if isinstance(place, Place) else Place(place[0], "k", (*place[1:4], *place[5:]), place[4:], None)
+def expanded(parts: PositionParts | FlatParts) -> PositionParts:
+    """Return either form as PositionParts."""
+    return (
+        parts
+        if isinstance(parts, PositionParts)
+        else PositionParts(parts[0], "k", (*parts[1:4], *parts[5:]), parts[4:], None)
+    )
 
 
-def _stamped(before: Key, g: int, record: Located, key: Key) -> Place:
-    """Return the place of an event that its stamp delivered. Its key is the greater of `before` and `key`."""
+def _stamped(before: Key, g: int, record: Located, key: Key) -> PositionParts:
+    """Return the position of an event that its stamp delivered. Its key is the greater of `before` and `key`."""
     if len(key) > 1 and key > before:
-        return Place(g, "k", key, record, None)
+        return PositionParts(g, "k", key, record, None)
     if key and key[0] >= before[0]:
-        return Place(g, "s", max(before, key[:1]), record, None)
-    return Place(g, "b", before, record, None)
+        return PositionParts(g, "s", max(before, key[:1]), record, None)
+    return PositionParts(g, "b", before, record, None)
 
 
-class StampedPlaces(NamedTuple):
-    """The places of consecutive events that their stamps delivered, after a place with the key `before`."""
+class StampedPositions(NamedTuple):
+    """The positions of consecutive events that their stamps delivered, after a position with the key `before`."""
 
     before: Key
     g: Ints
     keys: Ints
     are_ascending: bool
 
-    def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[Place | FlatPlace]:
-        """Return the places of some of the events. `located` has their topic ids, partitions and offsets."""
+    def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[PositionParts | FlatParts]:
+        """Return the positions of some of the events. `located` has their topic ids, partitions and offsets."""
         keys, stamps = self.keys[rows], self.g[rows].tolist()
         if self.are_ascending and tuple(self.keys[0].tolist()) > self.before:
             return zip(stamps, *keys[:, :PARTITION].T.tolist(), *located, strict=True)
@@ -78,15 +85,17 @@ class StampedPlaces(NamedTuple):
         records = zip(*located, strict=True)
         if (keys[:, RANK] == UNKNOWN).all() and (keys[:, TIME] == keys[0, TIME]).all():  # a backlog, or no slice
             _, kind, key, _, _ = _stamped(before, 0, ("", 0, 0), key_in(keys[0].tolist()))
-            return map(tuple.__new__, repeat(Place), zip(stamps, repeat(kind), repeat(key), records, repeat(None)))
+            return map(
+                tuple.__new__, repeat(PositionParts), zip(stamps, repeat(kind), repeat(key), records, repeat(None))
+            )
         for g, record, row in zip(stamps, records, keys.tolist(), strict=True):
-            found.append(place := _stamped(before, g, record, key_in(row)))
-            before = place.key
+            found.append(parts := _stamped(before, g, record, key_in(row)))
+            before = parts.key
         return found
 
 
-class LivePlaces(NamedTuple):
-    """The places of consecutive live deliveries, which follow `earlier` unconfirmed ones. `last_g` bounds their g."""
+class LivePositions(NamedTuple):
+    """The positions of consecutive live deliveries, after `earlier` unconfirmed ones. `last_g` bounds their g."""
 
     g: int
     scope: int
@@ -96,19 +105,19 @@ class LivePlaces(NamedTuple):
     last_g: Ints
     keys: Ints
 
-    def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[Place]:
-        """See StampedPlaces."""
+    def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[PositionParts]:
+        """See StampedPositions."""
         records = zip(*located, strict=True)
         g, scope, prefix, earlier = self[:4]
         each = zip(self.keys[rows].tolist(), records, self.last_g[rows].tolist(), self.checksums[rows], strict=True)
         return [
-            Place(g, "e", tuple(key), record, (max(events, last_g - g), events, scope, checksum, prefix))
+            PositionParts(g, "e", tuple(key), record, (max(events, last_g - g), events, scope, checksum, prefix))
             for events, (key, record, last_g, checksum) in enumerate(each, earlier + rows.start + 1)
         ]
 
 
-class Places:
-    """Issues the places of one reader, so that each compares as after all earlier ones.
+class PositionIssuer:
+    """Issues the positions of one reader, so that each compares as after all earlier ones.
 
     An event that its stamp delivered may have no known key. It then gets the previous key as a lower bound.
     """
@@ -117,42 +126,42 @@ class Places:
         self._unconfirmed = ledger.unconfirmed
         self.scope = 0
         """The `scope_of` the reader's topics."""
-        self.last = Place(0, "f", (0,), None, None)
-        """The newest place that was issued, or the start."""
+        self.last = PositionParts(0, "f", (0,), None, None)
+        """The newest position that was issued, or the start."""
         self._g = 0
 
     def start_at(self, g: int, resumed: LivePosition | None) -> None:
         """Set the start, and the live position that it was resolved from."""
-        self._g, self.last = g, Place(g, "f", (0,) if resumed is None else resumed.key, None, None)
+        self._g, self.last = g, PositionParts(g, "f", (0,) if resumed is None else resumed.key, None, None)
 
     def passed(self, g: int) -> None:
         """Note that every event through `g` is delivered and confirmed."""
         if g > self._g:
             self._g = g
 
-    def live(self, record: Located, key: Key, last_g: int) -> Place:
-        """Return the place of the ledger's newest live delivery, whose g is at most `last_g`."""
-        self.last = Place(self._g, "e", key, record, self._window(last_g))
+    def live(self, record: Located, key: Key, last_g: int) -> PositionParts:
+        """Return the position of the ledger's newest live delivery, whose g is at most `last_g`."""
+        self.last = PositionParts(self._g, "e", key, record, self._window(last_g))
         return self.last
 
-    def live_run(self, events: EventColumns, keys: Ints, last_g: Ints) -> LivePlaces:
+    def live_run(self, events: EventColumns, keys: Ints, last_g: Ints) -> LivePositions:
         """Do the same for the ledger's newest run."""
         checksums, earlier = self._unconfirmed.checksums, len(self._unconfirmed) - len(events)
         self.live(_last_record(events), tuple(keys[-1].tolist()), last_g.item(-1))
-        return LivePlaces(self._g, self.scope, checksums[0], earlier, checksums[earlier + 1 :], last_g, keys)
+        return LivePositions(self._g, self.scope, checksums[0], earlier, checksums[earlier + 1 :], last_g, keys)
 
-    def stamped(self, g: int, record: Located, key: Key) -> Place:
-        """Return the place of an event that its stamp delivered. `key` may be only the slice time, or empty."""
+    def stamped(self, g: int, record: Located, key: Key) -> PositionParts:
+        """Return the position of an event that its stamp delivered. `key` may be only the slice time, or empty."""
         self.last = _stamped(self.last.key, g, record, key)
         return self.last
 
-    def stamped_block(self, events: EventColumns, places: StampedPlaces) -> None:
-        """Note that the places of a block were issued."""
-        (last,) = places.of(slice(len(events) - 1, None), list(zip(_last_record(events))))
+    def stamped_block(self, events: EventColumns, positions: StampedPositions) -> None:
+        """Note that the positions of a block were issued."""
+        (last,) = positions.of(slice(len(events) - 1, None), list(zip(_last_record(events))))
         self.last = expanded(last)
 
-    def progress(self, time_ms: int | None, unstamped: tuple[str, int, int] | None, last_g: int) -> Place:
-        """Return the furthest place through which everything is delivered.
+    def progress(self, time_ms: int | None, unstamped: tuple[str, int, int] | None, last_g: int) -> PositionParts:
+        """Return the furthest position through which everything is delivered.
 
         Args:
             time_ms: The time of a slice through which that holds, if one is known.
@@ -162,11 +171,11 @@ class Places:
         last = self.last
         end = last.key if time_ms is None else max(last.key, (time_ms + 1,))
         if unstamped is not None and end > last.key and last.kind != "b":
-            self.last = Place(self._g, "p", end, unstamped, self._window(last_g))
+            self.last = PositionParts(self._g, "p", end, unstamped, self._window(last_g))
         elif not self._unconfirmed and (last.window is None or (time_ms is not None and unstamped is None)):
             end = end if unstamped is None else last.key
             if (self._g, end) != (last.g, last.key):
-                self.last = Place(self._g, "f", end, None, None)
+                self.last = PositionParts(self._g, "f", end, None, None)
         return self.last
 
     def _window(self, last_g: int) -> tuple[int, int, int, int, int]:

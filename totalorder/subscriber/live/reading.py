@@ -8,7 +8,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.subscriber.fetch.stamps_scanner import headers_of
-from totalorder.subscriber.live.ledger import place_of
+from totalorder.subscriber.live.ledger import record_of
 from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.live_position import LivePosition, scope_of
 from totalorder.subscriber.options import Options
@@ -26,14 +26,16 @@ class LiveReading(LiveSession[ReaderSession]):
 
     def started(self) -> None:
         """Prepare live delivery once the start position is known. Raises Error if the domain has no slice log."""
-        self._feed.check()
+        self._live_feed.check()
         self._from_g = self._stamped.delivered_g
-        self._places.scope = scope_of(self._choice.topics, self._choice.pattern)
-        self._places.start_at(self._from_g, start if isinstance(start := self._options.start, LivePosition) else None)
+        self._positions.scope = scope_of(self._choice.topics, self._choice.pattern)
+        self._positions.start_at(
+            self._from_g, start if isinstance(start := self._options.start, LivePosition) else None
+        )
         stamps = Partition(DomainTopics(domain=self._options.domain).stamps, 0)
         if not (end := self._transport.end_offsets([stamps])[stamps]):
             if not self._from_g:
-                self._feed.open({}, None)
+                self._live_feed.open({}, None)
                 self._select()
         elif (last := self._last_batch(stamps, end)) is not None and last.g == self._from_g:
             self.take_stamps(last)  # the session starts after this batch, and an idle domain writes no other
@@ -42,7 +44,7 @@ class LiveReading(LiveSession[ReaderSession]):
         first = max(end - _LAST_RECORDS, self._transport.beginning_offsets([stamps])[stamps])
         assembler = StampsAssembler(domain=self._options.domain, partition=0)
         with suppress(EventsLost):
-            records = self._feed.read_range(stamps, first, end)
+            records = self._live_feed.read_range(stamps, first, end)
             batches = [assembler.add(record.value, headers_of(record), offset=record.offset) for record in records]
             return max(filter(None, batches), key=lambda batch: batch.g, default=None)
         return None
@@ -68,15 +70,15 @@ class TimedReading(LiveReading):
         """Return the slice time of the next item, 0 if it has none, or None if more of the log must be read first."""
         if not self._stamped.ready:
             return self.machine.next_time_ms if self.available else None
-        if (at := place_of(self._stamped.ready.front)) is None:
+        if (at := record_of(self._stamped.ready.front)) is None:
             return 0
-        time_ms = self.machine.time_of(*at) if self._feed.is_open else None
+        time_ms = self.machine.time_of(*at) if self._live_feed.is_open else None
         is_exhausted = self._search_end is not None and self.machine.log.next_offset >= self._search_end
         if time_ms is None and not is_exhausted:
             return None
         self._search_end = None
-        if not time_ms and not self._feed.is_from_start and not self._is_rewound:
-            self._feed.restart()  # the event precedes the key record at which reading began
+        if not time_ms and not self._live_feed.is_from_start and not self._is_rewound:
+            self._live_feed.restart()  # the event precedes the key record at which reading began
             self._is_rewound = True
             return None
         self._is_rewound = False
@@ -84,17 +86,17 @@ class TimedReading(LiveReading):
 
     def pump(self, timeout_s: float) -> int:
         """See LiveSession. While a stamped event waits for its slice, only the log is read."""
-        if not self._stamped.ready or (at := place_of(self._stamped.ready.front)) is None:
+        if not self._stamped.ready or (at := record_of(self._stamped.ready.front)) is None:
             return super().pump(timeout_s)
-        if not self._feed.is_open:
+        if not self._live_feed.is_open:
             self._search_end = None
-            self._feed.open({at[0]: at[1] + 1}, None)
-            return 0 if self._feed.is_open else self._stamped.pump(timeout_s)
-        came = self._feed.pump(0.0, is_searching=True)
-        if not came and self._feed.is_open:
-            self._search_end = self._feed.end_of_log() if self._search_end is None else self._search_end
-            came = self._feed.pump(timeout_s, is_searching=True)
-        return came
+            self._live_feed.open({at[0]: at[1] + 1}, None)
+            return 0 if self._live_feed.is_open else self._stamped.pump(timeout_s)
+        received = self._live_feed.pump(0.0, is_searching=True)
+        if not received and self._live_feed.is_open:
+            self._search_end = self._live_feed.end_of_log() if self._search_end is None else self._search_end
+            received = self._live_feed.pump(timeout_s, is_searching=True)
+        return received
 
     def _open(self) -> None:
         if not self._stamped.ready:

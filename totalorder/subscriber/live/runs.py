@@ -43,9 +43,9 @@ class Run:
             return self.left
         return int(self._keys[-self.left :, TIME].searchsorted(time_ms, side="right"))
 
-    def count_reaching(self, size: int, most: int) -> int:
-        """See RecordBlock. It counts at most `most` events."""
-        return self._events.records[-self.left :][:most].count_reaching(size)
+    def count_reaching(self, size: int, max_events: int) -> int:
+        """See RecordBlock. It counts at most `max_events` events."""
+        return self._events.records[-self.left :][:max_events].count_reaching(size)
 
     def _next(self, count: int) -> tuple[EventColumns, Ints]:
         if count >= self.left == len(self._keys):

@@ -15,15 +15,15 @@ from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch, bytes_of
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import Deliveries, Tag
-from totalorder.subscriber.delivery.event_partition import GONE, place as place_at
-from totalorder.subscriber.event import Event, Lost, place
+from totalorder.subscriber.delivery.event_partition import GONE, record_label
+from totalorder.subscriber.event import Event, Lost, event_label
 from totalorder.subscriber.live.checkpoints import CheckpointQueue
 from totalorder.subscriber.live.events import LateLost, LiveEvent, LivePart, live_batch
 from totalorder.subscriber.live.feed import LiveFeed
 from totalorder.subscriber.live.keys import are_ascending, key_in, unknown_keys
-from totalorder.subscriber.live.ledger import Ledger, place_of
+from totalorder.subscriber.live.ledger import Ledger, record_of
 from totalorder.subscriber.live.machine import LiveMachine
-from totalorder.subscriber.live.places import Place, Places, StampedPlaces
+from totalorder.subscriber.live.places import PositionIssuer, PositionParts, StampedPositions
 from totalorder.subscriber.live.prepared import PreparedEvents
 from totalorder.subscriber.live_position import LiveMismatch
 from totalorder.subscriber.options import Options
@@ -76,10 +76,10 @@ class LiveSession(Observer, ABC, Generic[S]):
             limits_bytes=options.max_buffered_events is None,
         )
         self.ledger = Ledger(has_acks=bool(options.id))
-        self._places = Places(self.ledger)
+        self._positions = PositionIssuer(self.ledger)
         self._checkpoints = CheckpointQueue()
-        self._feed = LiveFeed(transport, options, self.machine)
-        stamped.share_events(self._feed.fetched)
+        self._live_feed = LiveFeed(transport, options, self.machine)
+        stamped.share_events(self._live_feed.fetched)
         self.held = False
         """Whether delivery is paused."""
         self.delivered_live = 0
@@ -104,7 +104,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         """The slice whose records are awaited, and when to warn about it."""
         self._is_bound_reported = False
         self._is_tolerant = bool(options.late_limits)
-        self._has_places = self.gives_positions and options.live and not self._is_tolerant
+        self._has_positions = self.gives_positions and options.live and not self._is_tolerant
         self._is_strict = False
         """Whether the stamps must have exactly the delivered events, even if Kafka has removed records."""
         self._late_limit: tuple[int | None, float] = None, math.inf
@@ -166,25 +166,28 @@ class LiveSession(Observer, ABC, Generic[S]):
         return len(self._stamped.ready) - self._prepared.taken or (len(self.machine) if self._is_live() else 0)
 
     @property
-    def frontier(self) -> Place | None:
-        """The place through which everything is delivered, or None if events have no positions.
+    def frontier(self) -> PositionParts | None:
+        """The position through which everything is delivered, or None if events have no positions.
 
         It follows the slice log, so it also advances while the topics are idle.
         """
-        if not self._has_places:
+        if not self._has_positions:
             return None
         self.record_taken()
         time_ms, unstamped, bound = self.machine.progress if self._is_live() else (None, None, 0)
-        before, found = self._places.last, self._places.progress(time_ms, unstamped, bound + self._checkpoints.leases)
+        before, found = (
+            self._positions.last,
+            self._positions.progress(time_ms, unstamped, bound + self._checkpoints.leases),
+        )
         if found.key != before.key:
-            self._prepared = PreparedEvents()  # their places start from the earlier key
+            self._prepared = PreparedEvents()  # their positions start from the earlier key
         return found
 
     def _is_live(self) -> bool:
         unconfirmed = self.ledger.pending
         if not unconfirmed:
-            self._restarts, self._is_bound_reported = self._feed.restarts, False
-        is_in_step = self._restarts == self._feed.restarts and self.machine.landmarks_g >= self._from_g
+            self._restarts, self._is_bound_reported = self._live_feed.restarts, False
+        is_in_step = self._restarts == self._live_feed.restarts and self.machine.landmarks_g >= self._from_g
         return is_in_step and unconfirmed < self._options.max_unconfirmed and not self._is_suspended()
 
     def tick(self) -> None:
@@ -197,20 +200,20 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
         self.record_taken()
         now, self._at_once_until = self._clock(), -math.inf
-        if not self._feed.is_open:
+        if not self._live_feed.is_open:
             self._confirm()
             self._open()
-        if not self._feed.is_open or self.held:
+        if not self._live_feed.is_open or self.held:
             return self._read_stamps(timeout_s)
         if self._is_tolerant:
             timeout_s = min(timeout_s, self._limit_wait(now))
         if self._needs_stamps(now):
-            came = self._feed.pump(0.0)
-            return came + self._read_stamps(0.0 if came else min(timeout_s, _STAMPS_WAIT_S))
+            received = self._live_feed.pump(0.0)
+            return received + self._read_stamps(0.0 if received else min(timeout_s, _STAMPS_WAIT_S))
         if now >= self._confirm_at:
-            came = self._read_some_stamps(is_last=now >= self._confirm_at + _OVERDUE_S)
-            return came + (self._feed.pump(0.0) if self._feed.is_open else 0)
-        return self._feed.pump(min(timeout_s, self._confirm_at - now))
+            received = self._read_some_stamps(is_last=now >= self._confirm_at + _OVERDUE_S)
+            return received + (self._live_feed.pump(0.0) if self._live_feed.is_open else 0)
+        return self._live_feed.pump(min(timeout_s, self._confirm_at - now))
 
     def _limit_wait(self, now: float) -> float:
         """Stop waiting for the missing partitions if a limit is reached. Return how long a poll may wait."""
@@ -232,26 +235,26 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def _open(self) -> None:
         if self.machine.landmarks and self.machine.landmarks_g >= self._from_g:
-            self._feed.open(self.machine.landmarks, self.reach)
+            self._live_feed.open(self.machine.landmarks, self.reach)
 
     def _read_stamps(self, timeout_s: float) -> int:
         """Poll the stamped session until it has nothing more, or has events for the application."""
-        came = 0
+        received = 0
         for _ in range(_MAX_POLLS):
-            came += (more := self._stamped.pump(0.0 if came else timeout_s))
+            received += (more := self._stamped.pump(0.0 if received else timeout_s))
             self._confirm()
             if not more or self._stamped.ready:
                 break
         self._finish_stamps()
-        return came
+        return received
 
     def _read_some_stamps(self, *, is_last: bool) -> int:
         """Do one step of `_read_stamps`, so that live events do not wait for all of them."""
-        came = self._stamped.pump(0.0)
+        received = self._stamped.pump(0.0)
         self._confirm()
-        if is_last or not came:
+        if is_last or not received:
             self._finish_stamps()
-        return came
+        return received
 
     def _finish_stamps(self) -> None:
         self._after_stamps()
@@ -307,7 +310,7 @@ class LiveSession(Observer, ABC, Generic[S]):
             if self._confirm_block():
                 continue
             item = ready.front
-            if self._is_tolerant and (at := place_of(item)) is not None and self._is_late(at):
+            if self._is_tolerant and (at := record_of(item)) is not None and self._is_late(at):
                 if at not in ledger.late:
                     return  # the stamp came first, so the application has yet to take it
                 self._stamped.confirm_next()
@@ -320,16 +323,16 @@ class LiveSession(Observer, ABC, Generic[S]):
                 self._stamped.confirm_next()
                 ledger.confirm(item)
                 self.machine.delivered({head.source: head.offset + 1}, item.g)
-                self._places.passed(item.g)
+                self._positions.passed(item.g)
                 if self.on_stamp is not None:
                     self.on_stamp(head.source, head.offset, item.n or 0, item.g)
-            elif place_of(item) is None and not self._is_strict:
+            elif record_of(item) is None and not self._is_strict:
                 return  # a loss notice, which the application must take first
             else:
-                self._drop_unstamped(removed, f"the stamps have {place(item)} in its place")
+                self._drop_unstamped(removed, f"the stamps have {event_label(item)} in its place")
         if (checkpoint := self._checkpoints.take(self._stamped.frontier_g)) is not None:
             self.machine.checkpoint(checkpoint)
-            self._places.passed(checkpoint.g)
+            self._positions.passed(checkpoint.g)
             self._select()
             for at in [at for at in ledger.late if self.machine.has_stamped(*at)]:
                 del ledger.late[at]  # Kafka removed it before the job read it
@@ -353,7 +356,7 @@ class LiveSession(Observer, ABC, Generic[S]):
     def _pass_block(self, block: Deliveries) -> None:
         events, rows = block.columns, block.rows
         self.machine.delivered(events.ends(), rows.g.item(-1))
-        self._places.passed(rows.g.item(-1))
+        self._positions.passed(rows.g.item(-1))
         if self.on_stamp is not None:
             for stamp in zip(events.each_source(), rows.offset.tolist(), rows.n.tolist(), rows.g.tolist(), strict=True):
                 self.on_stamp(*stamp)
@@ -365,16 +368,16 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Forget the oldest unconfirmed delivery if Kafka removed it before the job read it. Otherwise raise."""
         head = self.ledger.unconfirmed.head
         if self._is_strict:
-            if head.source not in removed and self._feed.is_deleted(head.source):
+            if head.source not in removed and self._live_feed.is_deleted(head.source):
                 removed[head.source] = GONE  # the other topics keep their order
             if not self._was_compacted(head.source, head.offset) and head.source not in removed:
-                raise self._contradiction(f"{place_at(head.source, head.offset)} was delivered live, but {instead}")
+                raise self._contradiction(f"{record_label(head.source, head.offset)} was delivered live, but {instead}")
         elif head.sequence > self._unordered_through:
             is_first = head.source not in removed
             if is_first:
                 is_retired = self._checkpoints.is_retired(head.source)
-                removed[head.source] = GONE if is_retired else self._feed.removed_below(head.source)
-            where = place_at(head.source, head.offset)
+                removed[head.source] = GONE if is_retired else self._live_feed.removed_below(head.source)
+            where = record_label(head.source, head.offset)
             if head.offset >= removed[head.source]:
                 raise self._contradiction(f"{where} was delivered live, but {instead}")
             if is_first:
@@ -390,13 +393,13 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def _contradiction(self, what: str) -> Contradiction:
         who = f"subscriber {self._options.id!r}" if self._options.id else "a reader"
-        go_on = "start again from the last position to receive the events in their order"
+        next_step = "start again from the last position to receive the events in their order"
         if self._is_strict:
-            go_on = "if the store has committed this event, the next process stops too, and says how to continue"
+            next_step = "if the store has committed this event, the next process stops too, and says how to continue"
         return LiveMismatch(
             f"Live delivery differs from the stamps: for {who} of domain {self._options.domain!r}, {what}",
             remedy="Check whether the slices topic was deleted, or Kafka removed records, before the job had read "
-            f"them. The stamps decide: {go_on}",
+            f"them. The stamps decide: {next_step}",
         )
 
     # --- delivery -----------------------------------------------------------------------------------------------------
@@ -429,7 +432,7 @@ class LiveSession(Observer, ABC, Generic[S]):
     def _prepare(self) -> None:
         """Allow `_take_prepared` for the next stamped events that need no checks. The last ready one always does."""
         ready, prepared, first = self._stamped.ready, self._prepared, self.ledger.last_delivered + 1
-        if not self._has_places or self.ledger.pending or len(ready) == 1 or self._lacks_slice():
+        if not self._has_positions or self.ledger.pending or len(ready) == 1 or self._lacks_slice():
             return
         if (block := ready.block(len(ready) - 1)) is None:
             return
@@ -468,22 +471,22 @@ class LiveSession(Observer, ABC, Generic[S]):
             sequence = self.ledger.deliver_live(source, offset, crc)
         self._reached[source], self._stamps_lead_until = offset + 1, -math.inf
         self.delivered_live += 1
-        where = self._places.live(fields[2:5], key, last_g) if self._has_places else None
+        where = self._positions.live(fields[2:5], key, last_g) if self._has_positions else None
         return tuple.__new__(LiveEvent, (*fields, None, None, where, tag, sequence, self._stamped.ready.origin))
 
     def _lacks_slice(self) -> bool:
         """Return whether the next stamped event should wait until the log has been read as far as its slice."""
-        if not self._has_places or (at := self._stamped.ready.first_record) is None:
+        if not self._has_positions or (at := self._stamped.ready.first_record) is None:
             return False
         return not self.machine.has_read(*at) and self._clock() >= self._seek_slices_at
 
     def _seek_slice(self, source: Source, offset: int) -> None:
         """Read the log as far as a stamped event. Its record was written before the stamp, so this takes one fetch."""
         deadline, idle = self._clock() + _LOG_WAIT_S, 0
-        if not self._feed.is_open:
-            self._feed.open({source: offset + 1}, self.reach)
-        while self._feed.is_open and not self.machine.has_read(source, offset):
-            idle += not self._feed.pump(_STAMPS_WAIT_S, is_searching=True)
+        if not self._live_feed.is_open:
+            self._live_feed.open({source: offset + 1}, self.reach)
+        while self._live_feed.is_open and not self.machine.has_read(source, offset):
+            idle += not self._live_feed.pump(_STAMPS_WAIT_S, is_searching=True)
             if idle >= _MAX_POLLS or self._clock() >= deadline:
                 break
         if not self.machine.has_read(source, offset):
@@ -492,7 +495,7 @@ class LiveSession(Observer, ABC, Generic[S]):
     def _find_keys(self) -> None:
         """Find the keys of the next ready block, once, as far as its events need not wait for the log."""
         ready = self._stamped.ready
-        if not self._has_places or ready.first_sequence in self._keyed or (block := ready.block(len(ready))) is None:
+        if not self._has_positions or ready.first_sequence in self._keyed or (block := ready.block(len(ready))) is None:
             return
         events = block.columns
         if self._clock() >= self._seek_slices_at:
@@ -500,28 +503,28 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._keyed, self._keys = range(block.first, block.first + len(events)), self.machine.keys_of(events)
         self._are_ascending = are_ascending(self._keys)
 
-    def _place_of(self, event: Event) -> Place | None:
-        if not self._has_places:
+    def _issue_position(self, event: Event) -> PositionParts | None:
+        if not self._has_positions:
             return None
         key = key_in(self._keys[event.sequence - self._keyed.start].tolist())
-        return self._places.stamped(event.g, event[2:5], key)
+        return self._positions.stamped(event.g, event[2:5], key)
 
     def _deliver_stamped(self) -> Event | Lost | None:
         front = self._stamped.ready.front
-        at = place_of(front)
+        at = record_of(front)
         is_late = at is not None and self._is_late(at)
         if at is not None and at[1] < self._reached.get(at[0], 0) and not is_late:
-            raise self._contradiction(f"the stamps have {place(front)} later than live delivery had it")
+            raise self._contradiction(f"the stamps have {event_label(front)} later than live delivery had it")
         if at is not None and self._lacks_slice():
             self._seek_slice(*at)
         self._find_keys()
         if (item := self._stamped.deliver_next()) is None:
             return None
         sequence, is_overtaken = self.ledger.deliver_stamped(item), bool(self.ledger.unconfirmed)
-        where = self._place_of(item) if isinstance(item, Event) else None
+        where = self._issue_position(item) if isinstance(item, Event) else None
         if isinstance(item, Lost) and at is not None and not is_overtaken:
-            self._places.stamped(item.g, (at[0].topic_id, at[0].partition, at[1]), ())  # the frontier passes it
-        self._places.passed(item.g)
+            self._positions.stamped(item.g, (at[0].topic_id, at[0].partition, at[1]), ())  # the frontier passes it
+        self._positions.passed(item.g)
         if is_late:
             item = item._replace(tag=item.tag or "out_of_order")
         if at is not None:
@@ -529,7 +532,7 @@ class LiveSession(Observer, ABC, Generic[S]):
             self._stamps_lead_until = self._clock() + _STAMPS_LEAD_S
         elif isinstance(item, Lost):
             # The job saw less than the machine may have buffered, and that can change the order within a slice.
-            self._feed.restart()
+            self._live_feed.restart()
             if item.passed_over is not None:
                 self._from_g, self._unordered_through = item.g, sequence
         if self.ledger.pending or not self._stamped.ready:
@@ -538,19 +541,19 @@ class LiveSession(Observer, ABC, Generic[S]):
             if self.on_stamp is not None and at is not None:
                 self.on_stamp(*at, item.n, item.g)
             return LiveEvent.without_stamp(item, sequence, where)
-        if is_overtaken and self._has_places:
+        if is_overtaken and self._has_positions:
             late = LateLost._make(item._replace(sequence=sequence))
-            late.place = self._places.last
+            late.place = self._positions.last
             return late
         return item._replace(sequence=sequence)
 
-    def deliver_batch(self, most: int) -> EventBatch[Any]:
-        """Return up to `most` items. As in any batch, losses come first."""
+    def deliver_batch(self, max_events: int) -> EventBatch[Any]:
+        """Return up to `max_events` items. As in any batch, losses come first."""
         self.record_taken()
         lost: list[Lost] = []
         pieces: list[LivePart | Event] = []
         ready, room = self._stamped.ready, budget.BATCH_BYTES
-        while most > 0 and room > 0 and self.available:
+        while max_events > 0 and room > 0 and self.available:
             is_loss = bool(ready) and ready.block(1) is None
             if is_loss and (pieces or (lost and not ready.skips_lost)):
                 break
@@ -558,40 +561,43 @@ class LiveSession(Observer, ABC, Generic[S]):
             is_free = self._is_next_free() and not (ready and self._lacks_slice()) and self.ledger.room > 0
             if (lost or pieces) and not is_free:
                 break
-            if (item := self._deliver_some(min(most, self.ledger.room))) is None:
+            if (item := self._deliver_some(min(max_events, self.ledger.room))) is None:
                 break
             if isinstance(item, Lost):
                 lost.append(item)
             else:
                 pieces.append(item)
                 room -= item.events.records.payload if isinstance(item, LivePart) else bytes_of(item)
-            most -= len(item.events) if isinstance(item, LivePart) else 1
+            max_events -= len(item.events) if isinstance(item, LivePart) else 1
         return live_batch(lost, pieces, ready.origin)
 
-    def _deliver_some(self, most: int) -> LivePart | Event | Lost | None:
-        """Like `deliver_next`, but take up to `most` events as columns unless the next item is an exception."""
+    def _deliver_some(self, max_events: int) -> LivePart | Event | Lost | None:
+        """Like `deliver_next`, but take up to `max_events` events as columns unless the next item is an exception."""
         if not self._stamped.ready and not self._is_reserved():
             return None
         if self._stamped.ready:
-            is_plain = most > 0 and self._options.live and not self.ledger.pending and not self.machine.late
-            block = self._stamped.ready.block(most) if is_plain else None
+            is_plain = max_events > 0 and self._options.live and not self.ledger.pending and not self.machine.late
+            block = self._stamped.ready.block(max_events) if is_plain else None
             return self._deliver_stamped() if block is None else self._deliver_block(block)
         if not self.available:
             return None
-        if most <= 0 or self.machine.is_next_late:
+        if max_events <= 0 or self.machine.is_next_late:
             return self._deliver_live(self._tag())
-        return self._deliver_run(most)[0]
+        return self._deliver_run(max_events)[0]
 
-    def _deliver_run(self, most: int) -> tuple[LivePart, Ints]:
+    def _deliver_run(self, max_events: int) -> tuple[LivePart, Ints]:
         """Deliver the machine's next events, and return them with their keys."""
-        most, leases = min(most, self._options.max_unconfirmed - self.ledger.pending), self._checkpoints.leases
-        events, keys, last_g = self.machine.take_run(most, self._g_limit() - leases)
+        max_events, leases = (
+            min(max_events, self._options.max_unconfirmed - self.ledger.pending),
+            self._checkpoints.leases,
+        )
+        events, keys, last_g = self.machine.take_run(max_events, self._g_limit() - leases)
         first = self.ledger.deliver_run(events)
         self._reached.update(events.ends())
         self._stamps_lead_until = -math.inf
         self.delivered_live += len(events)
-        places = self._places.live_run(events, keys, last_g + leases) if self._has_places else None
-        return LivePart(events, first, len(events) if self._tag() else 0, places, self._stamped.ready.origin), keys
+        positions = self._positions.live_run(events, keys, last_g + leases) if self._has_positions else None
+        return LivePart(events, first, len(events) if self._tag() else 0, positions, self._stamped.ready.origin), keys
 
     def _deliver_block(self, block: Deliveries) -> LivePart | Event | Lost | None:
         """Do `_deliver_stamped` for the next events at once, up to the first that it would refuse or keep waiting."""
@@ -600,8 +606,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         if self._lacks_slice():
             self._seek_slice(block.sources[block.rows.source.item(0)], block.rows.offset.item(0))
         self._find_keys()
-        most = min(len(block), self._keyed.stop - block.first) if self._has_places else len(block)
-        if not (count := len(self._stamped.deliver_batch(most))):
+        max_events = min(len(block), self._keyed.stop - block.first) if self._has_positions else len(block)
+        if not (count := len(self._stamped.deliver_batch(max_events))):
             return None
         part = self._record_block(block.part(0, count))
         if not self._stamped.ready:
@@ -611,15 +617,17 @@ class LiveSession(Observer, ABC, Generic[S]):
     def _part_of(self, block: Deliveries, first: int) -> LivePart:
         """Return the next stamped events, whose keys have been found, with delivery numbers from `first`."""
         g, start = block.rows.g, block.first - self._keyed.start
-        places = StampedPlaces(self._places.last.key, g, self._keys[start : start + len(g)], self._are_ascending)
+        positions = StampedPositions(
+            self._positions.last.key, g, self._keys[start : start + len(g)], self._are_ascending
+        )
         redelivered = int(g.searchsorted(block.delivered_through, side="right"))
         origin = self._stamped.ready.origin
-        return LivePart(block.columns, first, redelivered, places if self._has_places else None, origin)
+        return LivePart(block.columns, first, redelivered, positions if self._has_positions else None, origin)
 
     def _record_block(self, block: Deliveries) -> LivePart:
         part = self._part_of(block, self.ledger.deliver_block(block))
-        if isinstance(part.places, StampedPlaces):
-            self._places.stamped_block(part.events, part.places)
+        if isinstance(part.positions, StampedPositions):
+            self._positions.stamped_block(part.events, part.positions)
         self._pass_block(block)
         self._stamps_lead_until = self._clock() + _STAMPS_LEAD_S
         return part
@@ -630,4 +638,4 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def close(self) -> None:
         """Close the live transport."""
-        self._feed.close()
+        self._live_feed.close()

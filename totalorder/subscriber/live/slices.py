@@ -26,7 +26,7 @@ class QueuedSlice:
 
     def __init__(self, piece: Slice, sources: Sequence[Source]) -> None:
         self.offset, self.time_ms, self.layout = piece.offset, piece.time_ms, piece.layout
-        self.begins = dict(zip(map(sources.__getitem__, piece.places), piece.begins, strict=True))
+        self.begins = dict(zip(map(sources.__getitem__, piece.indexes), piece.begins, strict=True))
         self.ends = dict(zip(self.begins, piece.ends, strict=True))
         self.size, self.is_backlog = sum(piece.ends) - sum(piece.begins), piece.is_backlog
         self.positions = self.size + self.ends.get(CONTROL, 0) - self.begins.get(CONTROL, 0)

@@ -64,8 +64,8 @@ class LiveSubscription(LiveSession[Session]):
                 "live=True needs min_subscriptions = 1: with 2, the stamps decide the order, not the slice log",
                 remedy="Leave out live=True (--live)",
             )
-        self._feed.check()
-        self._places.start_at(0, self._stamped.resumed)
+        self._live_feed.check()
+        self._positions.start_at(0, self._stamped.resumed)
         self._active_until = self._clock() + _ACTIVE_S
 
     # --- LiveSession --------------------------------------------------------------------------------------------------
@@ -79,8 +79,8 @@ class LiveSubscription(LiveSession[Session]):
         """See Observer."""
         if self._is_strict and self.ledger.pending:
             sources = map(skipped.sources.__getitem__, skipped.rows.source.tolist())
-            places = zip(sources, skipped.rows.offset.tolist(), strict=True)
-            self._compacted |= {(at, offset) for at, offset in places if offset < self._reached.get(at, 0)}
+            records = zip(sources, skipped.rows.offset.tolist(), strict=True)
+            self._compacted |= {(at, offset) for at, offset in records if offset < self._reached.get(at, 0)}
 
     def _was_compacted(self, source: Source, offset: int) -> bool:
         found = (source, offset) in self._compacted
@@ -92,9 +92,9 @@ class LiveSubscription(LiveSession[Session]):
         if grant is None or self.machine.landmarks_g < grant.g or topics == self._topics:
             return
         if self._topics is not None:
-            self._feed.restart()
+            self._live_feed.restart()
         choice = TopicFilter(pattern=topics) if isinstance(topics, str) else TopicFilter(topics)
-        self._topics, self._places.scope = topics, scope_of(choice.topics, choice.pattern)
+        self._topics, self._positions.scope = topics, scope_of(choice.topics, choice.pattern)
         self.machine.select(choice.topics.__contains__ if choice.pattern is None else choice.selects)
 
     def _open(self) -> None:
@@ -266,7 +266,7 @@ class LiveSubscription(LiveSession[Session]):
 
     def finish(self, *, save: bool, wait: bool) -> None:
         """Close both sessions. With `wait`, first wait a while for the stamps of the last deliveries."""
-        with closing(self._feed):
+        with closing(self._live_feed):
             try:
                 self.record_taken()
                 if wait and self.ledger.pending:

@@ -65,7 +65,7 @@ class Reporter:
     def lost(self, effect: DeliverLost) -> None:
         """Report a skipped loss."""
         self.losses += 1
-        place = f"{effect.source.topic}[{effect.source.partition}]@{effect.begin}"
+        label = f"{effect.source.topic}[{effect.source.partition}]@{effect.begin}"
         more = f" to {effect.end - 1}" if effect.end > effect.begin + 1 else ""
         at = f"at g {effect.g}"
         if (passed := effect.passed_over) is not None:
@@ -73,7 +73,7 @@ class Reporter:
                 f"so the order of events of {named(passed.topics)} after g {passed.after_g} through g {effect.g} is "
                 "unknown"
             )
-        self._emit(self._watch.lost(f"{place}{more}, {at}", self._clock()))
+        self._emit(self._watch.lost(f"{label}{more}, {at}", self._clock()))
 
     def unsaved(self, error: Error) -> None:
         """Report that the position could not be saved on close."""

@@ -110,8 +110,8 @@ class PositionCommitter:
             return None
         self.machine.acknowledge(self._stored.committed())
         position = self.machine.position()
-        place = position_of(self._origin, position.g)
-        return position if self._stored.covers(place, waits=waits) else None
+        reached = position_of(self._origin, position.g)
+        return position if self._stored.covers(reached, waits=waits) else None
 
     def _write_position(
         self, position: Progress, through: int, timeout_s: float | None, *, resets_store: bool = False

@@ -192,8 +192,8 @@ class ReceiptLog:
             domain=self._domain,
             id=self._id,
             nonce=self._nonce,
-            topic=topics.places([(span.columns[0], span.names) for span in spans]),
-            source=sources.places([(span.columns[3], span.sources) for span in spans]),
+            topic=topics.indexes([(span.columns[0], span.names) for span in spans]),
+            source=sources.indexes([(span.columns[3], span.sources) for span in spans]),
             topics=topics.values,
             sources=sources.values,
             generation=np.repeat([span.generation for span in spans], sizes),
@@ -216,14 +216,14 @@ class _Directory(Generic[T]):
     """Dictionary-encodes values: a column stores indexes into `values`."""
 
     def __init__(self) -> None:
-        self._places: dict[T, int] = {}
+        self._indexes: dict[T, int] = {}
 
     @property
     def values(self) -> tuple[T, ...]:
         """The distinct values, in index order."""
-        return tuple(self._places)
+        return tuple(self._indexes)
 
-    def places(self, columns: Iterable[tuple[Ints, Mapping[int, T] | Sequence[T]]]) -> Ints:
+    def indexes(self, columns: Iterable[tuple[Ints, Mapping[int, T] | Sequence[T]]]) -> Ints:
         """Re-encode columns, each given with its own lookup table, as one column of indexes into `values`."""
         found = []
         # Consecutive columns from one block or machine share a lookup table.
@@ -232,6 +232,6 @@ class _Directory(Generic[T]):
             numbers, values = np.concatenate([part for part, _ in parts]), parts[0][1]
             column = np.empty(len(numbers), dtype=np.int64)
             for number, at in groups(numbers):
-                column[at] = self._places.setdefault(values[number], len(self._places))
+                column[at] = self._indexes.setdefault(values[number], len(self._indexes))
             found.append(column)
         return np.concatenate(found)

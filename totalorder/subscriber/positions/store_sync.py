@@ -58,10 +58,12 @@ class StoreSync:
         row = self._store.claim(holder, granted)
         if row is None or (row.generation, row.nonce) != (generation, self._nonce):
             return None
-        place = parse_position(row.position)
-        self._claimed_g = confirmed_of(place).g
-        is_usable = isinstance(place, LivePosition) and place.log == granted.log and place.confirmed.g <= granted.g
-        return place if is_usable and isinstance(place, LivePosition) else None
+        position = parse_position(row.position)
+        self._claimed_g = confirmed_of(position).g
+        is_usable = (
+            isinstance(position, LivePosition) and position.log == granted.log and position.confirmed.g <= granted.g
+        )
+        return position if is_usable and isinstance(position, LivePosition) else None
 
     @property
     def claimed_g(self) -> int:
@@ -119,18 +121,18 @@ class StoreSync:
                 )
             return None
         stored = self.resolved.get(row.position) or parse_position(row.position)
-        place = confirmed_of(stored)
+        position = confirmed_of(stored)
         try:
-            place.check_order(kafka)
+            position.check_order(kafka)
         except SettingsError as error:
             raise StateError(
                 f"Stored position does not match the domain, in {store}: {error}", remedy=_START_NOW
             ) from None
         if row.generation > holder.generation:
             check_held(holder, row)
-        if place.g > granted_g:
+        if position.g > granted_g:
             raise StateError(
-                f"Stored position is ahead of the domain: {store} has {who} at {place}, but the domain's order ends "
+                f"Stored position is ahead of the domain: {store} has {who} at {position}, but the domain's order ends "
                 f"at g {granted_g}",
                 remedy=f"Check whether Kafka or the database was restored from a backup. {_START_NOW}",
             )
@@ -139,14 +141,14 @@ class StoreSync:
                 f"{store} has changed: a previous process of {who} wrote its first position while this one started",
                 remedy="Create a new Subscriber; nothing is lost",
             )
-        if place < kafka:
+        if position < kafka:
             raise StateError(
-                f"Stored position is out of date: {store} has {who} at {place}, but Kafka has {kafka}. The database "
+                f"Stored position is out of date: {store} has {who} at {position}, but Kafka has {kafka}. The database "
                 "may have been restored from a backup. Events in between will not be redelivered",
-                remedy=f"Read the missing events with a Reader, from {place} through {kafka}, and call repair() in "
+                remedy=f"Read the missing events with a Reader, from {position} through {kafka}, and call repair() in "
                 f"each transaction to advance the position. Then restart. {_START_NOW}",
             )
-        return place
+        return position
 
     def write(self, connection: Any, sequence: int, position: AnyPosition) -> None:
         """Acknowledge a delivery and all earlier ones inside the application's transaction."""
@@ -156,9 +158,9 @@ class StoreSync:
             raise already_done(self._store, self._id, str(self._live_row or self.done), position)
         before: AnyPosition = self._live_row or self.done
         acked = list(self._acked)
-        for number, place in acked:
+        for number, acked_at in acked:
             if number < sequence:
-                before = place
+                before = acked_at
         self._store.write(connection, self._holder, before, position, forward=self.confirm is None)
         while self._acked and self._acked[-1][0] >= sequence:
             self._acked.pop()  # that transaction was rolled back, and its events are being processed again
@@ -189,11 +191,11 @@ class StoreSync:
             self.done, self._is_unconfirmed = self.done.at(max(self.done.g, g)), False
         return sequence
 
-    def _note(self, place: AnyPosition) -> None:
-        """Note that the row has `place`."""
+    def _note(self, position: AnyPosition) -> None:
+        """Note that the row has `position`."""
         assert self.done is not None
         acked = self._acked
-        count = next((at for at in range(len(acked), 0, -1) if compare(acked[at - 1][1], place) in (-1, 0)), 0)
+        count = next((at for at in range(len(acked), 0, -1) if compare(acked[at - 1][1], position) in (-1, 0)), 0)
         if count:
             self._sequence, last = [acked.popleft() for _ in range(count)][-1]
             self._live_row = last if isinstance(last, LivePosition) else None

@@ -15,7 +15,7 @@ from totalorder.subscriber.delivery.event_partition import (
     MissingEvent,
     altered_value,
     held_of,
-    place,
+    record_label,
     release,
     source_name,
     statuses,
@@ -85,11 +85,11 @@ class Sources:
         disorder = state.pending_offsets.add(stamped, is_rising=is_rising)
         if disorder is not None or first < self._known_to.get(source, 0) or last >= end:
             raise self._contradicts(
-                f"{place(source, first)} to {last} are stamped twice, out of offset order, or "
+                f"{record_label(source, first)} to {last} are stamped twice, out of offset order, or "
                 f"outside their batch, which ends at offset {end}"
             )
         if source not in self._read:
-            raise self._contradicts(f"{place(source, first)} is stamped after its topic was retired")
+            raise self._contradicts(f"{record_label(source, first)} is stamped after its topic was retired")
 
     def _discard_unchosen(self, state: EventPartition) -> None:
         """Discard buffered events that the stamps now show are not chosen."""

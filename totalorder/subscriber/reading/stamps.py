@@ -215,8 +215,8 @@ class Batches:
         columns = (rows.topic, rows.n, rows.g, rows.source, rows.offset, rows.crc)
         for line, column in zip(table, columns, strict=False):
             line[:] = column[at]
-        for topic, places in groups(table[0]) if len(at) else ():
-            self._count_on(topic, table[1][places], batch)
+        for topic, indexes in groups(table[0]) if len(at) else ():
+            self._count_on(topic, table[1][indexes], batch)
         return Rows(table, np.zeros(len(at) + 1, np.int64), np.zeros((2, 0), np.int64))
 
     def _count_on(self, topic: int, n: Ints, batch: StampedBatch) -> None:

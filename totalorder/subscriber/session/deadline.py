@@ -11,7 +11,7 @@ from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.subscriber.delivery.waits import Kind, Wait
-from totalorder.subscriber.fetch.fetcher import Fetcher
+from totalorder.subscriber.fetch.fetcher import DomainFetcher
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.options import Options
@@ -29,8 +29,8 @@ class RequestDeadline:
     Once it has passed, calls raise SequencerUnavailable, or BrokerUnavailable if the records are already in Kafka.
     """
 
-    def __init__(self, transport: Transport, options: Options, feed: Fetcher, reporter: Reporter) -> None:
-        self._transport, self._options, self._feed, self._reporter = transport, options, feed, reporter
+    def __init__(self, transport: Transport, options: Options, fetcher: DomainFetcher, reporter: Reporter) -> None:
+        self._transport, self._options, self._fetcher, self._reporter = transport, options, fetcher, reporter
         self._clock, self._names = options.clock, DomainTopics(domain=options.domain)
         self._deadline = self._idle_s = 0.0
 
@@ -43,14 +43,14 @@ class RequestDeadline:
         if self._clock() >= self._deadline:
             raise self._unread_yet(str(wait.topic)) if wait.kind == "log" else self._no_sequencer(why)
 
-    def meanwhile(self, others: list[Record], came: bool) -> None:
+    def meanwhile(self, others: list[Record], received: bool) -> None:
         """Handle other topics' records during a scan of the stamps, and raise if the scan makes no progress."""
-        self._idle_s = 0.0 if came else self._idle_s + WAIT_S
+        self._idle_s = 0.0 if received else self._idle_s + WAIT_S
         if self._idle_s >= self._options.start_timeout_s:
             raise self._no_sequencer("it has not written the stamps up to its response")
         kind: Kind = "log" if self._idle_s >= _IDLE_S else "history"
         self._reporter.check(lambda: [Wait(kind=kind, topic=self._names.stamps)])
-        self._feed.give(others)
+        self._fetcher.give(others)
 
     def resolver(self, answers: Sequence[Answer]) -> PositionResolver:
         """Return a resolver of live positions with the same time limit. `answers` must grow as grants are read."""
@@ -78,19 +78,19 @@ class RequestDeadline:
             if self._clock() >= self._deadline:
                 raise self._no_sequencer(f"there is no topic {topic}", remedy)
             self._reporter.check(lambda: [Wait(kind="topic", topic=topic)])
-            self._feed.give(self._feed.poll(WAIT_S))
+            self._fetcher.give(self._fetcher.poll(WAIT_S))
         return count
 
     def read_through(self, partition: Partition) -> None:
         """Read an assigned partition to its current end. All records that arrive meanwhile go to the fetcher."""
-        for _ in read_compacted_to_end(self._transport, partition, lambda: self._feed.given[partition]):
+        for _ in read_compacted_to_end(self._transport, partition, lambda: self._fetcher.given[partition]):
             if self._clock() >= self._deadline:
                 raise self._unread_yet(partition.topic)
             self._reporter.check(lambda: [Wait(kind="log", topic=partition.topic)])
-            found = self._feed.poll(WAIT_S)
+            found = self._fetcher.poll(WAIT_S)
             if any(record.topic == partition.topic for record in found):
                 self.restart()  # a long log is not a timeout while it makes progress
-            self._feed.give(found)
+            self._fetcher.give(found)
 
     def _unread_yet(self, topic: str) -> BrokerUnavailable:
         return unread_yet(topic, self._options.start_timeout_s, "start_timeout_s (--start-timeout)")

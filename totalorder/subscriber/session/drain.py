@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from totalorder.kafka.transport import Partition, Transport
-from totalorder.subscriber.fetch.fetcher import Fetcher
+from totalorder.subscriber.fetch.fetcher import DomainFetcher
 
 
 class DrainTracker:
@@ -18,9 +18,11 @@ class DrainTracker:
     stamped. A slow application may have many newer events ready by then.
     """
 
-    def __init__(self, transport: Transport, feed: Fetcher, grants: Partition, known_g: Callable[[], int]) -> None:
+    def __init__(
+        self, transport: Transport, fetcher: DomainFetcher, grants: Partition, known_g: Callable[[], int]
+    ) -> None:
         """`known_g` returns the greatest g that any stamps partition has reached."""
-        self._transport, self._feed, self._grants, self._known_g = transport, feed, grants, known_g
+        self._transport, self._fetcher, self._grants, self._known_g = transport, fetcher, grants, known_g
         self._ends: dict[Partition, int] = {}
         self._event_ends: dict[Partition, int] | None = None
         self._last: int | None = None
@@ -41,19 +43,19 @@ class DrainTracker:
         return self._last is not None and last_delivered >= self._last
 
     def _is_all_read(self) -> bool:
-        if self._feed.has_gap:
+        if self._fetcher.has_gap:
             return False
         if self._event_ends is None:
-            read = {self._grants, *self._feed.stamps}
+            read = {self._grants, *self._fetcher.stamps}
             self._ends |= self._ends_of(sorted(read - self._ends.keys()))  # a split or topic change adds partitions
             if any(at in read and self._transport.position(at) < end for at, end in self._ends.items()):
                 return False
             self._last_g = self._known_g()
-            self._event_ends = self._ends_of([Partition.of(source) for source in self._feed.event_partitions])
-            self._feed.need({at.source: end for at, end in self._event_ends.items()})
-        is_paused = self._feed.event_partitions
+            self._event_ends = self._ends_of([Partition.of(source) for source in self._fetcher.event_partitions])
+            self._fetcher.need({at.source: end for at, end in self._event_ends.items()})
+        is_paused = self._fetcher.event_partitions
         return all(
-            is_paused.get(at.source, True) or self._feed.position(at) >= end for at, end in self._event_ends.items()
+            is_paused.get(at.source, True) or self._fetcher.position(at) >= end for at, end in self._event_ends.items()
         )
 
     def _ends_of(self, partitions: list[Partition]) -> dict[Partition, int]:

@@ -16,7 +16,7 @@ from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effe
 from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.fetch.losses import READ_ON_WITHOUT
+from totalorder.subscriber.fetch.losses import READER_SKIP_REMEDY
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import StampsScanner
@@ -27,7 +27,7 @@ from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.machine import ReaderMachine
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.stamped import StampedSession
-from totalorder.subscriber.start import Start, Until, check_place, ms_of
+from totalorder.subscriber.start import Start, Until, check_start_point, ms_of
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _WAIT_S = 0.2
@@ -40,10 +40,10 @@ class ReaderSession(StampedSession[ReaderMachine]):
     """One read of a domain's chosen topics. It cannot be used after an error."""
 
     def __init__(self, transport: Transport, options: Options, choice: TopicFilter) -> None:
-        super().__init__(transport, options, go_on=READ_ON_WITHOUT)
+        super().__init__(transport, options, loss_remedy=READER_SKIP_REMEDY)
         self.choice, self._now_ms = choice, round(self._wall_clock() * 1000)
         self.warns_of_unseen = options.warn_unseen and options.start != "now"
-        self._came_at = 0.0
+        self._received_at = 0.0
         """During start-up, when a needed record last arrived."""
         self._reads_grants = self._has_machine = False
         self._answers: list[Answer] = []
@@ -64,7 +64,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
             )
         self.ready.origin = Position(options.domain, self._transport.topic_id(self._names.stamps), 0)
         self._check_bounds()
-        self._came_at = self._clock()
+        self._received_at = self._clock()
         start, until = options.start, options.until
         if has_live := isinstance(start, LivePosition) or isinstance(until, LivePosition):
             self._read_grants()
@@ -95,7 +95,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         )
         self._has_machine = True
         self._apply(self._machine.start())
-        self.take_gap(is_open=self._feed.has_gap)
+        self.take_gap(is_open=self._fetcher.has_gap)
         answers, self._answers = self._answers, []
         for answer in answers:
             self._apply(self._machine.answer(answer))
@@ -104,7 +104,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
     def _check_bounds(self) -> None:
         """Raise SettingsError if `start` or `until` belongs to another order or is impossible."""
         start, until = self._options.start, self._options.until
-        check_place(start, self.origin, now_ms=self._now_ms)
+        check_start_point(start, self.origin, now_ms=self._now_ms)
         if isinstance(until, AnyPosition):
             until.check_order(self.origin)
         _check_range(start, until)
@@ -136,22 +136,22 @@ class ReaderSession(StampedSession[ReaderMachine]):
         if not self._reads_grants:
             self._reads_grants = True
             self._transport.read(grants, self._transport.beginning_offsets([grants])[grants])
-        for _ in read_compacted_to_end(self._transport, grants, lambda: self._feed.given[grants]):
+        for _ in read_compacted_to_end(self._transport, grants, lambda: self._fetcher.given[grants]):
             records = self._transport.poll(_WAIT_S)
-            self._note(self._names.grants, came=bool(records))
-            self._feed.give(records)
+            self._note(self._names.grants, received=bool(records))
+            self._fetcher.give(records)
 
-    def _meanwhile(self, others: list[Record], came: bool) -> None:
+    def _meanwhile(self, others: list[Record], received: bool) -> None:
         """Handle other topics' records during a scan of the stamps."""
-        self._note(self._names.stamps, came=came)
-        self._feed.give(others)
+        self._note(self._names.stamps, received=received)
+        self._fetcher.give(others)
 
-    def _note(self, topic: str, *, came: bool) -> None:
+    def _note(self, topic: str, *, received: bool) -> None:
         """Record progress. Raises BrokerUnavailable if existing records have not arrived for too long."""
         now = self._clock()
-        if came:
-            self._came_at = now
-        elif now >= self._came_at + self._options.outage_timeout_s:
+        if received:
+            self._received_at = now
+        elif now >= self._received_at + self._options.outage_timeout_s:
             raise unread_yet(topic, self._options.outage_timeout_s, "outage_timeout_s")
         self.reporter.check(lambda: [Wait(kind="history", topic=topic)])
 
@@ -168,24 +168,24 @@ class ReaderSession(StampedSession[ReaderMachine]):
         machine = self._machine
         if self.ready or machine.done:
             return []
-        if self._feed.has_gap:
+        if self._fetcher.has_gap:
             return [Wait(kind="log", topic=self._names.grants)]
         topics = frozenset[str]() if self._transport.silent_s else machine.awaited
-        found = self._unread.waits(self._clock(), topics, self._feed.event_partitions, machine.partitions)
+        found = self._unread.waits(self._clock(), topics, self._fetcher.event_partitions, machine.partitions)
         return [*machine.waits(), *found]
 
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
-        self._feed.hold(holding=self.ready.is_full(self._options.max_buffered))
-        came = self._feed.pump(timeout_s)
+        self._fetcher.hold(holding=self.ready.is_full(self._options.max_buffered))
+        received = self._fetcher.pump(timeout_s)
         self._check_end()
-        return came
+        return received
 
     def _check_end(self) -> None:
         """Detect when all stamps that existed at the start have been read."""
-        if self._ends is None or self._feed.has_gap or not self._feed.stamps:
+        if self._ends is None or self._fetcher.has_gap or not self._fetcher.stamps:
             return  # the last case means that no more stamps are needed
-        if all(self._transport.position(at) >= self._ends.get(at, 0) for at in (*self._feed.stamps, self._grants)):
+        if all(self._transport.position(at) >= self._ends.get(at, 0) for at in (*self._fetcher.stamps, self._grants)):
             self._ends = None
             self._warn_of_unseen()
             until = self._options.until
@@ -242,7 +242,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
             if isinstance(effect, Deliveries | DeliverLost):
                 self.ready.append(effect)
             elif isinstance(effect, Reads):
-                self._feed.apply(effect)
+                self._fetcher.apply(effect)
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 
@@ -268,19 +268,23 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self.confirm_next()
         return event
 
-    def deliver_batch(self, most: int) -> EventBatch[Any]:
-        """Return up to `most` ready events. Raises EventsLost like `deliver_next`."""
+    def deliver_batch(self, max_events: int) -> EventBatch[Any]:
+        """Return up to `max_events` ready events. Raises EventsLost like `deliver_next`."""
         self.ready.check_next()
         lost: list[Lost] = []
         parts: list[Deliveries] = []
         room = budget.BATCH_BYTES
-        while most > 0 and room > 0 and (item := self.ready.take(most, _NEVER, events_only=bool(parts))) is not None:
+        while (
+            max_events > 0
+            and room > 0
+            and (item := self.ready.take(max_events, _NEVER, events_only=bool(parts))) is not None
+        ):
             if isinstance(item, DeliverLost):
                 lost.append(Lost.of(item, self.origin))
-                most -= 1
+                max_events -= 1
             else:
                 parts.append(item)
-                most, room = most - len(item), room - item.records.payload
+                max_events, room = max_events - len(item), room - item.records.payload
         batch: EventBatch[Any] = EventBatch(tuple(lost), parts, self.origin)
         if batch:
             self.delivered_g = batch.position.g

@@ -29,8 +29,8 @@ class ReservationSizer:
         """Size the next reservation, for at least `least` events after delivery number `last_delivered`."""
         took_s, taken = now - self._reserved_at - self._waited_s, last_delivered - self._delivered_before
         if taken:
-            most = min(_MAX_AHEAD, 2 * max(self.ahead, taken))
-            self.ahead = math.ceil(min(most, taken * self._interval_s / took_s)) if took_s > 0 else most
+            max_events = min(_MAX_AHEAD, 2 * max(self.ahead, taken))
+            self.ahead = math.ceil(min(max_events, taken * self._interval_s / took_s)) if took_s > 0 else max_events
         self.ahead = max(least, self.ahead)
 
     def reserved(self, now: float, last_delivered: int) -> None:

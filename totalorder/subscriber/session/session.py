@@ -30,7 +30,7 @@ from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.stamp_gap import Hole
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.fetch.losses import GO_ON_WITHOUT, without_order
+from totalorder.subscriber.fetch.losses import SKIP_REMEDY, without_order
 from totalorder.subscriber.fetch.ready_queue import lag_s
 from totalorder.subscriber.fetch.topic_names import topics_of
 from totalorder.subscriber.live_position import LivePosition
@@ -68,7 +68,7 @@ class Session(StampedSession[DeliveryMachine]):
     """One process's subscription, from start to close. After an error, only `close` may be called."""
 
     def __init__(self, transport: Transport, options: Options) -> None:
-        super().__init__(transport, options, go_on=GO_ON_WITHOUT)
+        super().__init__(transport, options, loss_remedy=SKIP_REMEDY)
         process: dict[str, Any] = {"id": options.id, "domain": options.domain, "nonce": options.nonce}
         self.stored = None if options.positions is None else StoreSync(options.positions, **process)
         """The application's position store, if it has one."""
@@ -89,7 +89,7 @@ class Session(StampedSession[DeliveryMachine]):
         self._draining: DrainTracker | None = None
         self._gap_recovery: StampGapRecovery | None = None
         self.subscription = SubscriptionManager(transport, options, self.reporter, self._await)
-        self._waiting = RequestDeadline(transport, options, self._feed, self.reporter)
+        self._waiting = RequestDeadline(transport, options, self._fetcher, self.reporter)
         self._takeover: Takeover | None = Takeover(
             transport, options, self.subscription, self._waiting, self._receipt_log, self.stored
         )
@@ -97,7 +97,7 @@ class Session(StampedSession[DeliveryMachine]):
         self._save_at = self._pump_at = 0.0
         self._at_once_until = -math.inf
         """`at_once` may deliver events until this time."""
-        self._ownership = OwnershipCheck(transport, options, self.pump, self._feed.given)
+        self._ownership = OwnershipCheck(transport, options, self.pump, self._fetcher.given)
         self._pace = ReservationSizer(is_live=options.live)
 
     # --- start --------------------------------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ class Session(StampedSession[DeliveryMachine]):
         try:
             self._adopt(self._takeover.take_over(choice, self._origin, self._positions))
             self.observer.started()
-            while not self._reservations.still_holds() or self._feed.has_gap:
+            while not self._reservations.still_holds() or self._fetcher.has_gap:
                 self._await(Wait(kind="log", topic=self._names.grants))
             if self._committer.must_reset_store:
                 assert self.subscription.grant is not None
@@ -140,7 +140,7 @@ class Session(StampedSession[DeliveryMachine]):
         )
         self.reporter.started(self._machine.topics)
         self._apply(self._machine.start())
-        self.take_gap(is_open=self._feed.has_gap)
+        self.take_gap(is_open=self._fetcher.has_gap)
         for answer in taken.answers:
             self._apply(self._machine.answer(answer))
 
@@ -200,13 +200,13 @@ class Session(StampedSession[DeliveryMachine]):
             timeout_s = 0.0
         self._throttle()
         try:
-            came = self._feed.pump(timeout_s)
+            received = self._fetcher.pump(timeout_s)
         except EventsLost as lost:
-            came = 0
+            received = 0
             self._halt(lost)
         self.reporter.check(lambda: [*waits, *self._waits()])
         self._pace.waited(self._clock() - started)
-        return came
+        return received
 
     def _waits(self) -> list[Wait]:
         """Return what delivery is waiting for.
@@ -214,7 +214,7 @@ class Session(StampedSession[DeliveryMachine]):
         While events are ready, only unstamped events count: other data is not fetched while the queue is full enough.
         If ready events are being withheld, the reason for that counts instead.
         """
-        if (self.ready and self._reservations.is_withheld) or self._feed.has_gap:
+        if (self.ready and self._reservations.is_withheld) or self._fetcher.has_gap:
             return [Wait(kind="log", topic=self._names.grants)]
         if self._machine.is_halted:
             return [Wait(kind="grant")] if self.subscription.has_open_request else []
@@ -222,7 +222,9 @@ class Session(StampedSession[DeliveryMachine]):
             return []
         by_topic = self.subscription.generation and self._machine.topic_by == "topic" and not self._transport.silent_s
         topics = self._machine.topics if by_topic else ()
-        found = self._unread.waits(self._clock(), topics, self._feed.event_partitions, self._machine.stamps_partitions)
+        found = self._unread.waits(
+            self._clock(), topics, self._fetcher.event_partitions, self._machine.stamps_partitions
+        )
         waits = [*self._machine.waits(), *found]
         return [wait for wait in waits if wait.kind == "stamps" and wait.g is None] if self.ready else waits
 
@@ -272,7 +274,7 @@ class Session(StampedSession[DeliveryMachine]):
         if self._machine.is_skipping:  # DrainTracker counts only ready events
             return False
         if self._draining is None:
-            self._draining = DrainTracker(self._transport, self._feed, self._grants, lambda: self._machine.known_g)
+            self._draining = DrainTracker(self._transport, self._fetcher, self._grants, lambda: self._machine.known_g)
             self._pump_at = self._clock()  # poll even if events are ready, to learn what is stamped by now
         next_g = self.ready.first_g if self.ready and self._machine.follows_order else None
         return self._draining.is_over(last_delivered=self.last_delivered, ready=len(self.ready), next_g=next_g)
@@ -318,7 +320,7 @@ class Session(StampedSession[DeliveryMachine]):
         now = self._clock()
         self._receipt_log.note(item, at, at + 1, self.subscription.generation)
         self._skip_compacted()
-        self._go_on_at_once(now)
+        self._allow_fast_path(now)
         return event
 
     def confirm_block(self, count: int) -> None:
@@ -336,31 +338,35 @@ class Session(StampedSession[DeliveryMachine]):
         self._skip_compacted()
         return size
 
-    def _go_on_at_once(self, now: float) -> None:
+    def _allow_fast_path(self, now: float) -> None:
         if not self.reporter.news and self.reporter.through is None:
             self._at_once_until = min(now + _AT_ONCE_S, self._pump_at, self._save_at, self.subscription.renew_at)
 
-    def deliver_batch(self, most: int) -> EventBatch[Any]:
-        """Return up to `most` ready events, or none if Kafka is unreachable or a callback must run first."""
+    def deliver_batch(self, max_events: int) -> EventBatch[Any]:
+        """Return up to `max_events` ready events, or none if Kafka is unreachable or a callback must run first."""
         if self.reporter.through is not None and self.reporter.holds_back(self.ready.first_g):
             return EventBatch((), ())
         self.ready.check_next()
-        if self.ready.first_g > self._reservations.allowed_g and not self._reserve_ready(most):
+        if self.ready.first_g > self._reservations.allowed_g and not self._reserve_ready(max_events):
             return EventBatch((), ())
         lost: list[Lost] = []
         parts: list[Deliveries] = []
         change_g = self.reporter.through
         through = self._reservations.allowed_g if change_g is None else min(self._reservations.allowed_g, change_g)
         room = budget.BATCH_BYTES
-        while most > 0 and room > 0 and (item := self.ready.take(most, through, events_only=bool(parts))) is not None:
+        while (
+            max_events > 0
+            and room > 0
+            and (item := self.ready.take(max_events, through, events_only=bool(parts))) is not None
+        ):
             if isinstance(item, DeliverLost):
                 lost.append(Lost.of(item, self.ready.origin))
             else:
                 parts.append(item)
                 room -= item.records.payload
-            most -= self._note_delivered(item)
+            max_events -= self._note_delivered(item)
         batch = EventBatch(tuple(lost), parts, self.ready.origin)
-        self._go_on_at_once(self._clock())
+        self._allow_fast_path(self._clock())
         return batch
 
     def _skip_compacted(self) -> None:
@@ -450,24 +456,24 @@ class Session(StampedSession[DeliveryMachine]):
         number, end = gone[0]
         begin = self._transport.position(Partition(self._names.stamps, number))
         self._machine.halt(Hole(Source(self._names.stamps, self._origin.log, number), begin, end))
-        self._feed.stop()
+        self._fetcher.stop()
         self._gap_recovery = StampGapRecovery(self._transport, self._options, self.subscription, self._machine, lost)
 
     def _skip_gap(self, gap_recovery: StampGapRecovery) -> None:
         """Take the next step to skip a stamp gap. It needs all changes of the subscription to be known."""
-        if self._feed.has_gap or self.subscription.has_open_request:
+        if self._fetcher.has_gap or self.subscription.has_open_request:
             return
         if gap_recovery.needs_grant:
             if not self._committer.is_committed():
                 raise gap_recovery.stop("a new grant would have to wait for the application's open transaction")
             self.subscription.request_again(self._is_awake)
-        elif (beyond := gap_recovery.beyond(self._while_skipping_gap)) is not None and not self._feed.has_gap:
+        elif (beyond := gap_recovery.beyond(self._while_skipping_gap)) is not None and not self._fetcher.has_gap:
             self._machine, effects = self._machine.successor(beyond)
             self._committer.machine, self._gap_recovery, self._draining = self._machine, None, None
             self._apply(effects)
 
-    def _while_skipping_gap(self, others: list[Record], came: bool) -> None:
-        self._waiting.meanwhile(others, came)
+    def _while_skipping_gap(self, others: list[Record], received: bool) -> None:
+        self._waiting.meanwhile(others, received)
         self._keep()
 
     # --- FetchListener, and the machine's effects ---------------------------------------------------------------------
@@ -531,7 +537,7 @@ class Session(StampedSession[DeliveryMachine]):
                 self._save_at = self._clock()
                 self.reporter.switched(effect)
             else:
-                self._feed.apply(effect)
+                self._fetcher.apply(effect)
 
     def _delivered(self, effect: Deliveries | DeliverLost) -> None:
         """Queue deliveries for the application, except those that the store has already committed."""
@@ -555,7 +561,7 @@ class Session(StampedSession[DeliveryMachine]):
 
     def _throttle(self) -> None:
         """Stop reading events while the ready queue is full or delivery is paused."""
-        self._feed.hold(holding=self._is_full)
+        self._fetcher.hold(holding=self._is_full)
 
     @property
     def _is_full(self) -> bool:

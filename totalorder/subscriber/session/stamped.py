@@ -12,7 +12,7 @@ from totalorder.subscriber.delivery.effects import Effect
 from totalorder.subscriber.delivery.event_partition import MissingEvent
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.fetch.fetcher import Fetcher, FetchListener
+from totalorder.subscriber.fetch.fetcher import DomainFetcher, FetchListener
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
 from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.monitoring.monitor import Monitor
@@ -26,18 +26,18 @@ M = TypeVar("M", DeliveryMachine, ReaderMachine)
 
 
 class StampedSession(FetchListener, Generic[M]):
-    """Feeds a machine with stamps and events, and queues what it orders. `go_on` is the remedy for a loss."""
+    """Feeds a machine with stamps and events, and queues what it orders. `loss_remedy` is the remedy for a loss."""
 
     _machine: M
 
-    def __init__(self, transport: Transport, options: Options, *, go_on: str) -> None:
+    def __init__(self, transport: Transport, options: Options, *, loss_remedy: str) -> None:
         self._transport, self._options = transport, options
         self._clock, self._wall_clock = options.clock, options.wall_clock
         self._names = DomainTopics(domain=options.domain)
         self._grants = Partition(self._names.grants, 0)
-        self._feed = Fetcher(transport, options.domain, self)
+        self._fetcher = DomainFetcher(transport, options.domain, self)
         self._unread = UnstampedPartitions(transport)
-        self.ready = ReadyQueue(skips_lost=options.on_lost == "skip", go_on=go_on)
+        self.ready = ReadyQueue(skips_lost=options.on_lost == "skip", loss_remedy=loss_remedy)
         self.observer = Observer()
         monitor = Monitor(id=options.id or None, domain=options.domain, stalled_after_s=options.stalled_after_s)
         self.reporter = Reporter(monitor, options.clock, lambda: transport.silent_s)
@@ -49,7 +49,7 @@ class StampedSession(FetchListener, Generic[M]):
     @abstractmethod
     def deliver_next(self) -> Event | Lost | None: ...
     @abstractmethod
-    def deliver_batch(self, most: int) -> EventBatch[Any]: ...
+    def deliver_batch(self, max_events: int) -> EventBatch[Any]: ...
     @abstractmethod
     def confirm_next(self) -> Event | Lost: ...
     @abstractmethod
@@ -76,8 +76,8 @@ class StampedSession(FetchListener, Generic[M]):
         return min(g, self.ready.first_g - 1) if self.ready else g
 
     def share_events(self, fetched: FetchedEvents) -> None:
-        """See Fetcher."""
-        self._feed.share_events(fetched)
+        """See DomainFetcher."""
+        self._fetcher.share_events(fetched)
 
     def missing_event(self) -> MissingEvent | None:
         """See FetchListener."""

@@ -27,7 +27,7 @@ from totalorder.subscriber.reading.topic_filter import NO_TOPIC, TopicFilter
 from totalorder.subscriber.session.deadline import RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
 from totalorder.subscriber.session.subscription import SubscriptionManager
-from totalorder.subscriber.start import check_place
+from totalorder.subscriber.start import check_start_point
 from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
@@ -90,7 +90,7 @@ class Takeover:
         self._waiting.restart()
         count = self._waiting.partitions(names.stamps)
         origin = Position(self._options.domain, self._transport.topic_id(names.stamps), 0)
-        check_place(self._options.start, origin, now_ms=round(self._options.wall_clock() * 1000))
+        check_start_point(self._options.start, origin, now_ms=round(self._options.wall_clock() * 1000))
         self._ends = self._subscription.stamps_ends(count)
         grants = Partition(names.grants, 0)
         positions = KafkaPositionLog(
@@ -247,27 +247,27 @@ class Takeover:
         return StartLocator(self._transport, domain, choice, partitions, self._waiting.meanwhile)
 
     def _progress_at(
-        self, place: AnyPosition | datetime | Literal["earliest"], grant: Grant, choice: TopicFilter
+        self, point: AnyPosition | datetime | Literal["earliest"], grant: Grant, choice: TopicFilter
     ) -> Progress | None:
-        """Return the progress from which events between `place` and the grant are delivered too, using stored stamps.
+        """Return the progress from which events between `point` and the grant are delivered too, using stored stamps.
 
-        Returns None if `place` is the current end of the order. Responses that arrive during the search are added to
+        Returns None if `point` is the current end of the order. Responses that arrive during the search are added to
         the history. Events before the grant get no receipts, because the id was not subscribed to them.
         """
         if grant.min_subscriptions != 1:
             raise SettingsError(
-                f"start = {place} needs min_subscriptions = 1: this domain does not record the order in which other "
+                f"start = {point} needs min_subscriptions = 1: this domain does not record the order in which other "
                 "subscribers received events before a subscription",
                 remedy='Use start="now" to start with new events',
             )
-        if isinstance(place, LivePosition):
+        if isinstance(point, LivePosition):
             listed = () if choice.pattern is None else (grant.topics, grant.former)  # earlier releases issued these
-            place = self._waiting.resolver(self._history.answers).resolve(place, [choice, *map(TopicFilter, listed)])
+            point = self._waiting.resolver(self._history.answers).resolve(point, [choice, *map(TopicFilter, listed)])
         locator = self._locator(TopicFilter(grant.topics, None if choice.pattern is None else NO_TOPIC), grant)
-        marks, after = locator.find(place, self._history.answers)
-        if isinstance(place, Position) and after > grant.g:
+        marks, after = locator.find(point, self._history.answers)
+        if isinstance(point, Position) and after > grant.g:
             raise SettingsError(
-                f"start = {place} is after the latest stamp, at g {grant.g}", remedy='Use start="now" to start there'
+                f"start = {point} is after the latest stamp, at g {grant.g}", remedy='Use start="now" to start there'
             )
         if after >= grant.g:  # there is no history; the job's clock may lag the given time
             return None
@@ -275,7 +275,7 @@ class Takeover:
         self._waiting.restart()
         if choice.pattern is None:
             return progress
-        if place == "earliest":  # only what Kafka still has, so without the topics that were deleted
+        if point == "earliest":  # only what Kafka still has, so without the topics that were deleted
             retired = (one for one in self._history.answers if isinstance(one, Retired) and one.g < grant.g)
             after = max([after, *(one.g for one in retired if choice.selects(one.topic))])
         return replace(progress, patterns={after: choice.pattern})

@@ -128,7 +128,7 @@ def test_later_process_learns_of_topics_retired_while_no_process_ran() -> None:
     assert len(everything(second)) == 1
     sources = second._session.machine.position().sources
     assert former not in {source.topic_id for source in sources}
-    assert former not in {source.topic_id for source in second._session._feed.event_partitions}
+    assert former not in {source.topic_id for source in second._session._fetcher.event_partitions}
 
 
 def test_events_that_the_job_never_saw_do_not_block_delivery() -> None:
@@ -163,7 +163,7 @@ def test_deleted_topic_without_pending_events_is_not_a_loss() -> None:
     sim.publish("b")
     sim.publish("b")
     assert len(everything(subscriber)) == 2
-    assert not [source for source in subscriber._session._feed.event_partitions if source.topic == "a"]
+    assert not [source for source in subscriber._session._fetcher.event_partitions if source.topic == "a"]
 
 
 def test_ready_events_are_delivered_after_their_topic_is_deleted() -> None:

@@ -120,7 +120,7 @@ def test_call_from_a_signal_handler_raises_a_clear_error() -> None:
 
 
 def test_settings_error_is_fatal_only_if_state_may_have_changed() -> None:
-    guard, error = CallGuard("Subscriber", goes_on=""), SettingsError("it cannot be", remedy="")
+    guard, error = CallGuard("Subscriber", restart_hint=""), SettingsError("it cannot be", remedy="")
     with pytest.raises(SettingsError), guard, guard.sparing():
         raise error
     assert guard.failure is None

@@ -1,4 +1,4 @@
-"""What the Fetcher reads and passes to a machine, especially records in flight when the machine repositions."""
+"""What the DomainFetcher reads and passes to a machine, especially records in flight when the machine repositions."""
 
 import random
 from collections.abc import Callable
@@ -15,7 +15,7 @@ from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ReadStamps, RereadStamps, ResumeEvents
 from totalorder.subscriber.delivery.event_partition import GONE
-from totalorder.subscriber.fetch.fetcher import Fetcher
+from totalorder.subscriber.fetch.fetcher import DomainFetcher
 
 STAMPS, GRANTS, CUTS = (Partition(f"d.{topic}", 0) for topic in ("stamps", "grants", "cuts"))
 GRANT = grant("a", g=1, clock={"a": 0})
@@ -31,7 +31,7 @@ class Taker:
         self.source = Source("orders", self.kafka.ids["orders"], 0)
         self.events_at = Partition.of(self.source)
         self.transport = SimTransport(self.kafka, random.Random(0), lambda timeout_s: None, most=9, fair=True)
-        self.feed = Fetcher(self.transport, "d", self)
+        self.feed = DomainFetcher(self.transport, "d", self)
         self.given: list[Any] = []
         self.then: Callable[[], None] = lambda: None
 

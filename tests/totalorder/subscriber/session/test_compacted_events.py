@@ -153,7 +153,7 @@ def test_a_fetched_event_that_is_compacted_before_the_job_reads_it_is_not_delive
     subscriber, sim = fetched_before_the_job("compact")
     sim.sequencer.run()
     if leaves:
-        stamps = subscriber._session._feed.stamps  # Hold these back, so that the change is known first.
+        stamps = subscriber._session._fetcher.stamps  # Hold these back, so that the change is known first.
         for partition in stamps:
             subscriber._transport.pause(partition)
         subscriber.subscribe(["b"])
