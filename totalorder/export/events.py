@@ -12,7 +12,7 @@ from totalorder.export.integrity import NEW_TOPIC
 from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import check_sources, is_live, parse_any_position
 from totalorder.export.topic import OrderedTopic
-from totalorder.kafka.librdkafka.transactions import TransactionLost
+from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.subscriber import LivePosition, Position, Subscriber, parse_position
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.live_position import LiveMismatch, confirmed_of, scope_of

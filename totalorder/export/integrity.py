@@ -7,7 +7,7 @@ from totalorder.errors import SettingsError, StateError
 from totalorder.export import records
 from totalorder.export.settings import MAX_PARTITIONS, ExportSettings
 from totalorder.export.state import TopicState
-from totalorder.kafka.librdkafka.inspector import TopicInfo, TopicInspector
+from totalorder.kafka.producing.inspector import TopicInfo, TopicInspector
 from totalorder.kafka.transport import Record
 
 NEW_TOPIC = "For a complete copy, export to a new topic with `--to NEW --start earliest`"

@@ -22,7 +22,7 @@ from totalorder.export.feed import SAVED, Feed, Restart
 from totalorder.export.limits import LOG
 from totalorder.export.settings import ExportSettings
 from totalorder.export.topic import OrderedTopic
-from totalorder.kafka.librdkafka.transactions import MAX_ATTEMPTS, TransactionLost
+from totalorder.kafka.producing.writer import MAX_ATTEMPTS, TransactionLost
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.event_stream import StreamInternals
 from totalorder.subscriber.api.selection import Selection

@@ -9,12 +9,11 @@ from itertools import takewhile
 from typing import Any, NamedTuple
 
 import numpy as np
-from kafka.partitioner import murmur2
 
-from totalorder.export.hashing import MAX_KEY_BYTES, murmur2_all
 from totalorder.kafka.block import END_AT, HEADERS_AT, KEY_AT, KEY_SIZE, VALUE_AT, VALUE_SIZE, Ints
 from totalorder.kafka.headers import encode_headers, encode_varint, read_varints
 from totalorder.kafka.producing.encoding import bodies_of
+from totalorder.kafka.producing.partitioning import partition_of, partitions_of
 from totalorder.kafka.producing.spans import Spans, concatenated, decimals, sized, varints
 from totalorder.subscriber.batch import EventBatch, columns_of
 from totalorder.subscriber.delivery.columns import EventColumns
@@ -27,7 +26,7 @@ POSITION, SEQUENCE, SITE, LOST = "totalorder.position", "totalorder.sequence", "
 _ADDED = TOPIC, PARTITION, OFFSET, POSITION, SEQUENCE
 VERSION = 1
 Headers = Sequence[tuple[str, bytes | None]]
-_FEW_KEYS, _PART_EVENTS = 8, 100
+_PART_EVENTS = 100
 
 
 class Records(NamedTuple):
@@ -108,23 +107,14 @@ class Placement:
 
     def __call__(self, event: Event) -> int:
         """Returns the partition of one event."""
-        return self._of_key(event.key if self._name is None else header(event.headers, self._name))
-
-    def _of_key(self, key: bytes | None) -> int:
-        return 0 if key is None or self.partitions == 1 else int(murmur2(key) & 0x7FFF_FFFF) % self.partitions
+        key = event.key if self._name is None else header(event.headers, self._name)
+        return 0 if key is None or self.partitions == 1 else partition_of(key, self.partitions)
 
     def of_batch(self, batch: EventBatch[Any], keys: Spans) -> Ints:
         """Returns the partition of each event. `keys` are the events' own."""
-        found = np.zeros(len(keys), np.int64)
-        if self.partitions == 1:
-            return found
-        if self._name is not None:
+        if self._name is not None and self.partitions > 1:
             keys = Spans.of([header(headers, self._name) for headers in batch.headers])
-        is_single = keys.sizes > (MAX_KEY_BYTES if len(keys) >= _FEW_KEYS else -1)
-        found[is_single] = list(map(self._of_key, keys[is_single].items()))
-        if (is_short := (keys.sizes >= 0) & ~is_single).any():
-            found[is_short] = (murmur2_all(keys[is_short]) & 0x7FFF_FFFF) % self.partitions
-        return found
+        return partitions_of(keys, self.partitions)
 
 
 def headers_of(event: Event, sequence: int) -> list[tuple[str, Any]]:

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from totalorder.errors import SettingsError
 from totalorder.export.settings import ExportSettings
 from totalorder.export.topic import OrderedTopic
-from totalorder.kafka.librdkafka.inspector import TopicInspector
+from totalorder.kafka.producing.inspector import TopicInspector
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.federation import Federation

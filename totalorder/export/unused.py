@@ -7,7 +7,7 @@ from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import is_live
 from totalorder.kafka.config import JAVA_ONLY, plain_names
 from totalorder.kafka.librdkafka.config import IGNORED
-from totalorder.kafka.librdkafka.transactions import TUNABLE
+from totalorder.kafka.producing.writer import TUNABLE
 
 _RUNNING = ("commit_interval_ms", "standby", "metrics_port", "metrics_host")
 _WRITING = ("start", "on_lost", "live", "to_configs", "replication_factor", "receipts", "control_key_file", "home")

@@ -7,7 +7,7 @@ from ordered_topics.shop import Running
 from totalorder.export.cdc import TRANSACTION
 from totalorder.export.loop import Export
 from totalorder.export.settings import ExportSettings
-from totalorder.kafka.librdkafka.inspector import TopicInspector
+from totalorder.kafka.producing.inspector import TopicInspector
 
 
 def settings_of(source, **given):

@@ -23,7 +23,7 @@ def export_after_a_crash(shop, partitions):
     crashed.prepare()
     crashed.take_over()
     crashed.write(shop.order(30))
-    crashed._flush()
+    crashed.flush()
     shop.publish(30)
     shop.export(30)
     return shop.order(60)

@@ -6,7 +6,6 @@ import pytest
 from debezium.published import published
 from debezium.scripted import Script
 from harness.uplink_port import Port, event, running as uplinking
-from kafka import KafkaProducer
 from ordered_topics import cdc
 from ordered_topics.shop import BOUND_S, advice, values
 from waiting import wait_until
@@ -14,7 +13,8 @@ from waiting import wait_until
 import totalorder as to
 from totalorder.edge.uplink.formats import checkpoint_name
 from totalorder.kafka.kafka_python import clients
-from totalorder.kafka.librdkafka.inspector import TopicInspector
+from totalorder.kafka.producing.inspector import TopicInspector
+from totalorder.kafka.producing.writer import TransactionalWriter
 
 pytestmark = [pytest.mark.broker, pytest.mark.slow]
 SHORT = {"transaction.timeout.ms": "3000"}
@@ -108,7 +108,7 @@ def test_kafka_positions_repeat_the_transaction_or_ask_for_it(shop, admin, monke
             monkeypatch.setattr("totalorder.subscriber.positions.kafka._MAX_KEPT_BYTES", 0)
         transaction.produce(out, item.value)
         if len(seen) in (2, 3):
-            store._writer._flush()
+            store._writer.flush()
             wait_for_abort(admin, name)
         if len(seen) == 4:
             subscriber.stop()
@@ -122,12 +122,13 @@ def test_kafka_positions_repeat_the_transaction_or_ask_for_it(shop, admin, monke
 
 @pytest.mark.long
 def test_an_edge_gateway_continues(broker, admin, monkeypatch):
-    def commit_late(producer):
+    def commit_late(writer):
         monkeypatch.undo()
+        writer.flush()
         wait_for_abort(admin, checkpoint_name("up"))
-        producer.commit_transaction()
+        writer.commit()
 
-    monkeypatch.setattr(KafkaProducer, "commit_transaction", commit_late)
+    monkeypatch.setattr(TransactionalWriter, "commit", commit_late)
     with uplinking(Port([event(1)]), "up", broker.bootstrap_servers, timeout_s=4) as port:
         port.until_uplinked()
         wait_for_expired_id(admin, checkpoint_name("up"))

@@ -37,7 +37,7 @@ def test_a_new_process_fences_an_open_transaction_and_resumes_after_the_last_com
             copy_one(old, transaction, out)
         unfinished = first.transaction()
         copy_one(old, unfinished, out)
-        first._writer._flush()
+        first._writer.flush()
         with subscriber_of(shop, second) as new:
             with pytest.raises(to.Fenced):
                 unfinished.commit()
@@ -57,7 +57,7 @@ def test_run_aborts_the_records_of_a_failed_attempt(shop, out):
             transaction.produce(out, event.value)
             seen.append(event.value)
             if len(seen) == 2:
-                store._writer._flush()
+                store._writer.flush()
                 raise ValueError("once")
             if len(seen) == 4:
                 subscriber.stop()

@@ -12,7 +12,7 @@ from totalorder.export.integrity import NEW_TOPIC
 from totalorder.export.sources import parse_any_position
 from totalorder.export.topic import OrderedTopic
 from totalorder.export.verify import Verdict
-from totalorder.kafka.librdkafka.transactions import TransactionalWriter
+from totalorder.kafka.producing.state import StateWriter
 
 pytestmark = pytest.mark.broker
 RELEASED = ("id", "topic_id", "partition_by", "where", "sequence", "first_offsets", "checked", "since", "origin")
@@ -20,7 +20,7 @@ RELEASED = ("id", "topic_id", "partition_by", "where", "sequence", "first_offset
 
 
 def position_writer(shop):
-    return closing(TransactionalWriter(f"{shop.domain}.out.position", shop.servers, {}))
+    return closing(StateWriter(f"{shop.domain}.out.position", shop.servers, {}))
 
 
 def save(shop, state):

@@ -13,7 +13,7 @@ from totalorder import Reader, Subscriber
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka import factory
 from totalorder.kafka.connection.metadata import MetadataClient
-from totalorder.kafka.librdkafka.transactions import TransactionalWriter
+from totalorder.kafka.producing.state import StateWriter
 from totalorder.kafka.transport import Partition
 
 AT = Partition(TOPIC, 0, str(ID))
@@ -96,10 +96,10 @@ def test_a_subscriber_a_reader_and_an_export_continue_at_the_new_address(broker,
 
 
 @pytest.mark.long
-def test_a_transaction_of_librdkafka_is_committed_at_the_new_address(broker, unique_name):
+def test_a_transaction_is_committed_at_the_new_address(broker, unique_name):
     with (
         closing(Gateway(broker.bootstrap_servers)) as gateway,
-        closing(TransactionalWriter(unique_name("position"), gateway.bootstrap_servers, {})) as writer,
+        closing(StateWriter(unique_name("position"), gateway.bootstrap_servers, {})) as writer,
     ):
         writer.take_over()
         writer.commit({"at": 1})

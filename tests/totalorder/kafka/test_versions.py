@@ -12,7 +12,7 @@ from ordered_topics.shop import Shop
 from totalorder import Subscriber
 from totalorder.errors import EnvironmentProblem
 from totalorder.kafka.connection.metadata import MetadataClient
-from totalorder.kafka.producing.writer import BatchWriter
+from totalorder.kafka.producing.state import StateWriter
 
 FIND_COORDINATOR, ADD_PARTITIONS, END_TRANSACTION = 10, 24, 26
 LOWEST = {PRODUCE: 3, FETCH: 11, LIST_OFFSETS: 2, METADATA: 10, EPOCH_END: None, FIND_COORDINATOR: 1}
@@ -48,7 +48,7 @@ def test_a_domain_works_with_limited_versions(broker, unique_name, highest):
 def test_an_export_names_the_request_that_the_broker_lacks(broker, new_topic):
     with (
         closing(Gateway(broker.bootstrap_servers, {END_TRANSACTION: None})) as gateway,
-        closing(BatchWriter(f"{new_topic()}.position", gateway.bootstrap_servers, {})) as writer,
+        closing(StateWriter(f"{new_topic()}.position", gateway.bootstrap_servers, {})) as writer,
         pytest.raises(EnvironmentProblem, match="does not support EndTxn"),
     ):
         writer.take_over(), writer.commit({})

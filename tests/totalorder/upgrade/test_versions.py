@@ -44,7 +44,7 @@ RELEASED["0.3.0"] = RELEASED["0.2.0"] | {
     "sinks/audit/progress.py": 1,
     "subscriber/live_position.py": 1,
     "export/records.py": 1,
-    "kafka/librdkafka/transactions.py": 1,
+    "kafka/producing/state.py": 1,
 }
 RELEASED["0.4.0"] = RELEASED["0.3.0"] | {"spark/source.py": 1}
 

@@ -113,8 +113,8 @@ def run(
         bool, typer.Option("--receipts/--no-receipts", help="Write delivery receipts, which audits use.")
     ] = True,
     client: Annotated[
-        str, typer.Option("--client", metavar="confluent|kafka-python", help="The Kafka client.")
-    ] = "confluent",
+        str, typer.Option("--client", metavar="kafka-python|confluent", help="The Kafka client.")
+    ] = "kafka-python",
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,

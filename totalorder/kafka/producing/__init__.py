@@ -1,1 +1,5 @@
-"""Writes whole record batches in transactions, without a library call for each record (docs/adr/0051)."""
+"""The transactional producer of exports, `KafkaPositions` and edge gateways (docs/adr/0051).
+
+`producer` speaks Kafka's protocol through `brokers`, `writer` adds settings and error messages, and `state` saves a
+position in each transaction. `inspector` describes and reads back the topics. The other modules do no I/O.
+"""

@@ -1,11 +1,12 @@
 """A producer's connections: to the leaders of its partitions, and to its transaction coordinator."""
 
+import threading
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Set
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from kafka.errors import UnknownTopicOrPartitionError, for_code
+from kafka.errors import InvalidTopicError, UnknownTopicOrPartitionError, for_code
 from kafka.protocol import metadata, producer
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
@@ -18,7 +19,9 @@ from totalorder.kafka.topic_ids import NamedPartition
 
 T = TypeVar("T")
 REQUEST_MS = 30_000
-_CONNECT_S = 5.0
+CONNECT_S = 5.0
+_METADATA_S = 300.0
+"""How soon a producer learns of a topic's new partitions."""
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.5
 _CONCURRENT_TRANSACTIONS, _NOT_ATTEMPTED = 51, 55
 _TRANSACTION_KEY = 1
@@ -52,15 +55,25 @@ def check(*codes: int, detail: str | None = None) -> None:
 class Brokers:
     """Sends requests that kafka-python encodes. Use it within `retrying`: any call may raise BrokerUnavailable."""
 
-    def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str], transactional_id: str) -> None:
+    def __init__(
+        self,
+        bootstrap_servers: str,
+        kafka: Mapping[str, str],
+        transactional_id: str,
+        *,
+        connect_s: float = CONNECT_S,
+        cancelled: threading.Event | None = None,
+    ) -> None:
+        """Once `cancelled` is set, every wait ends as if its time were up."""
+        self._connect_s, self._cancelled = connect_s, cancelled or threading.Event()
         self._connector, self._id = Connector(bootstrap_servers, kafka), transactional_id
-        self._metadata = MetadataClient(bootstrap_servers, kafka, timeout_s=_CONNECT_S)
+        self._metadata = MetadataClient(bootstrap_servers, kafka, timeout_s=connect_s)
         self._wires: dict[Address, BrokerConnection] = {}
         self._cluster: Cluster | None = None
         self._coordinator: Address | None = None
         self._topic_ids: dict[str, str] = {}
         self._turn = 0
-        self._left_s = self._checked_at = 0.0
+        self._left_s = self._checked_at = self._refresh_at = 0.0
 
     def retrying(self, attempt: Callable[[], T], timeout_s: float) -> T:
         """Repeats an attempt with fresh metadata until it succeeds. Raises its last error after the timeout."""
@@ -79,21 +92,30 @@ class Brokers:
     def _is_overdue(self) -> bool:
         """A step that took longer than any request means that this process was suspended, which does not count."""
         before, self._checked_at = self._checked_at, time.monotonic()
-        self._left_s -= min(self._checked_at - before, 2 * _CONNECT_S)
-        return self._left_s <= 0
+        self._left_s -= min(self._checked_at - before, 2 * self._connect_s)
+        return self._left_s <= 0 or self._cancelled.is_set()
 
     # --- addresses ----------------------------------------------------------------------------------------------------
 
-    def leaders(self, places: Collection[NamedPartition]) -> dict[Address, list[NamedPartition]]:
-        """Groups partitions by their leaders. Raises Refused if a topic was deleted."""
-        names = {at.topic for at in places}
-        if (cluster := self._cluster) is None or not names <= cluster.topics.keys():
-            cluster = self._cluster = self._metadata.describe(names | self._topic_ids.keys(), from_next=True)
-            check(*cluster.errors.values())
+    def described(self, names: Set[str]) -> Cluster:
+        """Returns metadata with those of the topics that exist. Raises Refused if one was deleted."""
+        cluster, now = self._cluster, time.monotonic()
+        if cluster is None or not names <= cluster.topics.keys() or now >= self._refresh_at:
+            cluster = self._cluster = self._metadata.describe(self._topic_ids.keys() | names, from_next=True)
+            self._refresh_at = now + _METADATA_S
+            for name in names & cluster.errors.keys():
+                if cluster.errors[name] == InvalidTopicError.errno:
+                    raise Refused(InvalidTopicError.errno, repr(name))
+                check(cluster.errors[name])
             self._topic_ids |= {name: topic.topic_id for name, topic in cluster.topics.items()}
             missing = {name: self._topic_ids[name] for name in names & self._topic_ids.keys() - cluster.topics.keys()}
             if gone := self._metadata.deleted(missing):
                 raise Refused(UnknownTopicOrPartitionError.errno, f"{min(gone)} was deleted")
+        return cluster
+
+    def leaders(self, places: Collection[NamedPartition]) -> dict[Address, list[NamedPartition]]:
+        """Groups partitions by their leaders. Raises Refused if a topic was deleted."""
+        cluster = self.described({at.topic for at in places})
         found: dict[Address, list[NamedPartition]] = {}
         for at in places:
             leaders = cluster.topics[at.topic].leaders if at.topic in cluster.topics else ()
@@ -119,10 +141,12 @@ class Brokers:
 
     def send(self, address: Address, api: Api, *fields: object) -> BrokerConnection:
         """Starts a request with the transactional id and these fields. It replaces a connection that is busy."""
+        if self._cancelled.is_set():
+            raise BrokerUnavailable("the producer was closed")
         if (wire := self._wires.get(address)) is not None and (not wire.is_usable or wire.is_over()):
             self._wires.pop(address).close()
         if address not in self._wires:
-            self._wires[address] = self._connector.open(address, _CONNECT_S)
+            self._wires[address] = self._connector.open(address, self._connect_s)
         wire = self._wires[address]
         request = _message_class(wire, api, "Request")(self._id, *fields)
         request.with_header(client_id=self._metadata.client_id)
@@ -133,7 +157,7 @@ class Brokers:
         """Waits for a response, unless the broker leaves the cluster."""
         doubt_at = (started := time.monotonic()) + SILENT_S
         while (outcome := receive_all([wire], time.monotonic() + WAIT_S).get(wire)) is None:
-            if self._is_overdue() or time.monotonic() > started + REQUEST_MS / 1000 + _CONNECT_S:
+            if self._is_overdue() or time.monotonic() > started + REQUEST_MS / 1000 + self._connect_s:
                 raise wire.lost("the request timed out")
             if time.monotonic() > doubt_at:
                 if self._has_left(wire.address):

@@ -10,6 +10,7 @@ from crc32c import crc32c
 from kafka import codec
 
 from totalorder.kafka.block import Ints
+from totalorder.kafka.headers import Headers, encode_headers, encode_varint
 from totalorder.kafka.producing.spans import Spans, joined, sized, varints
 
 CODECS: dict[str, Callable[[bytes], bytes]] = {
@@ -41,6 +42,14 @@ class Framed(NamedTuple):
     records: int
     first_ms: int
     latest_ms: int
+
+
+def body_of(key: bytes | None, value: bytes | None, headers: Headers) -> bytes:
+    """Returns one record's body."""
+    key_size, value_size = -1 if key is None else len(key), -1 if value is None else len(value)
+    return b"".join(
+        (encode_varint(key_size), key or b"", encode_varint(value_size), value or b"", encode_headers(headers))
+    )
 
 
 def bodies_of(keys: Spans, values: Spans, *headers: Spans | bytes) -> Spans:

@@ -1,7 +1,10 @@
-"""`BatchProducer`: Kafka's transaction protocol for a caller that has many records at a time."""
+"""`BatchProducer`: Kafka's transaction protocol. It encodes and sends many records at a time."""
 
+import random
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
 from typing import Any
@@ -11,7 +14,7 @@ import numpy as np
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.block import Ints
 from totalorder.kafka.connection.broker import BrokerConnection
-from totalorder.kafka.connection.protocol import Api
+from totalorder.kafka.connection.protocol import UNKNOWN_TOPIC, Api
 from totalorder.kafka.producing.brokers import (
     ADD_PARTITIONS,
     END_TRANSACTION,
@@ -19,20 +22,25 @@ from totalorder.kafka.producing.brokers import (
     PRODUCE,
     REQUEST_MS,
     Brokers,
+    Refused,
     check,
 )
 from totalorder.kafka.producing.encoding import Author, frame
+from totalorder.kafka.producing.partitioning import partitions_of
 from totalorder.kafka.producing.queue import PartitionQueue
 from totalorder.kafka.producing.spans import Spans, concatenated
 from totalorder.kafka.topic_ids import NamedPartition
 
+ANY_PARTITION = -1
 _ALL_REPLICAS = -1
+_NEW_TOPIC_S, _NEW_PARTITION_S = 30.0, 1.0
+"""How long a record waits for its topic or its partition to appear."""
 _REQUEST_BYTES = 4 << 20
 """A request takes no further batch at this size. A broker disconnects a client whose request is too large."""
 
 
 class BatchProducer:
-    """One epoch of a transactional id. It runs in the caller's thread, and after an error it may only abort and close.
+    """One epoch of a transactional id. It runs in the caller's thread, and after an error it must abort or close.
 
     It never renews its epoch, so a producer that was replaced, or whose transaction expired, stays fenced. Each call
     waits out an outage of up to `timeout_s`, and raises Refused or BrokerUnavailable.
@@ -42,6 +50,8 @@ class BatchProducer:
         self._brokers, self._transaction_ms = brokers, transaction_ms
         self._batch_bytes, self._compression = batch_bytes, compression
         self._author = Author()
+        self._produced: dict[str, list[tuple[int, bytes | None, bytes, int]]] = defaultdict(list)
+        """The single records of each topic that are not in columns yet."""
         self._appended: dict[str, list[tuple[Ints, Spans, Ints]]] = defaultdict(list)
         """The records of each topic that are not divided into batches yet."""
         self._queues: dict[NamedPartition, PartitionQueue] = defaultdict(PartitionQueue)
@@ -67,7 +77,37 @@ class BatchProducer:
         if len(bodies):
             self._appended[topic].append((partitions, bodies, times))
 
-    def _frame(self) -> None:
+    def produce(self, topic: str, partition: int, key: bytes | None, body: bytes, time_ms: int) -> None:
+        """Queues one record. With ANY_PARTITION, its key decides."""
+        self._produced[topic].append((partition, key, body, time_ms))
+
+    def _placed(self, topic: str, wanted: Ints, keys: Spans, timeout_s: float) -> Ints:
+        """Returns the records' partitions. Those without a key share a random one that has a leader."""
+        started = time.monotonic()
+
+        def attempt() -> tuple[int, ...]:
+            found = self._brokers.described({topic}).topics.get(topic)
+            leaders = found.leaders if found else ()
+            absent = wanted[(wanted < ANY_PARTITION) | (wanted >= len(leaders))]
+            if leaders and not len(absent):
+                return leaders
+            reason = f"{topic} has no partition {absent[0]}" if leaders else f"{topic} does not exist"
+            if time.monotonic() - started >= (_NEW_PARTITION_S if leaders else _NEW_TOPIC_S):
+                raise Refused(UNKNOWN_TOPIC, reason)
+            raise BrokerUnavailable(reason)
+
+        leaders = self._brokers.retrying(attempt, timeout_s)
+        spare = random.choice([number for number, leader in enumerate(leaders) if leader >= 0] or [0])
+        is_free = wanted == ANY_PARTITION
+        wanted[is_free] = partitions_of(keys[is_free], len(leaders), keyless=spare)
+        return wanted
+
+    def _frame(self, timeout_s: float) -> None:
+        for topic, rows in self._produced.items():
+            wanted, keys, encoded, times_ms = zip(*rows, strict=True)
+            partitions = self._placed(topic, np.array(wanted), Spans.of(keys), timeout_s)
+            self.append(topic, partitions, Spans.of(encoded), np.array(times_ms))
+        self._produced.clear()
         for topic, parts in self._appended.items():
             numbers, bodies, times = zip(*parts, strict=True)
             for each in frame(np.concatenate(numbers), concatenated(bodies), np.concatenate(times), self._batch_bytes):
@@ -76,7 +116,7 @@ class BatchProducer:
 
     def send(self, timeout_s: float) -> None:
         """Sends all queued records. The requests usually stay in flight while the caller prepares more."""
-        self._frame()
+        self._frame(timeout_s)
         self._brokers.retrying(self._exchange, timeout_s)
         if any(queue.unsent for queue in self._queues.values()):  # A batch was full, or had to be repeated.
             self.flush(timeout_s)
@@ -88,7 +128,7 @@ class BatchProducer:
             self._exchange()
             self._collect()
 
-        self._frame()
+        self._frame(timeout_s)
         while any(self._queues.values()):
             self._brokers.retrying(attempt, timeout_s)
 
@@ -97,11 +137,22 @@ class BatchProducer:
         self.flush(timeout_s)
         self._end(timeout_s, commits=True)
 
-    def abort_transaction(self, timeout_s: float) -> None:
-        """Aborts, unless a batch could arrive afterwards and block consumers. Then Kafka aborts later."""
-        self._brokers.retrying(self._collect, timeout_s)
+    def abort_transaction(self, timeout_s: float) -> bool:
+        """Aborts, unless a batch could arrive afterwards and block consumers. Then Kafka aborts later.
+
+        Returns whether another transaction may follow. It may not after a batch without an acknowledgement, because the
+        broker could take the next batch for a repeat of that one.
+        """
+        self._produced.clear()
+        self._appended.clear()
+        while self._flights:
+            with suppress(Refused):
+                self._brokers.retrying(self._collect, timeout_s)
         if not self._unanswered:
             self._end(timeout_s, commits=False)
+        for queue in self._queues.values():
+            queue.unsent.clear()
+        return not any(self._queues.values())
 
     def close(self) -> None:
         """Disconnects."""

@@ -1,59 +1,155 @@
-"""`BatchWriter`: a TransactionalWriter that takes its records as columns."""
+"""`TransactionalWriter`: writes records in Kafka transactions, by the user's settings, and explains failures."""
 
 import math
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from typing import Any
 
 import numpy as np
+from kafka import errors as codes
 
-from totalorder.errors import BrokerUnavailable, Error, SettingsError
+from totalorder.errors import BrokerUnavailable, Error, Fenced, LimitExceeded, SettingsError, StateError
 from totalorder.kafka.block import Ints
-from totalorder.kafka.librdkafka.transactions import ABORT_S, KEY, TransactionalWriter
-from totalorder.kafka.producing.brokers import Brokers, Refused
-from totalorder.kafka.producing.encoding import (
-    BATCH_BYTES,
-    CODECS,
-    RECORD_BYTES,
-    Author,
-    bodies_of,
-    encode_batch,
-    frame,
-)
-from totalorder.kafka.producing.producer import BatchProducer
+from totalorder.kafka.config import plain_names
+from totalorder.kafka.producing.brokers import CONNECT_S, Brokers, Refused
+from totalorder.kafka.producing.encoding import BATCH_BYTES, CODECS, RECORD_BYTES, Author, body_of, encode_batch, frame
+from totalorder.kafka.producing.producer import ANY_PARTITION, BatchProducer
 from totalorder.kafka.producing.spans import Spans
 from totalorder.kafka.retry import OUTAGE_S
 
+MAX_ATTEMPTS = 3
+"""How often a transaction may expire before its writer gives up."""
+TUNABLE = {
+    "batch.size": "1000000",
+    "compression.type": "lz4",
+    "linger.ms": "5",
+    "message.max.bytes": "1048588",
+    "transaction.timeout.ms": "60000",
+}
+"""The producer settings that the user may change, with their defaults."""
+_ABORT_S = 5.0
 _QUEUE_BYTES = 8 << 20
 """Records are sent when this much is queued, whatever `linger.ms` is."""
+_OBJECT_BYTES = 200
+"""The memory that a single record takes in the queue, besides its body."""
 _ZERO = np.zeros(1, np.int64)
 _MAX_INT = (1 << 31) - 1
+_WRITING = "write a transaction's records"
+_LOST = (
+    *(codes.ProducerFencedError, codes.InvalidProducerEpochError, codes.InvalidTxnStateError),
+    *(codes.InvalidProducerIdMappingError, codes.UnknownProducerIdError),
+    codes.OutOfOrderSequenceNumberError,  # The partition has lost records, or has forgotten the producer.
+)
+_FORBIDDEN = {
+    codes.TransactionalIdAuthorizationFailedError: "the transactional id {id}",
+    codes.TopicAuthorizationFailedError: "topic {id} and each topic that is written",
+}
 
 
-class BatchWriter(TransactionalWriter):
-    """Use `append` instead of `produce`. Any error or abort ends the writer until the next `take_over`."""
+class TransactionLost(Fenced):
+    """Kafka has ended this writer's right to write: it was replaced, or its transaction or transactional id expired."""
 
-    send_at = math.inf
-    """The monotonic time at which the queued records have waited for `linger.ms`. Call `send_if_due` then."""
-    _queued_bytes = 0
 
-    def _connect(self) -> BatchProducer:
+class TransactionalWriter:
+    """Call `fence`, then `produce` or `append` and `commit` in turn, and `close`. Only `cancel` is thread-safe.
+
+    After an error from `commit`, the outcome may be unknown. Only `fence` settles it and makes the writer usable again,
+    unless `is_active` is still true.
+
+    Attributes:
+        topic: The topic for the caller's own state. Its name is also the transactional id.
+        is_open: Whether a transaction has started and not ended.
+        is_aborted: Whether the writer is inactive only because an abort left its sequence numbers in doubt.
+        send_at: The monotonic time at which appended records have waited for `linger.ms`. Call `send_if_due` then.
+    """
+
+    def __init__(
+        self, topic: str, bootstrap_servers: str, kafka: Mapping[str, Any], *, timeout_s: float | None = None
+    ) -> None:
+        """`kafka` has settings by Java name. `timeout_s` replaces the limits for an outage and for a connection."""
+        self.topic, self._servers, self._kafka = topic, bootstrap_servers, kafka
+        self._outage_s, self._connect_s = timeout_s or OUTAGE_S, timeout_s or CONNECT_S
+        given = plain_names(kafka)
+        if "max.request.size" in given:
+            given["message.max.bytes"] = given["max.request.size"]
+        self._tuning = {name: given.get(name, default) for name, default in TUNABLE.items()}
+        self.is_open = self.is_aborted = False
+        self.send_at, self._queued_bytes = math.inf, 0
+        self._producer: Any = None
+        self._failure: Error | None = None
+        self._cancelled = threading.Event()
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this writer has fenced the others and has not failed since."""
+        return self._producer is not None
+
+    @property
+    def timeout_ms(self) -> int:
+        """How long a transaction may be open."""
+        return int(self._number("transaction.timeout.ms"))
+
+    def check_active(self) -> None:
+        """Raises the error that ended this writer, if it is not active."""
+        if self._producer is None:
+            remedy = "Create a new Subscriber; it resumes after the last commit"
+            raise self._failure or StateError(f"The writer of {self.topic} is closed or has failed", remedy=remedy)
+
+    def fence(self) -> None:
+        """Fences every earlier writer. Kafka responds when it has decided the outcome of their last transaction."""
+        self.give_up()
         self._compression, self._linger_s = self._tuning["compression.type"].lower(), self._number("linger.ms") / 1000
         if self._compression not in CODECS:
             raise SettingsError(f"Unknown compression.type: {self._compression}", remedy=f"Use {', '.join(CODECS)}")
         self._record_bytes = int(self._number("message.max.bytes"))
-        return BatchProducer(
-            Brokers(self._servers, self._kafka, self.topic),
-            transaction_ms=int(self._number("transaction.timeout.ms")),
+        self._producer = BatchProducer(
+            Brokers(self._servers, self._kafka, self.topic, connect_s=self._connect_s, cancelled=self._cancelled),
+            transaction_ms=self.timeout_ms,
             batch_bytes=min(self._record_bytes, int(self._number("batch.size"))),
             compression=self._compression,
         )
+        self._call(self._producer.init_transactions, "start a transactional producer")
 
     def _number(self, name: str) -> float:
         with suppress(ValueError):
             if 0 <= (number := float(self._tuning[name])) <= _MAX_INT:
                 return number
         raise SettingsError(f"Invalid {name}: {self._tuning[name]!r}", remedy=f"Give a number from 0 to {_MAX_INT}")
+
+    # --- records ------------------------------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Starts a transaction unless one is open. This sends no request."""
+        self.check_active()
+        if not self.is_open:
+            self._producer.begin_transaction()
+            self.is_open = True
+
+    def produce(
+        self,
+        topic: str,
+        value: bytes | None,
+        key: bytes | None = None,
+        partition: int = ANY_PARTITION,
+        headers: Iterable[tuple[str, bytes | None]] = (),
+        time_ms: int = 0,
+    ) -> None:
+        """Queues one record. It sends the queue only if that is full, and then raises the errors of `commit`.
+
+        Raises LimitExceeded if the record is too large. The transaction can then continue without it.
+        """
+        self.begin()
+        if len(body := body_of(key, value, tuple(headers))) + RECORD_BYTES > self._record_bytes:
+            raise LimitExceeded(
+                f"Record too large for {topic}: the limit is {self._record_bytes} bytes",
+                remedy="Raise the topic's max.message.bytes and the client setting max.request.size",
+            )
+        if self._queued_bytes >= _QUEUE_BYTES:
+            self._call(self._producer.send, _WRITING)
+        self._producer.produce(topic, partition, key, body, time_ms or int(time.time() * 1000))
+        self._queued_bytes += len(body) + _OBJECT_BYTES
 
     def count_fitting(self, bodies: Spans) -> int:
         """Returns the number of records before the first that exceeds `message.max.bytes`."""
@@ -65,7 +161,7 @@ class BatchWriter(TransactionalWriter):
         return len(bodies)
 
     def append(self, topic: str, partitions: Ints, bodies: Spans, times: Ints) -> None:
-        """Queues records. A time of 0 stands for the current time."""
+        """Queues columns of records, for a topic that gets none from `produce`. A time of 0 is the current time."""
         self.begin()
         self._producer.append(topic, partitions, bodies, np.where(times, times, time.time_ns() // 1_000_000))
         self._queued_bytes += int(bodies.sizes.sum())
@@ -74,40 +170,101 @@ class BatchWriter(TransactionalWriter):
     def send_if_due(self) -> None:
         """Sends the queued records if they are many or have waited long enough. Raises the errors of `commit`."""
         if self._queued_bytes >= _QUEUE_BYTES or time.monotonic() >= self.send_at:
-            self._call(self._producer.send, "write a transaction's records")
+            self._call(self._producer.send, _WRITING)
 
-    def _produce_value(self, value: bytes) -> None:
-        self.append(self.topic, _ZERO, bodies_of(Spans.of([KEY]), Spans.of([value]), b"\0"), _ZERO)
+    def flush(self) -> None:
+        """Waits until Kafka has accepted each record. Raises the errors of `commit`."""
+        self._call(self._producer.flush, _WRITING)
 
-    def _flush(self) -> None:
-        self._call(self._producer.flush, "write a transaction's records")
+    # --- the end of a transaction -------------------------------------------------------------------------------------
+
+    def commit(self) -> None:
+        """Commits the open transaction, if any.
+
+        Raises:
+            TransactionLost: Another writer has taken over, or the transaction has expired.
+            BrokerUnavailable: Kafka did not complete the transaction in time.
+            Error: Kafka refused a record or the transaction.
+        """
+        if self.is_open:
+            self._call(self._producer.commit_transaction, "commit a transaction")
+            self.is_open = False
+
+    def abort(self) -> None:
+        """Discards the open transaction, if any. If that fails, the writer is no longer active."""
+        if not self.is_open:
+            return
+        can_continue = self.is_open = False
+        self.send_at, self._queued_bytes = math.inf, 0
+        try:
+            with suppress(Refused, Error):  # The next writer, or the transaction's timeout, ends it.
+                can_continue = self._producer.abort_transaction(_ABORT_S)
+        finally:
+            if not can_continue:
+                self.give_up()
+                self.is_aborted = True
+
+    def give_up(self, failure: Error | None = None) -> None:
+        """Disconnects without an abort. Every write raises this error until the next `fence`."""
+        producer, self._producer, self._failure = self._producer, None, failure
+        self.is_open = self.is_aborted = False
+        self.send_at, self._queued_bytes = math.inf, 0
+        if producer is not None:
+            producer.close()
+
+    def cancel(self) -> None:
+        """Makes the current request and all later ones fail soon."""
+        self._cancelled.set()
+
+    def close(self) -> None:
+        """Discards the open transaction and disconnects. `fence` connects again."""
+        self.abort()
+        self.give_up(self._failure)
+
+    # --- failures -----------------------------------------------------------------------------------------------------
 
     def _call(self, call: Callable[[float], object], doing: str) -> None:
         self.send_at, self._queued_bytes = math.inf, 0
         try:
-            call(OUTAGE_S)
+            call(self._outage_s)
         except BrokerUnavailable as error:
-            self._last_error.of_client(0, error.what)
-            raise self._timed_out(doing) from None
-        except BaseException as error:
+            self.give_up(failure := self._timed_out(error, doing))
+            raise failure from None
+        except Refused as error:
+            failure, was_open = self._explained(error, doing), self.is_open
             self.abort()
-            self._drop_producer()
-            if not isinstance(error, Refused):
-                raise
-            self._failure = self._explained(error.code, str(error), doing)
-            raise self._failure from None
+            if isinstance(failure, TransactionLost) or not was_open:
+                self.give_up()
+            self._failure = None if self.is_active else failure
+            raise failure from None
+        except BaseException:
+            self.abort()
+            self.give_up()
+            raise
 
-    def abort(self) -> None:
-        """See TransactionalWriter."""
-        if self.is_open:
-            try:
-                with suppress(Refused, Error):  # The next writer, or the transaction's timeout, ends it.
-                    self._producer.abort_transaction(ABORT_S)
-            finally:
-                self._drop_producer()
+    def _timed_out(self, error: BrokerUnavailable, doing: str) -> Error:
+        return BrokerUnavailable(
+            f"Cannot {doing}: Kafka at {self._servers} did not respond within {self._outage_s:g} s; last client "
+            f"error: {error.what}",
+            remedy=f"{error.remedy.rstrip('.') or 'Check that the brokers run and can be reached'}. Transactions also "
+            "need the replicas that the brokers' settings transaction.state.log.replication.factor and "
+            "transaction.state.log.min.isr ask for",
+        )
 
-    def _drop_producer(self) -> None:
-        producer, self._producer, self.is_open = self._producer, None, False
-        self.send_at, self._queued_bytes = math.inf, 0
-        if producer is not None:
-            producer.close()
+    def _explained(self, error: Refused, doing: str) -> Error:
+        if (kind := codes.for_code(error.code)) in _FORBIDDEN:
+            return Error(
+                f"Missing permission: Write on {_FORBIDDEN[kind].format(id=self.topic)}",
+                remedy="Grant it. `totalorder check --acls` prints the ACLs",
+            )
+        if kind in _LOST:
+            return TransactionLost(
+                f"Cannot {doing}: another process has taken over {self.topic}, or the transaction or its id has "
+                f"expired ({error})",
+                remedy="Nothing is lost or repeated. The next process resumes after the last commit",
+            )
+        remedy = "The transaction was not committed"
+        if kind is codes.InvalidTimestampError:
+            remedy += ". Correct this machine's clock or the record's timestamp, or set "
+            remedy += "message.timestamp.type=LogAppendTime on the topic"
+        return Error(f"Cannot {doing}: {error}", remedy=remedy)

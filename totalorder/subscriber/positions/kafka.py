@@ -2,6 +2,7 @@
 
 import logging
 import threading
+from array import array
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
@@ -9,7 +10,9 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError, StoreUnavailable
-from totalorder.kafka.librdkafka.transactions import MAX_ATTEMPTS, State, TransactionalWriter, TransactionLost
+from totalorder.kafka.producing.producer import ANY_PARTITION
+from totalorder.kafka.producing.state import State, StateWriter
+from totalorder.kafka.producing.writer import MAX_ATTEMPTS, TransactionLost
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions import store
 from totalorder.subscriber.positions.store import Execute, Holder, PositionRow, PositionStore, Transaction
@@ -40,7 +43,7 @@ class KafkaTransaction:
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> None:
-        """Add a record to the transaction. It is sent in the background.
+        """Add a record to the transaction. It is sent at the commit, or when 8 MiB are waiting.
 
         Args:
             topic: An existing topic on the store's cluster.
@@ -55,15 +58,19 @@ class KafkaTransaction:
             StoreUnavailable: As for `commit`.
             LimitExceeded: The record is too large.
         """
-        self._check_open()
-        place = -1 if partition is None else partition
-        headers = list(headers)
-        write = partial(self._writer.produce, topic, value, key, place, headers=headers, timestamp=timestamp_ms or 0)
-        self._attempt(write, None)
-        self._bytes += _RECORD_BYTES + sum(len(part or b"") for part in (key, value, *(one[1] for one in headers)))
-        self._kept.append(write)
-        if self._bytes > _MAX_KEPT_BYTES:
-            self._kept.clear()
+        if not isinstance(topic, str):
+            raise TypeError(f"topic must be a string, not {topic!r:.100}")
+        key, value, headers = _encoded(key), _encoded(value), list(map(_header, headers))
+        # The array refuses anything but 64-bit integers now. At the commit, that would fail the whole transaction.
+        number, time_ms = array("q", (ANY_PARTITION if partition is None else partition, timestamp_ms or 0))
+        write = partial(self._writer.produce, topic, value, key, number, headers, time_ms)
+        with self._positions._lock:
+            self._check_open()
+            self._attempt(write, None)
+            self._bytes += _RECORD_BYTES + sum(len(part or b"") for part in (key, value, *(one[1] for one in headers)))
+            self._kept.append(write)
+            if self._bytes > _MAX_KEPT_BYTES:
+                self._kept.clear()
 
     def _attempt(self, step: Callable[[], None], row: State | None) -> None:
         """Do a step, which may commit `row`. If the transaction has expired, first repeat it with a new producer."""
@@ -150,8 +157,7 @@ class KafkaPositions(PositionStore):
 
     Consumers with `isolation.level=read_committed` then get each record exactly once. `Subscriber.run` passes such a
     transaction to its handler. A commit takes several milliseconds, so use `poll_batch` for high rates. If Kafka lets
-    a transaction or the transactional id expire, the store reconnects and repeats up to 64 MiB of records. This class
-    needs the extra `fast`.
+    a transaction or the transactional id expire, the store reconnects and repeats up to 64 MiB of records.
 
     Args:
         topic: The topic for the position, which is created if it is missing. Each id needs its own. Its name is also
@@ -172,9 +178,9 @@ class KafkaPositions(PositionStore):
         kafka: Mapping[str, Any] | None = None,
         adopt: bool = False,
     ) -> None:
-        self._use(TransactionalWriter(topic, bootstrap_servers, kafka or {}), adopt=adopt)
+        self._use(StateWriter(topic, bootstrap_servers, kafka or {}), adopt=adopt)
 
-    def _use(self, writer: TransactionalWriter, *, adopt: bool) -> None:
+    def _use(self, writer: StateWriter, *, adopt: bool) -> None:
         self._writer, self.adopt = writer, adopt
         self._lock = threading.RLock()  # an AsyncSubscriber polls in another thread
         self._open: KafkaTransaction | None = None
@@ -201,6 +207,7 @@ class KafkaPositions(PositionStore):
                     f"Cannot start a transaction: {self} {'has an open one' if self._open else 'has no Subscriber'}",
                     remedy="Create the Subscriber first, and end each transaction before the next",
                 )
+            self._recover_from_abort()
             transaction = KafkaTransaction(self)
             transaction._attempt(self._writer.begin, None)
             self._open = transaction
@@ -254,8 +261,13 @@ class KafkaPositions(PositionStore):
                 if (found := read()) != self._row and (row is None or found != row):
                     self._writer.give_up(lost)
                     raise lost
-            _LOG.warning("%s has a new producer, because its transaction or transactional id had expired", self)
+            _LOG.warning("%s has a new producer, because a transaction had failed or expired, or its id had", self)
             return found != self._row
+
+    def _recover_from_abort(self) -> None:
+        if self._writer.is_aborted:
+            remedy = "Nothing is lost or repeated. It resumes after the last commit"
+            self._reconnect(TransactionLost(f"Another process has taken over {self}", remedy=remedy), None)
 
     def _taken_over(self) -> None:
         """Let a subclass check the final row of the previous process."""
@@ -287,6 +299,8 @@ class KafkaPositions(PositionStore):
     def _execute(self, statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
         with self._lock:
             if (changed := _changed(self._row, statement, values)) is not None:
+                if self._open is None:
+                    self._recover_from_abort()
                 if self._open is not None or not self._writer.is_active:
                     raise StoreUnavailable(
                         f"{self} cannot write a position: a transaction is open or has failed",
@@ -316,6 +330,20 @@ class KafkaPositions(PositionStore):
     def _transaction(self, *, is_async: bool) -> Transaction:  # noqa: ARG002
         transaction = self.transaction()
         return Transaction(transaction, transaction._is_open)
+
+
+def _encoded(given: object) -> bytes | None:
+    """Return a key or value as bytes. Text becomes UTF-8, and anything but a buffer raises TypeError."""
+    if given is None or type(given) is bytes:
+        return given
+    return given.encode() if isinstance(given, str) else bytes(memoryview(cast("bytes", given)))
+
+
+def _header(pair: object) -> tuple[str, bytes | None]:
+    match pair:
+        case (str() | bytes() as name, value):
+            return name if isinstance(name, str) else name.decode(), _encoded(value)
+    raise TypeError(f"A header must be a pair of name and value, not {pair!r:.100}")
 
 
 def _is_in(row: State, pattern: object) -> bool:

@@ -3,13 +3,11 @@
 import socket
 import time
 from contextlib import closing
-from functools import partialmethod
 
 import pytest
 from harness.spark_job import records
 from harness.uplink_port import BOUND_S, Port, event, running
 from kafka import TopicPartition
-from kafka.record.default_records import DefaultRecordBatchBuilder
 from waiting import wait_until
 
 from totalorder.edge.core.events import MAX_VALUE_BYTES, Place, StoredEvent
@@ -97,9 +95,8 @@ def test_records_have_the_documented_headers_and_a_successor_continues(servers, 
 
 def shift_clock(monkeypatch, seconds):
     """Shifts the wall clock of this process. The broker has its own."""
-    real, append = time.time, DefaultRecordBatchBuilder.append
+    real = time.time
     monkeypatch.setattr(time, "time", lambda: real() + seconds)
-    monkeypatch.setattr(DefaultRecordBatchBuilder, "append", partialmethod(append, time_time=time.time))
 
 
 @pytest.mark.broker
@@ -144,15 +141,15 @@ def test_a_replaced_gateway_cannot_commit(servers, topic):
 
 @pytest.mark.broker
 @pytest.mark.slow
-@pytest.mark.parametrize("step", ["send", "commit_transaction"])
+@pytest.mark.parametrize("step", ["produce", "commit"])
 def test_a_takeover_in_the_middle_of_the_first_transaction_aborts_it(servers, topic, monkeypatch, step):
     with taken_over(servers, topic) as old:
-        producer, calls = old._producer, []
+        producer, calls = old._writer, []
         original = getattr(producer, step)
 
         def interrupted(*arguments, **options):
             calls.append(step)
-            if step == "commit_transaction" or len(calls) == 3:  # The third send is the checkpoint's summary.
+            if step == "commit" or len(calls) == 3:  # The third record is the checkpoint's summary.
                 producer.flush()
                 with taken_over(servers, topic) as new:
                     assert new.read_checkpoint() is None

@@ -1,4 +1,4 @@
-"""The batch writer on a real broker, read back with librdkafka."""
+"""The transactional writer on a real broker."""
 
 import os
 import signal
@@ -11,11 +11,11 @@ import pytest
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.connection.broker import BrokerConnection
 from totalorder.kafka.kafka_python.topic_creation import NewTopic
-from totalorder.kafka.librdkafka.transactions import TransactionLost
 from totalorder.kafka.producing.brokers import Brokers
 from totalorder.kafka.producing.encoding import CODECS, bodies_of
 from totalorder.kafka.producing.spans import Spans
-from totalorder.kafka.producing.writer import BatchWriter
+from totalorder.kafka.producing.state import StateWriter
+from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.local.cluster import LocalCluster
 
 pytestmark = pytest.mark.broker
@@ -32,7 +32,7 @@ def start(broker, topic):
     with ExitStack() as stack:
 
         def start(settings=()):
-            writer = BatchWriter(f"{topic}.position", broker.bootstrap_servers, {"linger.ms": "0", **dict(settings)})
+            writer = StateWriter(f"{topic}.position", broker.bootstrap_servers, {"linger.ms": "0", **dict(settings)})
             stack.enter_context(closing(writer)).take_over()
             return writer
 
@@ -126,7 +126,7 @@ def test_an_outage_ends_the_writer_after_its_limit(start, monkeypatch):
         raise wire.lost("no route")
 
     writer = start()
-    monkeypatch.setattr("totalorder.kafka.producing.writer.OUTAGE_S", 0.05)
+    writer._outage_s = 0.05
     monkeypatch.setattr(Brokers, "receive", silent)
     with pytest.raises(BrokerUnavailable, match="no route"):
         writer.commit({})
@@ -144,7 +144,7 @@ def test_an_invalid_setting_is_named(start, name):
 def test_transactions_continue_over_tls_while_each_broker_fails():
     with (
         LocalCluster(secure=True) as cluster,
-        closing(BatchWriter("out.position", cluster.bootstrap_servers, cluster.kafka | {"linger.ms": "0"})) as writer,
+        closing(StateWriter("out.position", cluster.bootstrap_servers, cluster.kafka | {"linger.ms": "0"})) as writer,
     ):
         writer.create(NewTopic(name="out", partitions=1, configs={}))
         writer.take_over()

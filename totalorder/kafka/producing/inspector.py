@@ -2,25 +2,24 @@
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack
-from typing import NamedTuple, TypeVar
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
+from functools import cached_property
+from typing import Any, NamedTuple, TypeVar
 
 from kafka import TopicPartition
 from kafka.admin import ConfigResource, ConfigResourceType, OffsetSpec
 
 from totalorder.errors import BrokerUnavailable, Error
-from totalorder.kafka.factory import transport_of
+from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.kafka_python import clients, topic_creation
 from totalorder.kafka.retry import OUTAGE_S
 from totalorder.kafka.transport import Partition, Record
 
 T = TypeVar("T")
-_REQUEST_MS = 5_000
+_REQUEST_S = 5.0
 _POLL_S = 0.1
 _RETRY_S = 0.5
-_OPEN_S = 90.0
-"""Longer than Kafka takes to abort a transaction with the default timeout."""
 _FIRST_WINDOW, _BACKWARDS_WINDOW = 64, 10_000
 _MAX_BUFFERED = 500
 """A partition is paused while this many of its records wait for the caller."""
@@ -36,18 +35,27 @@ class TopicInfo(NamedTuple):
 
 
 class TopicInspector:
-    """Requests to one cluster. Each waits out an outage of up to OUTAGE_S. Not thread-safe."""
+    """Requests to one cluster. Each waits out an outage of up to `timeout_s`. Not thread-safe."""
 
-    def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str]) -> None:
-        self._servers = bootstrap_servers
-        with ExitStack() as made:
-            self._admin = made.enter_context(clients.admin(bootstrap_servers, kafka, request_timeout_ms=_REQUEST_MS))
-            self._transport = transport_of("confluent")(bootstrap_servers, kafka)
-            made.callback(self._transport.close)
-            self.close = made.pop_all().close
+    def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str], *, timeout_s: float | None = None) -> None:
+        """`timeout_s` replaces the limits for an outage, for a connection and for one request."""
+        self._servers, self._kafka, self._outage_s = bootstrap_servers, kafka, timeout_s or OUTAGE_S
+        self._connect_s, request_ms = timeout_s or clients.CONNECT_TIMEOUT_S, round(1000 * (timeout_s or _REQUEST_S))
+        self._clients = ExitStack()
+        self._admin = self._clients.enter_context(
+            clients.admin(bootstrap_servers, kafka, connect_timeout_s=self._connect_s, request_timeout_ms=request_ms)
+        )
+        self.close = self._clients.close
+
+    @cached_property
+    def _transport(self) -> BuiltinTransport:
+        transport = BuiltinTransport(
+            self._servers, self._kafka, connect_timeout_s=self._connect_s, outage_timeout_s=self._outage_s
+        )
+        return self._clients.enter_context(closing(transport))
 
     def _request(self, request: Callable[[], T]) -> T:
-        deadline = time.monotonic() + OUTAGE_S
+        deadline = time.monotonic() + self._outage_s
         while True:
             try:
                 with clients.kafka_errors(self._servers):
@@ -88,23 +96,29 @@ class TopicInspector:
         result = self._request(lambda: self._admin.alter_configs(resources, raise_on_unknown=False))["topic"][topic]
         if result != "OK":
             return str(result)
-        deadline = time.monotonic() + _REQUEST_MS / 1000
+        deadline = time.monotonic() + _REQUEST_S
         while (info := self.describe(topic)) and info.configs.get(name) != value and time.monotonic() < deadline:
             time.sleep(_POLL_S)
         return None
+
+    def configs(self, topic: str) -> dict[str, Any]:
+        """Returns the "value" and "config_source" of each config. There are none if this user may not describe them."""
+        resources = [ConfigResource(ConfigResourceType.TOPIC, topic)]
+        for _ in range(10):  # A broker that has not learned of a new topic returns no configs either.
+            found = self._request(lambda: self._admin.describe_configs(resources, config_filter="all"))["topic"][topic]
+            if found:
+                break
+            time.sleep(_POLL_S)
+        return dict(found)
 
     def describe(self, topic: str) -> TopicInfo | None:
         """Returns None if the topic does not exist."""
         partitions = self._transport.partitions(topic)
         if not partitions or not (topic_id := self._transport.topic_id(topic)):
             return None
-        resources = [ConfigResource(ConfigResourceType.TOPIC, topic)]
-        for _ in range(10):  # A broker that has not learned of a new topic returns no configs either.
-            found = self._request(lambda: self._admin.describe_configs(resources, config_filter="all"))["topic"][topic]
-            if found:
-                own = frozenset(name for name in found if found[name]["config_source"] == "DYNAMIC_TOPIC_CONFIG")
-                return TopicInfo(topic_id, partitions, {name: entry["value"] for name, entry in found.items()}, own)
-            time.sleep(_POLL_S)
+        if found := self.configs(topic):
+            own = frozenset(name for name in found if found[name]["config_source"] == "DYNAMIC_TOPIC_CONFIG")
+            return TopicInfo(topic_id, partitions, {name: entry["value"] for name, entry in found.items()}, own)
         if not self._transport.partitions(topic):
             return None
         raise Error(
@@ -112,10 +126,14 @@ class TopicInspector:
             remedy="Grant it. `totalorder check --acls` prints the ACLs",
         )
 
+    def create_all(self, topics: Sequence[topic_creation.NewTopic]) -> list[topic_creation.Creation]:
+        """Creates the topics that do not exist."""
+        return self._request(lambda: topic_creation.create(self._admin, topics))
+
     def create(self, topic: topic_creation.NewTopic) -> TopicInfo:
         """Creates the topic unless it exists, and describes it."""
-        self._request(lambda: topic_creation.create(self._admin, [topic]))
-        deadline = time.monotonic() + OUTAGE_S
+        self.create_all([topic])
+        deadline = time.monotonic() + self._outage_s
         while (info := self.describe(topic.name)) is None:
             if time.monotonic() >= deadline:
                 raise BrokerUnavailable(f"Topic {topic.name} was created, but {self._servers} does not list it")
@@ -131,14 +149,16 @@ class TopicInspector:
     def settled_ranges(self, topic: str, partitions: int) -> list[range]:
         """Like `ranges`, but first waits until the transactions that are open now have ended."""
         wanted = {TopicPartition(topic, number): OffsetSpec.LATEST for number in range(partitions)}
-        ends, deadline = self._request(lambda: self._admin.list_partition_offsets(wanted)), time.monotonic() + _OPEN_S
+        ends = self._request(lambda: self._admin.list_partition_offsets(wanted))
+        open_s = 1.5 * self._outage_s  # Kafka takes less to abort a transaction with the default timeout.
+        deadline = time.monotonic() + open_s
         while True:
             ranges = self.ranges(topic, partitions)
             if all(ranges[at.partition].stop >= end.offset for at, end in ends.items()):
                 return ranges
             if time.monotonic() >= deadline:
                 raise BrokerUnavailable(
-                    f"Cannot read {topic} to its end: a transaction has been open for {_OPEN_S:g} s",
+                    f"Cannot read {topic} to its end: a transaction has been open for {open_s:g} s",
                     remedy="Find its producer with kafka-transactions.sh. The topic must have only one writer",
                 )
             time.sleep(_POLL_S)
@@ -186,7 +206,7 @@ class TopicInspector:
                     yield buffer.popleft()
                     continue
                 if transport.position(at) != reached:
-                    reached, deadline = transport.position(at), time.monotonic() + OUTAGE_S
+                    reached, deadline = transport.position(at), time.monotonic() + self._outage_s
                 elif time.monotonic() >= deadline:
                     raise BrokerUnavailable(
                         f"Read timed out: {topic}[{number}] returned nothing after offset {reached}"
