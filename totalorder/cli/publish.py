@@ -25,7 +25,7 @@ from totalorder.text import did_you_mean
 from totalorder.user_input import user_path
 
 if TYPE_CHECKING:
-    from kafka import KafkaProducer
+    from totalorder.kafka.kafka_python.clients import Producer
 
 _UNANSWERED_LIMIT, _UNANSWERED_BYTES = 10_000, 32 << 20
 """kafka-python's producer has no limit of its own."""
@@ -147,7 +147,7 @@ def _require_topic(topic: str, bootstrap_servers: str, settings: dict[str, str])
 
 
 def _publish(
-    producer: "KafkaProducer",
+    producer: "Producer",
     topic: str,
     records: Iterable[tuple[bytes | None, bytes]],
     headers: list[tuple[str, bytes]],

@@ -6,12 +6,11 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from kafka import TopicPartition
 
 from totalorder.demo.journal import event_number
 from totalorder.demo.scenario import partitions
 from totalorder.errors import Error
-from totalorder.kafka.kafka_python.clients import consumer, kafka_errors
+from totalorder.kafka.kafka_python.clients import assign, consumer, kafka_errors
 from totalorder.sequencer.wire.control import Grant, decode_answer
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import StampedBatch
@@ -79,8 +78,7 @@ def _records(bootstrap_servers: str, topic: str) -> Iterator[Any]:
     with kafka_errors(bootstrap_servers):
         client = consumer(bootstrap_servers, consumer_timeout_ms=_SILENCE_LIMIT_S * 1000, auto_offset_reset="earliest")
         try:
-            sources = [TopicPartition(topic, partition) for partition in client.partitions_for_topic(topic) or ()]
-            client.assign(sources)
+            sources = assign(client, [(topic, partition) for partition in client.partitions_for_topic(topic) or ()])
             ends = client.end_offsets(sources)
             while any(client.position(source) < ends[source] for source in sources):
                 polled = client.poll(timeout_ms=_SILENCE_LIMIT_S * 1000)

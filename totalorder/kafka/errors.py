@@ -7,12 +7,14 @@ error codes marks all of them as retriable.
 import logging
 import time
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from kafka.errors import (
     BrokerNotAvailableError,
     KafkaConnectionError,
+    KafkaError,
     KafkaTimeoutError,
+    MessageSizeTooLargeError,
     NodeNotReadyError,
     RequestTimedOutError,
     RetriableError,
@@ -39,6 +41,18 @@ def is_outage(error: BaseException) -> bool:
     if isinstance(error, RetriableError | BrokerNotAvailableError | UnknownBrokerIdError):
         return True
     return isinstance(error, RuntimeError) and _NO_CONTROLLER in str(error)
+
+
+def is_unknown_topic(error: BaseException) -> bool:
+    """Returns whether a translated error says that a topic or a partition does not exist."""
+    return isinstance(error.__cause__, UnknownTopicOrPartitionError)
+
+
+def refusal_of(outcome: object) -> Literal["too_large", "other"] | None:
+    """Classifies the outcome of a write by kafka-python. Returns None for anything but an error of Kafka's."""
+    if not isinstance(outcome, KafkaError):
+        return None
+    return "too_large" if isinstance(outcome, MessageSizeTooLargeError) else "other"
 
 
 def raise_for_code(code: int, about: str) -> None:

@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from kafka.admin import ConfigResource, ConfigResourceType
 
 from totalorder.errors import EventsLost, SequencerUnavailable
 from totalorder.kafka.block import END_AT, KEY_AT
 from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python.admin import topic_configs
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE
 from totalorder.kafka.retry import retry_until
 from totalorder.spark.options import SourceOptions
@@ -87,11 +87,9 @@ def _timestamp_types(batch: EventBatch[Any], known: dict[str, int | None], optio
 
 def _described(topics: set[str], options: SourceOptions) -> dict[str, int | None]:
     """The type is None if ACLs hide a topic's settings."""
-    resources = [ConfigResource(ConfigResourceType.TOPIC, name, [TIMESTAMP_TYPE]) for name in topics]
     with clients.admin(options.servers, options.kafka) as admin, clients.kafka_errors(options.servers):
-        found = admin.describe_configs(resources, config_filter="all")["topic"]
-    settings = {name: found.get(name, {}).get(TIMESTAMP_TYPE) for name in topics}
-    return {name: int(each["value"] == APPEND_TIME) if each else None for name, each in settings.items()}
+        found = topic_configs(admin, topics, [TIMESTAMP_TYPE])
+    return {name: int(each[TIMESTAMP_TYPE] == APPEND_TIME) if each else None for name, each in found.items()}
 
 
 def _table(batch: EventBatch[Any], origin: Position, timestamp_types: pa.Array, *, has_headers: bool) -> pa.Table:

@@ -11,9 +11,7 @@ from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, 
 from totalorder.errors import Error, SettingsError
 
 if TYPE_CHECKING:
-    from kafka import KafkaAdminClient
-
-_EARLIEST, _LATEST = -2, -1  # Kafka's special timestamps for the start and end of a log.
+    from totalorder.kafka.kafka_python.admin import Admin
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,7 +75,7 @@ def _name_and_partitions(text: str) -> tuple[str, int]:
     return name, int(number) if sign else 1
 
 
-def _create(admin: "KafkaAdminClient", wanted: dict[str, int]) -> None:
+def _create(admin: "Admin", wanted: dict[str, int]) -> None:
     from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 
     present = sorted(wanted.keys() & set(admin.list_topics()))
@@ -86,29 +84,24 @@ def _create(admin: "KafkaAdminClient", wanted: dict[str, int]) -> None:
     create(admin, (NewTopic(name=name, partitions=partitions) for name, partitions in wanted.items()))
 
 
-def _describe(admin: "KafkaAdminClient", *, internal: bool) -> list[Topic]:
-    from kafka import TopicPartition
-    from kafka.admin import ConfigResource, ConfigResourceType
+def _describe(admin: "Admin", *, internal: bool) -> list[Topic]:
+    from totalorder.kafka.kafka_python.admin import EARLIEST, LATEST, offsets, topic_configs
 
     partitions = {
         topic["name"]: sorted(partition["partition_index"] for partition in topic["partitions"])
         for topic in admin.describe_topics()
         if internal or not topic["is_internal"]
     }
-    if not partitions:
-        return []
-    places = [TopicPartition(name, number) for name, numbers in partitions.items() for number in numbers]
-    starts = admin.list_partition_offsets(dict.fromkeys(places, _EARLIEST))
-    ends = admin.list_partition_offsets(dict.fromkeys(places, _LATEST), "read_committed")
-    resources = [ConfigResource(ConfigResourceType.TOPIC, name, ["cleanup.policy"]) for name in partitions]
-    configs = admin.describe_configs(resources, config_filter="all")["topic"]
+    asked = [(name, number) for name, numbers in partitions.items() for number in numbers]
+    starts, ends = offsets(admin, asked, EARLIEST), offsets(admin, asked, LATEST, committed=True)
+    configs = topic_configs(admin, partitions, ["cleanup.policy"])
     return [
         Topic(
             name=name,
             partitions=len(numbers),
-            start_offsets=[starts[TopicPartition(name, number)].offset for number in numbers],
-            end_offsets=[ends[TopicPartition(name, number)].offset for number in numbers],
-            cleanup_policy=configs[name]["cleanup.policy"]["value"],
+            start_offsets=[starts[name, number] for number in numbers],
+            end_offsets=[ends[name, number] for number in numbers],
+            cleanup_policy=configs[name]["cleanup.policy"],
         )
         for name, numbers in sorted(partitions.items())
     ]

@@ -73,8 +73,6 @@ def _ordered(spec: dict[str, Any], sites: list[Site]) -> Iterator[list[Any]]:
 
 def _plain(sites: list[Site]) -> Iterator[list[Any]]:
     """Interleaves one ordinary consumer for each site, as their records arrive."""
-    from kafka import TopicPartition
-
     arrived: queue.SimpleQueue[list[bytes]] = queue.SimpleQueue()
 
     def consume(consumer: Any) -> None:
@@ -83,8 +81,8 @@ def _plain(sites: list[Site]) -> Iterator[list[Any]]:
                 arrived.put([record.key for record in records])
 
     for site in sites:
-        consumer, partition = clients.consumer(site.bootstrap_servers), TopicPartition(topic_of(site.name), 0)
-        consumer.assign([partition])
+        consumer = clients.consumer(site.bootstrap_servers)
+        (partition,) = clients.assign(consumer, [(topic_of(site.name), 0)])
         consumer.seek(partition, consumer.end_offsets([partition])[partition])
         threading.Thread(target=consume, args=(consumer,), daemon=True).start()
     while True:

@@ -5,9 +5,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import structlog
-from kafka import KafkaAdminClient, TopicPartition
-from kafka.admin import ConfigResource, ConfigResourceType, OffsetSpec
-from kafka.errors import UnknownTopicOrPartitionError
 
 from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, PreflightFailed
@@ -15,8 +12,8 @@ from totalorder.jobs.topics import own_topics, permissions
 from totalorder.jobs.topics.facts import TopicFacts, refuse
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.connection.protocol import Address
-from totalorder.kafka.errors import raise_for_code
-from totalorder.kafka.kafka_python import clients as kafka_clients, topic_creation
+from totalorder.kafka.errors import is_unknown_topic, raise_for_code
+from totalorder.kafka.kafka_python import admin as requests, clients as kafka_clients, topic_creation
 from totalorder.kafka.kafka_python.topic_creation import BAD_CONFIG, BAD_REPLICAS, FORBIDDEN, Creation, NewTopic
 from totalorder.text import few
 from totalorder.wait_notice import when_long
@@ -56,7 +53,7 @@ class TopicAdmin:
         self._left_out: set[str] = set()
         self._timeout_ms = int(settings.broker_timeout_s * 1000)
         with when_long(lambda: _log_waiting(settings)):
-            self._admin: KafkaAdminClient = kafka_clients.admin(
+            self._admin = kafka_clients.admin(
                 settings.bootstrap_servers,
                 settings.kafka,
                 connect_timeout_s=settings.broker_timeout_s,
@@ -108,10 +105,10 @@ class TopicAdmin:
 
     def deleted(self, topic_ids: Mapping[str, str]) -> set[str]:
         """Returns the names of the topics whose given ids no broker knows, after retrying briefly."""
-        with self._raw_client() as client:
+        with self._metadata_client() as client:
             return client.deleted(topic_ids)
 
-    def _raw_client(self) -> contextlib.closing[MetadataClient]:
+    def _metadata_client(self) -> contextlib.closing[MetadataClient]:
         given = self._settings
         return contextlib.closing(
             MetadataClient(given.bootstrap_servers, given.kafka, timeout_s=given.broker_timeout_s)
@@ -148,7 +145,7 @@ class TopicAdmin:
         partitions = {
             name: sorted(part["partition_index"] for part in topic["partitions"]) for name, topic in described.items()
         }
-        earliest, latest = self._offsets(partitions, OffsetSpec.EARLIEST), self._offsets(partitions, OffsetSpec.LATEST)
+        earliest, latest = self._offsets(partitions, requests.EARLIEST), self._offsets(partitions, requests.LATEST)
         if earliest is None or latest is None or not all(configs.values()):
             return None
         return {
@@ -210,7 +207,7 @@ class TopicAdmin:
                     "topic configs omitted", topic=found.topic.name, configs=list(found.omitted), reason=reason
                 )
         if created:
-            with self._raw_client() as client:
+            with self._metadata_client() as client:
                 client.await_topics(found.topic.name for found in created)
 
     def validate(self, topics: Sequence[NewTopic]) -> list[Creation]:
@@ -233,7 +230,7 @@ class TopicAdmin:
 
     def trim(self, name: str, before: int) -> None:
         """Deletes the records before an offset from a single-partition topic."""
-        self._call(self._admin.delete_records, {TopicPartition(name, 0): before})
+        self._call(requests.trim, self._admin, {(name, 0): before})
 
     def _metadata(self, names: Iterable[str]) -> list[dict[str, Any]]:
         wanted = sorted(set(names))
@@ -264,29 +261,19 @@ class TopicAdmin:
 
     def _configs(self, names: list[str], keys: list[str] | None = None) -> dict[str, dict[str, str]]:
         """Returns the configuration of each topic, limited to `keys` if given."""
-        if not names:
-            return {}
-        resources = [ConfigResource(ConfigResourceType.TOPIC, name, keys) for name in names]
-        tables = self._call(self._admin.describe_configs, resources, config_filter="all")["topic"]
-        return {name: {key: entry["value"] for key, entry in tables[name].items()} for name in names}
+        return dict(self._call(requests.topic_configs, self._admin, names, keys))
 
-    def _offsets(self, partitions: Mapping[str, list[int]], spec: Any) -> dict[str, dict[int, int]] | None:
-        wanted = {TopicPartition(name, part): spec for name, parts in partitions.items() for part in parts}
-        answered = self._call(self._listed, wanted) if wanted else {}
-        if answered is None:
-            return None
-        return {
-            name: {part: answered[TopicPartition(name, part)].offset for part in parts}
-            for name, parts in partitions.items()
-        }
-
-    def _listed(self, wanted: Mapping[TopicPartition, Any]) -> Any:
-        """Lists offsets, or returns None if a partition does not exist."""
+    def _offsets(self, partitions: Mapping[str, list[int]], time_ms: int) -> dict[str, dict[int, int]] | None:
+        """Returns None if a partition does not exist."""
+        wanted = [(name, part) for name, parts in partitions.items() for part in parts]
         try:
             # The job never reads past an open transaction, so these offsets must be the last stable ones too.
-            return self._admin.list_partition_offsets(wanted, "read_committed")
-        except UnknownTopicOrPartitionError:
-            return None
+            found = self._call(requests.offsets, self._admin, wanted, time_ms, committed=True)
+        except BrokerUnavailable as error:
+            if is_unknown_topic(error):
+                return None
+            raise
+        return {name: {part: found[name, part] for part in parts} for name, parts in partitions.items()}
 
     def _call(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with kafka_clients.kafka_errors(self._settings.bootstrap_servers):

@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, TypeAlias
 
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.errors import (
@@ -27,6 +27,7 @@ from totalorder.kafka.errors import is_outage, unavailable
 from totalorder.kafka.kafka_python import connections, oauth
 from totalorder.kafka.kafka_python.decompression import bounded
 
+Producer: TypeAlias = KafkaProducer
 CONNECT_TIMEOUT_S, CLOSE_TIMEOUT_S = 10.0, 30.0
 _PLAIN = "PLAINTEXT"
 
@@ -66,6 +67,13 @@ def consumer(
     for unknown or invalid settings, and BrokerUnavailable if no broker responds within `connect_timeout_s`.
     """
     return bounded(_make("consumer", bootstrap_servers, kafka, connect_timeout_s, arguments))
+
+
+def assign(consumer: KafkaConsumer, partitions: Iterable[tuple[str, int]]) -> list[TopicPartition]:
+    """Assigns partitions to a consumer, and returns them in the type that its other methods require."""
+    assigned = [TopicPartition(*at) for at in partitions]
+    consumer.assign(assigned)
+    return assigned
 
 
 def producer(

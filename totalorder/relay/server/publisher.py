@@ -8,9 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from kafka.errors import KafkaError, MessageSizeTooLargeError
-
 from totalorder.errors import Error, SettingsError
+from totalorder.kafka.errors import refusal_of
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.relay.core.errors import Refusal
 from totalorder.sequencer.wire.names import DomainTopics
@@ -89,9 +88,9 @@ class KafkaPublisher:
                 "unavailable",
                 f"Kafka did not confirm the event within {CONFIRM_TIMEOUT_S} s; it may still be published",
             ) from None
-        if isinstance(result, MessageSizeTooLargeError):
+        if (refusal := refusal_of(result)) == "too_large":
             raise Refusal("too_large", "The event is larger than Kafka accepts for this topic")
-        if isinstance(result, KafkaError | Error):
+        if refusal or isinstance(result, Error):
             raise Refusal("unavailable", f"Kafka did not accept the event: {type(result).__name__}")
         if isinstance(result, Exception):
             raise result
