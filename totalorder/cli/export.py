@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
-from totalorder.cli.extras import require
 from totalorder.cli.federation import Federation, Home, place_of
 from totalorder.cli.jobs.options import (
     ConfigFile,
@@ -180,7 +179,6 @@ def run(
     }
     if reset and (verify or start is None):
         raise SettingsError("--reset needs --start, and excludes --verify", remedy="Say where the export continues")
-    require("fast")
     from totalorder.export.settings import load_export_settings
     from totalorder.export.unused import warn_of_unused
 

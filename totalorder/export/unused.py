@@ -5,8 +5,7 @@ from collections.abc import Collection
 from totalorder.export.limits import LOG
 from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import is_live
-from totalorder.kafka.config import JAVA_ONLY, plain_names
-from totalorder.kafka.librdkafka.config import IGNORED
+from totalorder.kafka.config import IGNORED, JAVA_ONLY, plain_names
 from totalorder.kafka.producing.writer import TUNABLE
 
 _RUNNING = ("commit_interval_ms", "standby", "metrics_port", "metrics_host")

@@ -84,6 +84,36 @@ JAVA_ONLY = frozenset(
     }
 )
 """Settings that tune the internals of the Java client. The Python clients accept and ignore them."""
+IGNORED = frozenset(
+    {
+        "auto.commit.interval.ms",
+        "batch.size",
+        "bootstrap.timeout.ms",
+        "buffer.memory",
+        "compression.codec",
+        "compression.type",
+        "default.api.timeout.ms",
+        "delivery.timeout.ms",
+        "enable.incremental.fetch.sessions",
+        "exclude.internal.topics",
+        "heartbeat.interval.ms",
+        "linger.ms",
+        "max.block.ms",
+        "max.in.flight.requests.per.connection",
+        "max.poll.interval.ms",
+        "max.poll.records",
+        "max.request.size",
+        "message.max.bytes",
+        "metrics.enabled",
+        "metrics.num.samples",
+        "metrics.sample.window.ms",
+        "queue.buffering.max.ms",
+        "retries",
+        "session.timeout.ms",
+        "transaction.timeout.ms",
+    }
+)
+"""Settings that do not apply to a consumer without a group: those of producers, groups and other clients' internals."""
 TLS_VERSIONS = ("ssl.protocol", "ssl.enabled.protocols")
 _MAX_BACKOFF_MS = 300_000
 _PROTOCOL_PREFIX = re.compile(r"^(?:SASL_)?(?:PLAINTEXT|SSL)://", re.IGNORECASE)

@@ -13,6 +13,7 @@ from totalorder.errors import SettingsError
 from totalorder.kafka.auth import logins, stores, tokens
 from totalorder.kafka.auth.jaas import user_and_password
 from totalorder.kafka.config import (
+    IGNORED,
     JAVA_ONLY,
     KEEPALIVE,
     TLS_VERSIONS,
@@ -65,36 +66,6 @@ OTHER_NAMES = {
     "ssl.ciphers": "ssl.cipher.suites",
 }
 """Settings that have another name in librdkafka but the same values."""
-IGNORED = frozenset(
-    {
-        "auto.commit.interval.ms",
-        "batch.size",
-        "bootstrap.timeout.ms",
-        "buffer.memory",
-        "compression.codec",
-        "compression.type",
-        "default.api.timeout.ms",
-        "delivery.timeout.ms",
-        "enable.incremental.fetch.sessions",
-        "exclude.internal.topics",
-        "heartbeat.interval.ms",
-        "linger.ms",
-        "max.block.ms",
-        "max.in.flight.requests.per.connection",
-        "max.poll.interval.ms",
-        "max.poll.records",
-        "max.request.size",
-        "message.max.bytes",
-        "metrics.enabled",
-        "metrics.num.samples",
-        "metrics.sample.window.ms",
-        "queue.buffering.max.ms",
-        "retries",
-        "session.timeout.ms",
-        "transaction.timeout.ms",
-    }
-)
-"""Settings that do not apply to a consumer without a group: those of producers, groups and other clients' internals."""
 REFUSED = {
     "proxy.url": "librdkafka does not support proxies",
     "sasl.kerberos.domain.name": "librdkafka always uses the broker's host name",
