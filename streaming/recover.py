@@ -31,7 +31,7 @@ from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
 from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.jobs.topics.topic_admin import TopicAdmin
-from totalorder.kafka.kafka_python.ranges import Ranges
+from totalorder.kafka.log.reader import Ranges
 from totalorder.sequencer.recovery import ControlLog, Keys, Recovery, StampsLog, Verdicts, require_all
 from totalorder.sequencer.snapshot import Snapshot, SnapshotMark, cut_of
 from totalorder.sequencer.state import EngineConfig

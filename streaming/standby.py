@@ -14,7 +14,7 @@ import structlog
 
 from totalorder.errors import BrokerUnavailable, Error, EventsLost, StateError
 from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
-from totalorder.kafka.librdkafka.shared_log import SharedLog, Stopped
+from totalorder.kafka.log.shared import SharedLog, Stopped
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.streaming.source.sampling.sampler import IDLE_LOOK_MS, SAMPLE_MS, OffsetSampler

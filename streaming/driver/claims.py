@@ -3,11 +3,10 @@
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from kafka import KafkaConsumer
-
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed
-from totalorder.kafka.kafka_python import ranges as reading, writer
+from totalorder.kafka.log import writer
+from totalorder.kafka.log.reader import LogReader
 from totalorder.sequencer.wire.control import Claim, claim_in, encode_claim
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 
@@ -22,14 +21,14 @@ class FirstClaim:
 
 def first_claim(settings: Settings, incarnation: int) -> FirstClaim | None:
     """Returns the winning claim for this incarnation, or None if there is none. Can raise BrokerUnavailable."""
-    with reading.reader(settings) as consumer:
-        return _known(consumer, settings).get(incarnation)
+    with LogReader.of(settings) as reader:
+        return _known(reader, settings).get(incarnation)
 
 
 def known(settings: Settings) -> dict[int, FirstClaim]:
     """Returns the winning claim of every incarnation so far. Can raise BrokerUnavailable."""
-    with reading.reader(settings) as consumer:
-        return _known(consumer, settings)
+    with LogReader.of(settings) as reader:
+        return _known(reader, settings)
 
 
 def hold(settings: Settings, record: DomainRecord) -> FirstClaim:
@@ -39,8 +38,8 @@ def hold(settings: Settings, record: DomainRecord) -> FirstClaim:
     """
     claim = _claim_of(record)
     offset = repeat(settings, record)
-    with reading.reader(settings) as consumer:
-        first = _known(consumer, settings, offset + 1).get(claim.incarnation)
+    with LogReader.of(settings) as reader:
+        first = _known(reader, settings, offset + 1).get(claim.incarnation)
     if first is None:
         raise PreflightFailed(f"Cannot claim incarnation {claim.incarnation}: the previous one has no valid claim")
     if first.owner != record.identity:
@@ -67,8 +66,8 @@ def successor(settings: Settings, record: DomainRecord, from_offset: int) -> Fir
     batches cannot contain one.
     """
     own = -1 if record.claim is None else record.claim
-    with reading.reader(settings) as consumer:
-        for offset, claim in _claims(consumer, settings, max(from_offset, own + 1), None):
+    with LogReader.of(settings) as reader:
+        for offset, claim in _claims(reader, settings, max(from_offset, own + 1), None):
             if claim.incarnation == record.incarnation + 1:
                 return FirstClaim(owner=claim.owner, offset=offset)
     return None
@@ -84,26 +83,24 @@ def is_anothers(settings: Settings, first: FirstClaim) -> str:
     )
 
 
-def _known(consumer: KafkaConsumer, settings: Settings, before: int | None = None) -> dict[int, FirstClaim]:
+def _known(reader: LogReader, settings: Settings, before: int | None = None) -> dict[int, FirstClaim]:
     """Returns the winning claims below offset `before`.
 
     A claim counts only after a claim for the previous incarnation. Otherwise a stray claim could reserve a future one.
     A trimmed topic starts with a repetition of a winning claim, which stands for all claims up to it (`trimming`).
     """
     found: dict[int, FirstClaim] = {}
-    ((start, _),) = reading.held(consumer, {settings.own_topics.control: 1}).values()
-    for offset, claim in _claims(consumer, settings, 0, before):
+    ((start, _),) = reader.held({settings.own_topics.control: 1}).values()
+    for offset, claim in _claims(reader, settings, 0, before):
         if claim.incarnation == max(found, default=0) + 1 or 0 < start == offset:
             found[claim.incarnation] = FirstClaim(owner=claim.owner, offset=offset)
     return found
 
 
-def _claims(
-    consumer: KafkaConsumer, settings: Settings, from_offset: int, before: int | None
-) -> Iterator[tuple[int, Claim]]:
+def _claims(reader: LogReader, settings: Settings, from_offset: int, before: int | None) -> Iterator[tuple[int, Claim]]:
     """Yields the offset and claim of each claim record in the given offset range of the control topic."""
-    ((control, (begin, end)),) = reading.held(consumer, {settings.own_topics.control: 1}).items()
+    ((control, (begin, end)),) = reader.held({settings.own_topics.control: 1}).items()
     ranges = {control: (max(begin, from_offset), end if before is None else before)}
-    for record in reading.records(consumer, ranges, settings.broker_timeout_s):
+    for record in reader.records(ranges):
         if (claim := claim_in(record.value)) is not None:
             yield record.offset, claim

@@ -8,22 +8,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import AdminClient
-
 from totalorder.config import Settings
 from totalorder.control_keys import read_signatures
-from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
+from totalorder.errors import EnvironmentProblem, Error, SettingsError
 from totalorder.jobs.storage.files import FileStore
 from totalorder.jobs.topics import own_topics, permissions
 from totalorder.jobs.topics.output_tail import read_written
 from totalorder.jobs.topics.topic_admin import TopicAdmin, creation_problems
-from totalorder.kafka.auth.history import LoginHistory
 from totalorder.kafka.config import spark_options
 from totalorder.kafka.connection.broker import MIN_KAFKA, Connector
 from totalorder.kafka.connection.protocol import LIST_OFFSETS, METADATA
-from totalorder.kafka.librdkafka.config import consumer_settings
-from totalorder.kafka.librdkafka.last_error import LastError
 from totalorder.streaming.checkpoint.directory import CheckpointFacts, read_checkpoint
 from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION
 from totalorder.streaming.driver import claims, preflight
@@ -107,7 +101,7 @@ class _Checks:
             self._add(name, "failed", str(error))
 
     def _connection(self, admin: TopicAdmin) -> None:
-        """Connects to every broker at its advertised address, which also checks its version, and with librdkafka."""
+        """Connects to every broker at its advertised address, which also checks its version."""
         settings, brokers = self._settings, admin.brokers()
         connector = Connector(settings.bootstrap_servers, settings.kafka)
         versions = set()
@@ -123,7 +117,6 @@ class _Checks:
                 )
         if self._has_failed("connection", "broker version"):
             return
-        _connect_librdkafka(settings)
         spark_options(settings.kafka)  # Spark's client accepts fewer keys than the others.
         count = "1 broker" if len(brokers) == 1 else f"{len(brokers)} brokers"
         protocol = settings.kafka.get("security.protocol", "PLAINTEXT")
@@ -201,25 +194,6 @@ class _Checks:
                 successor = claims.successor(settings, record, reached)
         written = read_written(settings, {name: len(topic.latest) for name, topic in found.items()})
         return preflight.Facts(topics=found, checkpoint=checkpoint, written=written, claim=claim, successor=successor)
-
-
-def _connect_librdkafka(settings: Settings) -> None:
-    """Raises an Error unless librdkafka, which has its own TLS library and trusted certificates, can connect too."""
-    last = LastError()
-    given = consumer_settings(settings.bootstrap_servers, settings.kafka)
-    try:
-        client = AdminClient(given | {"log_level": "0", "error_cb": last.note})
-    except KafkaException as error:
-        raise SettingsError(f"librdkafka rejected its settings: {error}", remedy="Correct them") from error
-    try:
-        client.list_topics(timeout=settings.broker_timeout_s)
-    except KafkaException:
-        client.poll(0)
-        last.raise_refusal(settings.bootstrap_servers, LoginHistory())  # This client logs in for the first time.
-        raise BrokerUnavailable(
-            f"librdkafka cannot connect to {settings.bootstrap_servers}{last.hint()}",
-            remedy="If it cannot verify a certificate, set kafka.ssl.ca.location",
-        ) from None
 
 
 def _require_writable(directory: Path) -> None:

@@ -7,12 +7,10 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
 from operator import gt
 
-from kafka import KafkaConsumer, TopicPartition
-
 from totalorder.config import Settings
-from totalorder.errors import BrokerUnavailable, StateError, WireError
-from totalorder.kafka.kafka_python import ranges as reading
-from totalorder.kafka.kafka_python.ranges import Ranges
+from totalorder.errors import StateError, WireError
+from totalorder.kafka.log.reader import LogReader, Ranges
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.sequencer.recovery import StampsLog, Verdicts
 from totalorder.sequencer.snapshot import Snapshot, SnapshotAssembler, SnapshotMark, decode_mark
 from totalorder.sequencer.wire.control import Answer, Grant, answer_key, decode_answer
@@ -20,7 +18,6 @@ from totalorder.sequencer.wire.cuts import Cut, CutsAssembler
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.stamps import StampedBatch
 
-_POLL_MS = 200
 _AHEAD, _AHEAD_BYTES = 256, 64_000_000
 """A stamps partition is paused when this many of its batches, or bytes, are waiting for another partition."""
 _NEWEST_CUTS = 512
@@ -30,24 +27,24 @@ _NEWEST_CUTS = 512
 def written_ranges(settings: Settings) -> Ranges:
     """Returns the current offset ranges of the stamps, grants and cuts topics."""
     topics = settings.own_topics
-    with reading.reader(settings) as consumer:
-        return reading.held(consumer, {topics.stamps: settings.stamps_partitions, topics.grants: 1, topics.cuts: 1})
+    with LogReader.of(settings) as reader:
+        return reader.held({topics.stamps: settings.stamps_partitions, topics.grants: 1, topics.cuts: 1})
 
 
-def ends_of(ranges: Ranges) -> dict[TopicPartition, int]:
+def ends_of(ranges: Ranges) -> dict[NamedPartition, int]:
     """Returns only the end offsets. Retention can move the start offsets at any time."""
     return {at: end for at, (_, end) in ranges.items()}
 
 
-def marks(settings: Settings, most: int) -> list[SnapshotMark]:
-    """Returns the marks of up to `most` complete snapshots, newest first. Can raise BrokerUnavailable.
+def marks(settings: Settings, limit: int) -> list[SnapshotMark]:
+    """Returns the marks of up to `limit` complete snapshots, newest first. Can raise BrokerUnavailable.
 
     Malformed records are ignored, because an older mark may still be valid.
     """
-    found: deque[SnapshotMark] = deque(maxlen=most)
-    with reading.reader(settings) as consumer:
-        ranges = reading.held(consumer, {settings.own_topics.state: 1})
-        for record in reading.records(consumer, ranges, settings.broker_timeout_s, trimmed=True):
+    found: deque[SnapshotMark] = deque(maxlen=limit)
+    with LogReader.of(settings) as reader:
+        ranges = reader.held({settings.own_topics.state: 1})
+        for record in reader.records(ranges, trimmed=True):
             with contextlib.suppress(WireError):
                 if (mark := decode_mark(record.value, dict(record.headers), settings.domain)) is not None:
                     found.append(mark)
@@ -57,9 +54,9 @@ def marks(settings: Settings, most: int) -> list[SnapshotMark]:
 def snapshot(settings: Settings, mark: SnapshotMark) -> Snapshot:
     """Reads the snapshot of a mark. Raises StateError or WireError if it is incomplete or malformed."""
     assembler = SnapshotAssembler(mark=mark)
-    with reading.reader(settings) as consumer:
-        ranges = reading.held(consumer, {settings.own_topics.state: 1})
-        for record in reading.records(consumer, ranges, settings.broker_timeout_s, trimmed=True):
+    with LogReader.of(settings) as reader:
+        ranges = reader.held({settings.own_topics.state: 1})
+        for record in reader.records(ranges, trimmed=True):
             with contextlib.suppress(WireError):
                 assembler.add(record.value, dict(record.headers))
     return assembler.snapshot()
@@ -80,36 +77,15 @@ def batches(settings: Settings, ranges: Ranges, log: StampsLog) -> Iterator[tupl
     Raises WireError, Contradiction or StateError if the history is damaged or incomplete, or BrokerUnavailable.
     """
     mine = {at: bounds for at, bounds in ranges.items() if at.topic == settings.own_topics.stamps}
-    waiting = {at: end for at, (begin, end) in mine.items() if begin < end}
-    with reading.reader(settings) as consumer:
-        consumer.assign(sorted(waiting))
-        for at in waiting:
-            consumer.seek(at, mine[at][0])
-        heard_s = time.monotonic()
-        while waiting and _pause(consumer, waiting, log):
-            found = consumer.poll(timeout_ms=_POLL_MS)
-            if found:
-                heard_s = time.monotonic()
-            elif time.monotonic() > heard_s + settings.broker_timeout_s:
-                raise BrokerUnavailable(
-                    f"Fetch timed out: no records from {settings.own_topics.stamps} in {settings.broker_timeout_s:g} s",
-                    remedy="Check the broker. It is safe to try again",
-                )
-            for at, records in found.items():
-                for record in records:
-                    if record.offset < mine[at][1]:
-                        log.add(record.partition, record.value, dict(record.headers), record.offset)
-                    while (batch := log.take()) is not None:
-                        yield batch
-            waiting = {at: end for at, end in waiting.items() if consumer.position(at) < end}
 
+    def is_ahead(at: NamedPartition) -> bool:
+        return any(map(gt, log.waiting(at.partition), (_AHEAD, _AHEAD_BYTES)))
 
-def _pause(consumer: KafkaConsumer, waiting: Mapping[TopicPartition, int], log: StampsLog) -> bool:
-    """Pauses partitions that are far ahead of the others. Returns False if no partition is left to read."""
-    ahead = {at for at in waiting if any(map(gt, log.waiting(at.partition), (_AHEAD, _AHEAD_BYTES)))}
-    consumer.pause(*ahead)
-    consumer.resume(*(waiting.keys() - ahead))
-    return len(ahead) < len(waiting)
+    with LogReader.of(settings) as reader:
+        for record in reader.records(mine, is_ahead=is_ahead):
+            log.add(record.partition, record.value, dict(record.headers), record.offset)
+            while (batch := log.take()) is not None:
+                yield batch
 
 
 def requests(settings: Settings, wanted: int) -> Generator[tuple[int, bytes], None, None]:
@@ -117,14 +93,14 @@ def requests(settings: Settings, wanted: int) -> Generator[tuple[int, bytes], No
 
     Raises StateError if that offset has been deleted.
     """
-    with reading.reader(settings) as consumer:
-        ((control, (begin, end)),) = reading.held(consumer, {settings.own_topics.control: 1}).items()
+    with LogReader.of(settings) as reader:
+        ((control, (begin, end)),) = reader.held({settings.own_topics.control: 1}).items()
         if begin > wanted:
             raise StateError(
                 f"Subscription history lost: {control.topic} starts at offset {begin}, but offset {wanted} is needed",
                 remedy="Start a new domain, and keep unlimited retention on its control topic",
             )
-        for record in reading.records(consumer, {control: (wanted, end)}, settings.broker_timeout_s):
+        for record in reader.records({control: (wanted, end)}):
             yield record.offset, (record.value or b"")[: MAX_CONTROL_BYTES + 1]
 
 
@@ -157,9 +133,9 @@ def verdicts(settings: Settings, ranges: Ranges) -> Verdicts:
 def _answers(settings: Settings, ranges: Ranges) -> Iterator[tuple[Answer, int]]:
     """Yields every response on the grants topic with its Kafka timestamp."""
     grants = {at: bounds for at, bounds in ranges.items() if at.topic == settings.own_topics.grants}
-    with reading.reader(settings) as consumer:
-        for record in reading.records(consumer, grants, settings.broker_timeout_s):
-            yield decode_answer(record.value), record.timestamp
+    with LogReader.of(settings) as reader:
+        for record in reader.records(grants):
+            yield decode_answer(record.value), record.timestamp_ms
 
 
 def answers_since(settings: Settings, ranges: Ranges, batch: int) -> BatchResponses:
@@ -200,15 +176,15 @@ def newest_cuts(settings: Settings, ranges: Ranges, *, after: Cut | None = None)
     return _newest(settings, at, max(begin, end - _NEWEST_CUTS), end) or _newest(settings, at, begin, end)
 
 
-def _cuts(settings: Settings, ranges: Ranges) -> tuple[TopicPartition, tuple[int, int]]:
+def _cuts(settings: Settings, ranges: Ranges) -> tuple[NamedPartition, tuple[int, int]]:
     (found,) = ((at, bounds) for at, bounds in ranges.items() if at.topic == settings.own_topics.cuts)
     return found
 
 
-def _newest(settings: Settings, at: TopicPartition, begin: int, end: int, after: Cut | None = None) -> tuple[Cut, ...]:
+def _newest(settings: Settings, at: NamedPartition, begin: int, end: int, after: Cut | None = None) -> tuple[Cut, ...]:
     assembler = CutsAssembler(domain=settings.domain, after=after)
-    with reading.reader(settings) as consumer:
-        for record in reading.records(consumer, {at: (begin, end)}, settings.broker_timeout_s):
+    with LogReader.of(settings) as reader:
+        for record in reader.records({at: (begin, end)}):
             assembler.add(record.value, dict(record.headers))
     return assembler.newest
 

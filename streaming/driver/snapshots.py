@@ -15,7 +15,8 @@ from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, Error, StateError
 from totalorder.jobs.storage.files import FileStore
 from totalorder.jobs.topics.topic_admin import TopicAdmin
-from totalorder.kafka.kafka_python import ranges, writer
+from totalorder.kafka.log import writer
+from totalorder.kafka.log.reader import LogReader
 from totalorder.sequencer.snapshot import SnapshotMark, encode_mark
 from totalorder.streaming.checkpoint.directory import newest_planned, offsets_at, planned_end
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
@@ -143,7 +144,7 @@ class Snapshots:
     def _ends(self) -> tuple[int, tuple[int, ...]]:
         """Returns the end offset of the state topic and of each stamps partition."""
         names, partitions = self._settings.own_topics, self._settings.stamps_partitions
-        with ranges.reader(self._settings) as consumer:
-            held = ranges.held(consumer, {names.state: 1, names.stamps: partitions})
+        with LogReader.of(self._settings) as reader:
+            held = reader.held({names.state: 1, names.stamps: partitions})
         ends = {(at.topic, at.partition): end for at, (_, end) in held.items()}
         return ends[names.state, 0], tuple(ends[names.stamps, number] for number in range(partitions))

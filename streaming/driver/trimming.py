@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from totalorder.config import Settings
 from totalorder.errors import SettingsError, StateError
 from totalorder.jobs.topics.topic_admin import TopicAdmin
-from totalorder.kafka.kafka_python import ranges
+from totalorder.kafka.log.reader import LogReader
 from totalorder.sequencer.wire.control import claim_in
 from totalorder.streaming.driver import claims, log_reader
 
@@ -70,11 +70,11 @@ def _covered(settings: Settings) -> int:
 
 def _last_repetition(settings: Settings, covered: int, before_ms: int) -> Trim:
     winners = claims.known(settings)
-    with ranges.reader(settings) as consumer:
-        ((control, (begin, end)),) = ranges.held(consumer, {settings.own_topics.control: 1}).items()
+    with LogReader.of(settings) as reader:
+        ((control, (begin, end)),) = reader.held({settings.own_topics.control: 1}).items()
         after, newest = begin, 0
-        for record in ranges.records(consumer, {control: (begin, covered)}, settings.broker_timeout_s):
-            if record.timestamp >= before_ms:
+        for record in reader.records({control: (begin, covered)}):
+            if record.timestamp_ms >= before_ms:
                 break
             claim = claim_in(record.value)
             # A replaced job may repeat its claim after its successor's, which must not be deleted in its favour.

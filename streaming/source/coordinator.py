@@ -17,6 +17,7 @@ import math
 import secrets
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from typing import Any
 
 import numpy as np
@@ -27,14 +28,13 @@ from totalorder.jobs.reading.chunk import Chunk, Ints
 from totalorder.jobs.reading.ranges import Range, ReadPlan
 from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
 from totalorder.kafka.connection.protocol import TopicMetadata
-from totalorder.kafka.librdkafka.producer import Publisher
+from totalorder.kafka.log.writer import LogWriter
 from totalorder.sequencer.wire.control import Retire, Skip, encode_request
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import RETIRE
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.streaming.checkpoint.domain_record import CONTROL, GO_ON_WITHOUT, EventTopic, changed
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import (
@@ -77,7 +77,7 @@ class SourceCoordinator:
         self._take_record()
         self._metadata = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
         cuts = DomainTopics(domain=settings.domain).cuts
-        self._publisher, self._encoder = Publisher(settings.bootstrap_servers, settings.kafka, cuts), CutEncoder()
+        self._publisher, self._encoder = LogWriter(settings.bootstrap_servers, settings.kafka, cuts), CutEncoder()
         self._shape: dict[int, int] = {}
         """The partition count of each active topic, by topic number in ascending order."""
         self._sources: tuple[Source, ...] = ()
@@ -357,13 +357,9 @@ class SourceCoordinator:
     def _write_request(self, request: Retire | Skip) -> int:
         """Writes a request to the control topic and returns the offset after it."""
         settings = self._settings
-        publisher = Publisher(settings.bootstrap_servers, settings.kafka, DomainTopics(domain=settings.domain).control)
-        try:
-            publisher.send(WireRecord(value=encode_request(request, self._signer), headers=()))
-            publisher.await_acknowledged(settings.broker_timeout_s)
-            return publisher.reached
-        finally:
-            publisher.close()
+        control = DomainTopics(domain=settings.domain).control
+        with closing(LogWriter(settings.bootstrap_servers, settings.kafka, control)) as writer:
+            return writer.append([encode_request(request, self._signer)], settings.broker_timeout_s)
 
     def _require_whole(self, new: Sequence[tuple[int, int]], begin: BatchEnd) -> None:
         """Raises StateError if Kafka has removed records that no batch has read."""
@@ -450,7 +446,8 @@ class SourceCoordinator:
             topic_order=end.topic_order_in(self._record.orders),
             times=end.times,
         )
-        self._publisher.send(self._encoder.encode(cut, now_s=time.monotonic()))
+        record = self._encoder.encode(cut, now_s=time.monotonic())
+        self._publisher.send(record.value, record.headers)
         self._published = end
 
     # --- status and shutdown ------------------------------------------------------------------------------------------

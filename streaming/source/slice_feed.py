@@ -12,14 +12,14 @@ import structlog
 
 from totalorder.errors import EventsLost, StateError
 from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
-from totalorder.kafka.librdkafka.shared_log import SharedLog
+from totalorder.kafka.log.shared import LogRecord, SharedLog
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import find_key
 from totalorder.sequencer.wire.slices.records import Ints, Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.interval import SampleStatistics
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
-from totalorder.streaming.source.sampling.slice_writer import NEW_LOG, LogRecord, SliceWriter, log_truncated
+from totalorder.streaming.source.sampling.slice_writer import NEW_LOG, SliceWriter, log_truncated
 from totalorder.streaming.source.settings import SourceSettings
 from totalorder.streaming.source.slice_queue import PendingSlices, SliceQueue
 
@@ -154,7 +154,6 @@ class SliceFeed:
                 self._next_offset = end
         except EventsLost:  # Retention has overtaken the job. The next call starts from what is left.
             self._queue, self._next_offset = None, self.writer.end
-        self._kafka.rest()
         if queue.has_gap:
             queue.has_gap = False
             structlog.get_logger().warning(

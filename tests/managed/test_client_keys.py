@@ -47,7 +47,7 @@ def job(kafka, servers="localhost:9092"):
 
 @pytest.mark.long
 @pytest.mark.broker
-@pytest.mark.parametrize("client", ["raw", "producer"], ids=["kafka-python", "librdkafka"])
+@pytest.mark.parametrize("client", ["raw", "librdkafka subscriber"], ids=["kafka-python", "librdkafka"])
 def test_the_python_clients_connect_with_every_form(keys, servers, client):
     failures = {}
     for name, form in keys.forms.items():

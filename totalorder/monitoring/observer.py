@@ -138,7 +138,7 @@ class DomainObserver:
         asked_ms = self._now_ms()
         facts["heartbeat"] = self._heartbeat(layout)
         facts["time_ms"] = max(asked_ms, self._newest_slice[0])
-        self._read_new(names.grants, lambda record: self._table.add_response(record.value, record.timestamp))
+        self._read_new(names.grants, lambda record: self._table.add_response(record.value, record.timestamp_ms))
         topics = self._event_topics(layout)
         facts["brokers"] = _brokers(up, self._own | topics)
         facts["topics"] = {name: len(topic.leaders) for name, topic in topics.items()}
@@ -220,9 +220,9 @@ class DomainObserver:
         for record in self._records(at, begin, end):
             with suppress(WireError):  # Every reader of the slice log ignores invalid records.
                 if decode_record(record.value).is_standby:
-                    standby_ms = record.timestamp
+                    standby_ms = record.timestamp_ms
                 else:
-                    job, standby_ms = (record.offset, record.timestamp), None
+                    job, standby_ms = (record.offset, record.timestamp_ms), None
         return job, standby_ms
 
     def _event_topics(self, layout: Layout | None) -> dict[str, TopicInfo]:
@@ -289,9 +289,9 @@ class DomainObserver:
             return timestamp_ms
         log, last_ms = SliceLog(), None
         for record in self._records(at, key.at, min(end, key.at + _SLICES_SEARCHED)):
-            piece, last_ms = log.add(record.offset, record.value), record.timestamp
+            piece, last_ms = log.add(record.offset, record.value), record.timestamp_ms
             if piece is not None and any(each.end > waiting.get(each.source, each.end) for each in piece.ranges):
-                return int(record.timestamp)
+                return int(record.timestamp_ms)
         return not_before(last_ms, timestamp_ms)
 
     def _after_claims(self, control: TopicPartition, begin: int, end: int) -> int:
@@ -334,7 +334,7 @@ class DomainObserver:
         self, topics: Mapping[str, TopicInfo], stamped: Offsets | None, ends: Offsets
     ) -> tuple[Subscription, ...]:
         self._read_new(
-            self._names.positions, lambda each: self._table.add_position(each.key, each.value, each.timestamp)
+            self._names.positions, lambda each: self._table.add_position(each.key, each.value, each.timestamp_ms)
         )
         listed = list(self._table.subscriptions())
         live = {each.id: progress for each, progress in listed if progress is not None and not each.is_expired}

@@ -13,7 +13,10 @@ from kafka.errors import KafkaError, OffsetOutOfRangeError, TopicAuthorizationFa
 
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.errors import raise_for_code
-from totalorder.kafka.kafka_python import clients, ranges
+from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.log.errors import ReadDenied
+from totalorder.kafka.log.reader import LogReader, Ranges
+from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.stamps import Source
 
 Offsets = dict[TopicPartition, int]
@@ -67,8 +70,8 @@ class KafkaProbe:
             with clients.kafka_errors(self._servers):
                 try:
                     yield
-                except TopicAuthorizationFailedError as error:
-                    topics = error.args[0] if error.args else "a topic"
+                except (TopicAuthorizationFailedError, ReadDenied) as error:
+                    topics = error.topic if isinstance(error, ReadDenied) else next(iter(error.args), "a topic")
                     raise SettingsError(
                         f"Permission denied: Kafka does not let this client read "
                         f"{', '.join(sorted(topics)) if isinstance(topics, set) else topics}",
@@ -99,7 +102,7 @@ class KafkaProbe:
     def _admin(self) -> KafkaAdminClient:
         return self._client("admin", clients.admin)
 
-    def _consumer(self, isolation: str = "read_committed") -> KafkaConsumer:
+    def _consumer(self, isolation: str) -> KafkaConsumer:
         return self._client(
             isolation,
             clients.consumer,
@@ -151,10 +154,13 @@ class KafkaProbe:
         """Returns the offset of the first record with at least this timestamp, or -1 if there is none."""
         return self._offsets([at], time_ms, "read_uncommitted")[at]
 
-    def records(self, spans: ranges.Ranges) -> Iterator[Any]:
+    def records(self, spans: Ranges) -> Iterator[Record]:
         """Yields the committed records of the ranges. Those that Kafka deletes in the meantime are left out."""
-        if any(begin < end for begin, end in spans.values()):
-            yield from ranges.records(self._consumer(), spans, self._timeout_s, trimmed=True)
+        if "reader" not in self._clients:
+            self._clients["reader"] = LogReader(
+                self._servers, self._kafka, self._timeout_s, max_partition_fetch_bytes=_FETCH_BYTES
+            )
+        yield from self._clients["reader"].records(spans, trimmed=True)
 
     def first_times(self, spans: Iterable[Span], *, committed: bool = True) -> dict[Span, int | None]:
         """Returns the timestamp of the first record in each span, or None if it has only markers and aborted records.

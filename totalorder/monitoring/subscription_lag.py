@@ -104,7 +104,7 @@ class SubscriptionLag:
             if (record := next(records, None)) is None:
                 unread.offsets[at.partition] = max(begin, min(end, begin + MAX_RECORDS))
                 return
-            unread.add(at.partition, record.offset, record.timestamp, decode_part(record.value))
+            unread.add(at.partition, record.offset, record.timestamp_ms, decode_part(record.value))
 
 
 def _lacks_a_topic(progress: Progress, topics: Mapping[str, TopicInfo]) -> bool:

@@ -13,8 +13,9 @@ from kafka.admin import ConfigResource, ConfigResourceType
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed, StateError
 from totalorder.jobs.topics.topic_admin import TopicAdmin
-from totalorder.kafka.kafka_python import clients, ranges as reading, writer
-from totalorder.kafka.kafka_python.ranges import Ranges
+from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.log.reader import LogReader, Ranges
+from totalorder.kafka.log.writer import LogWriter
 from totalorder.kafka.transport import Record
 from totalorder.upgrade.conversion import NewRecord
 
@@ -48,8 +49,8 @@ class Logs:
         self._settings, self._names = settings, settings.own_topics
         with ExitStack() as stack:
             self.topics = stack.enter_context(closing(TopicAdmin(settings)))
-            self._consumer = stack.enter_context(reading.reader(settings))
-            self._producer = stack.enter_context(writer.writer(settings))
+            self._reader = stack.enter_context(LogReader.of(settings))
+            stack.enter_context(clients.kafka_errors(settings.bootstrap_servers))
             self._admin = stack.enter_context(
                 clients.admin(settings.bootstrap_servers, settings.kafka, connect_timeout_s=settings.broker_timeout_s)
             )
@@ -81,34 +82,28 @@ class Logs:
 
     def read(self, ranges: Ranges) -> Iterator[Record]:
         """Yields the committed records of the ranges. Starting another read ends this one."""
-        for each in reading.records(self._consumer, ranges, self._settings.broker_timeout_s):
-            yield Record(each.topic, each.partition, each.offset, each.key, each.value, each.headers, each.timestamp)
+        return self._reader.records(ranges)
 
     def append(self, at: TopicPartition, records: Iterable[NewRecord]) -> Checksum:
         """Writes records to a partition, and returns once the broker has acknowledged all of them."""
         checksum, held_bytes = Checksum(), 0
-        sent: list[Any] = []
-        for record in records:
-            checksum.add(record)
-            headers = list(record.headers)
-            sent.append(self._producer.send(at.topic, record.value, record.key, headers, partition=at.partition))
-            held_bytes += len(record.value)
-            if len(sent) >= _IN_FLIGHT or held_bytes >= _IN_FLIGHT_BYTES:
-                self._await(sent)
-                sent, held_bytes = [], 0
-        self._await(sent)
+        with closing(LogWriter.of(self._settings, at.topic, at.partition)) as writer:
+            for record in records:
+                checksum.add(record)
+                writer.send(record.value, record.headers, record.key)
+                held_bytes += len(record.value)
+                if checksum.count % _IN_FLIGHT == 0 or held_bytes >= _IN_FLIGHT_BYTES:
+                    writer.await_acknowledged(self._settings.broker_timeout_s)
+                    held_bytes = 0
+            writer.await_acknowledged(self._settings.broker_timeout_s)
         return checksum
-
-    def _await(self, sent: Sequence[Any]) -> None:
-        for each in sent:
-            each.get(self._settings.broker_timeout_s)
 
     def verify(self, at: TopicPartition, start: int, written: Checksum, check: Callable[[Record], object]) -> None:
         """Raises StateError unless the partition has exactly the written records from `start` on.
 
         `check` is called with each record.
         """
-        end, found = self._consumer.end_offsets([at])[at], Checksum()
+        end, found = self._reader.ends([at])[at], Checksum()
         if end == start + written.count:
             for record in self.read({at: (start, end)}):
                 found.add(record)
@@ -122,7 +117,7 @@ class Logs:
     def require_quiet(self, before: Ranges, settle_s: float) -> None:
         """Waits for `settle_s`, and raises StateError if one of the partitions has grown since `before`."""
         time.sleep(settle_s)
-        ends = self._consumer.end_offsets(list(before))
+        ends = self._reader.ends(list(before))
         if grown := sorted({at.topic for at, (_, end) in before.items() if ends[at] != end}):
             raise StateError(f"Domain is still active: {', '.join(grown)} received new records", remedy=_STOP_ALL)
 

@@ -14,11 +14,10 @@ from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
-from kafka.errors import RetriableError, for_code
 
 from totalorder.errors import StateError
-from totalorder.kafka.connection.metadata import refused
-from totalorder.kafka.connection.protocol import UNKNOWN_TOPIC, Address, Cluster, EpochEnd, Offsets
+from totalorder.kafka.connection.metadata import require_transient
+from totalorder.kafka.connection.protocol import Address, Cluster, EpochEnd, Offsets
 from totalorder.sequencer.wire.stamps import Source
 
 Ints = npt.NDArray[np.int64]
@@ -203,9 +202,7 @@ class Ends:
 
     def _refuse_errors(self, places: Ints, codes: Ints) -> None:
         for place, code in zip(places[codes != 0].tolist(), codes[codes != 0].tolist(), strict=True):
-            kind = for_code(code)
-            if code != UNKNOWN_TOPIC and not issubclass(kind, RetriableError):
-                raise refused(self.sources[place].topic, kind)
+            require_transient(self.sources[place].topic, code)
 
     def waits_until_s(self, places: Ints, took_s: float) -> float:
         """Returns the deadline for the response from the leader of these partitions.

@@ -10,14 +10,13 @@ from threading import Condition, Thread
 import structlog
 
 from totalorder.errors import Error, EventsLost, StateError
-from totalorder.kafka.librdkafka.shared_log import SharedLog, Stopped
+from totalorder.kafka.log.shared import LogRecord, SharedLog, Stopped
 from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.wire.slices.log import SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import Ints, Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.policy import OffsetSample
 
-LogRecord = tuple[int, bytes | None]
 NEW_LOG = "Start the job again, and it starts a new slice log after its last batch"
 
 _MAX_WAITING = 2_000
@@ -79,7 +78,6 @@ class SliceWriter:
         key = find_key(self._kafka.read, first, end)
         self._take(self._kafka.read(key.at, end) if key is not None else ())
         self._log.next_offset, self._heard_s = end, time.monotonic()
-        self._kafka.rest()
 
     def start(self) -> None:
         """Starts the thread. Call `open` first."""
@@ -176,9 +174,9 @@ class SliceWriter:
 
     def _follow(self) -> None:
         assert self._standby_delay_s is not None
-        record, layout = self._kafka.next(self._log.next_offset), self._log.layout
-        if record is not None:
-            self._take([record])
+        records, layout = self._kafka.follow(self._log.next_offset), self._log.layout
+        if records:
+            self._take(records)
             self._heard_s = time.monotonic()
         elif layout is not None:
             self.is_active = time.monotonic() - self._heard_s > 2 * layout.heartbeat_ms / 1000 + self._standby_delay_s
@@ -223,7 +221,6 @@ class SliceWriter:
             raise log_truncated(self._topic, is_there=True)
         if end - len(values) == first:
             self._take(enumerate(values, first))
-            self._kafka.rest()
         else:
             self._take(self._kafka.read(first, end))
             self.is_active, self._heard_s = self._standby_delay_s is None, time.monotonic()

@@ -17,7 +17,8 @@ from totalorder.config import make_settings
 from totalorder.errors import BrokerUnavailable, Error
 from totalorder.jobs.storage.files import LocalStore
 from totalorder.jobs.topics.topic_admin import TopicAdmin
-from totalorder.kafka.kafka_python import clients as kafka_clients, writer
+from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.log import writer
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.snapshot import SnapshotMark, decode_mark
 from totalorder.sequencer.wire.control import claim_in

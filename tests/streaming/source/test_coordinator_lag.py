@@ -44,7 +44,7 @@ class Nowhere:
 
     def __init__(self, *_: object) -> None: ...
 
-    def send(self, record: object) -> None: ...
+    def send(self, *_: object) -> None: ...
 
     def close(self) -> None: ...
 
@@ -60,7 +60,7 @@ def handover() -> Iterator[SourceMailbox]:
 def cutter(
     settings: Settings, brokers: FakeBrokers, handover: SourceMailbox, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[SourceCoordinator]:
-    monkeypatch.setattr("totalorder.streaming.source.coordinator.Publisher", Nowhere)
+    monkeypatch.setattr("totalorder.streaming.source.coordinator.LogWriter", Nowhere)
     slice_log = MemoryLog([])
     monkeypatch.setattr("totalorder.streaming.source.slice_feed.SharedLog", lambda *_, **__: slice_log)
     control, slices = settings.own_topics.control, settings.own_topics.slices

@@ -42,12 +42,10 @@ class MemoryLog:
         self.reads += 1
         return enumerate(self.values[begin:end], begin)
 
-    def next(self, offset: int) -> tuple[int, bytes | None] | None:
+    def follow(self, offset: int) -> list[tuple[int, bytes | None]]:
         if offset < len(self.values):
-            return offset, self.values[offset]
+            return [(offset, self.values[offset])]
         time.sleep(0.01)
-        return None
-
-    def rest(self) -> None: ...
+        return []
 
     def close(self) -> None: ...

@@ -6,7 +6,6 @@ from functools import partial
 from uuid import UUID
 
 from fakes.brokers import FakeBrokers
-from kafka import TopicPartition
 from managed.gateway import Gateway
 from waiting import wait_until
 
@@ -17,13 +16,12 @@ from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
 from totalorder.kafka.builtin.live_transport import BuiltinLiveTransport
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.factory import transport_of
-from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.librdkafka.live_transport import LibrdkafkaLiveTransport
-from totalorder.kafka.librdkafka.producer import Publisher
-from totalorder.kafka.librdkafka.shared_log import SharedLog
+from totalorder.kafka.log.reader import LogReader
+from totalorder.kafka.log.shared import SharedLog
+from totalorder.kafka.log.writer import LogWriter
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
 
 TOPIC, ID = "orders", UUID(int=7)
@@ -102,12 +100,9 @@ def _raw(brokers, kafka, bound_s=BOUND_S):
 def _driver_reads(brokers, kafka, bound_s=BOUND_S):
     def use():
         offset = _added(brokers)
-        assert [record.offset for record in consumer.poll(timeout_ms=bound_s * 1000)[at]] == [offset]
+        assert [record.offset for record in reader.records({SOURCE: (offset, offset + 1)})] == [offset]
 
-    at = TopicPartition(*SOURCE)
-    with closing(clients.consumer(brokers.bootstrap_servers, kafka, connect_timeout_s=bound_s)) as consumer:
-        consumer.assign([at])
-        consumer.seek(at, brokers.ends.get(SOURCE, 0))
+    with LogReader(brokers.bootstrap_servers, kafka, bound_s) as reader:
         yield use
 
 
@@ -139,22 +134,11 @@ def _range_reader(kind, brokers, kafka, bound_s=BOUND_S):
 
 
 @contextmanager
-def _beside_metadata(client, brokers, kafka, bound_s):
-    """In the job and the standby, a metadata request precedes the first use of the slice log and the cuts."""
-    with closing(MetadataClient(brokers.bootstrap_servers, kafka, timeout_s=bound_s)) as metadata:
-        metadata.topics([TOPIC])
-    with closing(client):
-        yield client
-
-
-@contextmanager
 def _publisher(brokers, kafka, bound_s=BOUND_S):
     def use():
-        publisher.send(WireRecord(value=b"value", headers=()))
-        publisher.await_acknowledged(bound_s)
-        assert publisher.reached == brokers.ends[SOURCE]
+        assert writer.append([b"value"], bound_s) == brokers.ends[SOURCE]
 
-    with _beside_metadata(Publisher(brokers.bootstrap_servers, kafka, TOPIC), brokers, kafka, bound_s) as publisher:
+    with closing(LogWriter(brokers.bootstrap_servers, kafka, TOPIC)) as writer:
         yield use
 
 
@@ -167,8 +151,7 @@ def _slice_log(is_writer, brokers, kafka, bound_s=BOUND_S):
         offset = _added(brokers)
         assert list(log.read(offset, offset + 1)) == [(offset, b"value")]
 
-    made = SharedLog(brokers.bootstrap_servers, kafka, TOPIC, timeout_s=bound_s)
-    with _beside_metadata(made, brokers, kafka, bound_s) as log:
+    with closing(SharedLog(brokers.bootstrap_servers, kafka, TOPIC, timeout_s=bound_s)) as log:
         yield write if is_writer else read
 
 

@@ -10,9 +10,8 @@ from totalorder.jobs.reading.fallback import PythonRangeReader
 from totalorder.jobs.reading.native import NativeRangeReader
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.factory import transport_of
-from totalorder.kafka.librdkafka.producer import Publisher
+from totalorder.kafka.log.writer import LogWriter
 from totalorder.kafka.transport import Partition
-from totalorder.sequencer.wire.stamps_codec import WireRecord
 
 BOUND_S = 60.0
 
@@ -56,12 +55,9 @@ def _reader(kind, servers, kafka, topic, bound_s=BOUND_S):
 @contextmanager
 def _producer(servers, kafka, topic, bound_s=BOUND_S):
     def use():
-        before = publisher.reached
-        publisher.send(WireRecord(value=b"value", headers=()))
-        publisher.await_acknowledged(bound_s)
-        assert publisher.reached > before
+        assert writer.append([b"value"], bound_s) > 1
 
-    with closing(Publisher(servers, kafka, topic)) as publisher:
+    with closing(LogWriter(servers, kafka, topic)) as writer:
         yield use
 
 

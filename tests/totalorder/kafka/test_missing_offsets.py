@@ -8,8 +8,8 @@ from fakes.round_trips import SOURCE, TOPIC, WRITERS, cluster
 from waiting import wait_until
 
 from totalorder.errors import BrokerUnavailable
-from totalorder.kafka.kafka_python import writer
 from totalorder.kafka.librdkafka.reconnecting import Departures, ReconnectingProducer
+from totalorder.kafka.log import writer
 
 
 @pytest.mark.parametrize("kind", WRITERS)

@@ -6,7 +6,7 @@ from typing import Any, Self
 
 from totalorder.config import Settings
 from totalorder.errors import StateError, WireError
-from totalorder.kafka.kafka_python import ranges as reading
+from totalorder.kafka.log.reader import LogReader
 from totalorder.sequencer.wire.control import Answer, decode_answer
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import decode_part
@@ -87,10 +87,10 @@ def read_written(settings: Settings, partitions: Mapping[str, int]) -> OutputTai
     counts = {topic: partitions.get(topic, 0) for topic in (topics.stamps, topics.grants)}
     if not any(counts.values()):
         return OutputTail()
-    with reading.reader(settings) as consumer:
-        ranges = reading.held(consumer, counts)
+    with LogReader.of(settings) as reader:
+        ranges = reader.held(counts)
         last = {source: (max(begin, end - _LOOK_BACK), end) for source, (begin, end) in ranges.items()}
-        found = list(reading.records(consumer, last, settings.broker_timeout_s))
+        found = list(reader.records(last))
     parts = [_part(settings.domain, record) for record in found if record.topic == topics.stamps]
     return _written(parts, [record.value for record in found if record.topic == topics.grants])
 

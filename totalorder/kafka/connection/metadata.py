@@ -359,10 +359,8 @@ class MetadataClient:
         return led
 
     def _refuse(self, topic: str, code: int) -> None:
-        kind = for_code(code)
-        if code != UNKNOWN_TOPIC and not issubclass(kind, RetriableError):
-            raise refused(topic, kind)
-        raise _TransientError(f"topic {topic}: {kind.__name__}")
+        require_transient(topic, code)
+        raise _TransientError(f"topic {topic}: {for_code(code).__name__}")
 
 
 def watch_brokers(bootstrap_servers: str, kafka: Mapping[str, str], waiting_since_s: float) -> None:
@@ -412,6 +410,12 @@ def _leaders(cluster: Cluster) -> set[Address]:
 
 def _brokers(cluster: Cluster) -> set[Address]:
     return set(cluster.brokers.values())
+
+
+def require_transient(topic: str, code: int) -> None:
+    """Raises an Error if the error code for a partition's offset is permanent."""
+    if code != UNKNOWN_TOPIC and not issubclass(for_code(code), RetriableError):
+        raise refused(topic, for_code(code))
 
 
 def refused(topic: str, kind: type[BrokerResponseError]) -> Error:

@@ -1,4 +1,4 @@
-"""Encodes ListOffsets, OffsetForLeaderEpoch and Metadata requests, and decodes the responses. Does no I/O.
+"""Encodes ListOffsets, OffsetForLeaderEpoch, Metadata and Produce requests, and decodes the responses. Does no I/O.
 
 The same request is sent hundreds of times a second, so it is encoded once. A response with a known layout is decoded
 as arrays, because one Python object per partition costs 20 ms per sample at 1,000 partitions.
@@ -45,6 +45,8 @@ _FLEXIBLE_FROM = {FETCH: 12, LIST_OFFSETS.key: 6, METADATA.key: 9, EPOCH_END.key
 """By API key. The producer's requests are sent only in earlier versions."""
 _EPOCHS_FROM = 4
 """The first version of ListOffsets with leader epochs."""
+_MESSAGES_FROM = 8
+"""The first version of Produce with error messages."""
 _READ_COMMITTED = 1
 _NO_ID = bytes(16)
 _FIELDS = [("partition", ">i4"), ("error", ">i2"), ("time", ">i8"), ("offset", ">i8"), ("epoch", ">i4"), ("tags", "u1")]
@@ -111,7 +113,7 @@ class OffsetsRequest:
     def request(self, version: int) -> bytes:
         """Returns the encoded request. `read` then expects a response of this version."""
         if version != self._version or not self._request:
-            form, has_epochs = _Form(LIST_OFFSETS, version), version >= _EPOCHS_FROM
+            form, has_epochs = Form(LIST_OFFSETS, version), version >= _EPOCHS_FROM
             topics = {
                 topic: [
                     struct.pack(">iiq", partition, self._epochs[at], self._time_ms)
@@ -159,7 +161,7 @@ class OffsetsRequest:
         )
 
     def _walked(self, answer: bytes) -> _Shape:
-        form = _Form(LIST_OFFSETS, self._version)
+        form = Form(LIST_OFFSETS, self._version)
         at = form.cursor(answer)
         throttle_at = at.skip(4)
         entries_at, left = np.full(len(self._partitions), -1, np.int64), len(self._partitions)
@@ -221,13 +223,13 @@ def epochs_request(queries: Sequence[EpochQuery], version: int, client_id: str =
     topics: dict[str, list[bytes]] = {}
     for topic, partition, current, epoch in queries:
         topics.setdefault(topic, []).append(struct.pack(">iii", partition, current, epoch))
-    form, replica_id = _Form(EPOCH_END, version), struct.pack(">i", -1) if version > EPOCH_END.lowest else b""
+    form, replica_id = Form(EPOCH_END, version), struct.pack(">i", -1) if version > EPOCH_END.lowest else b""
     return form.framed(replica_id + form.topics(topics), client_id)
 
 
 def read_epochs(queries: Sequence[EpochQuery], answer: bytes, version: int) -> list[EpochEnd]:
     """Decodes a response without its length prefix, in the order of the queries. Raises ResponseError."""
-    at = _Form(EPOCH_END, version).cursor(answer)
+    at = Form(EPOCH_END, version).cursor(answer)
     at.skip(4)
     found = {}
     for _ in range(at.count()):
@@ -300,14 +302,14 @@ def merged(known: Cluster | None, reported: Cluster) -> Cluster:
 
 def metadata_request(topics: Iterable[str], version: int, client_id: str = CLIENT_ID) -> bytes:
     """Encodes a request for the ids, partitions and leaders of these topics, with automatic creation disabled."""
-    form = _Form(METADATA, version)
+    form = Form(METADATA, version)
     flags = bytes(3 if version == METADATA.lowest else 2)  # No creation, and no lists of authorized operations.
     return form.framed(form.array([_NO_ID + form.text(name) for name in sorted(set(topics))]) + flags, client_id)
 
 
 def read_metadata(answer: bytes, version: int) -> Cluster:
     """Decodes a response without its length prefix. Raises ResponseError."""
-    at = _Form(METADATA, version).cursor(answer)
+    at = Form(METADATA, version).cursor(answer)
     at.skip(4)
     brokers = dict(_broker(at) for _ in range(at.count()))
     at.text()  # cluster id
@@ -359,6 +361,30 @@ def _leader(at: "Cursor") -> tuple[int, tuple[int, int]]:
     return partition, (leader, epoch)
 
 
+# --- writes -----------------------------------------------------------------------------------------------------------
+
+
+def produce_request(form: "Form", topic: str, partition: int, batch: bytes, timeout_ms: int, client_id: str) -> bytes:
+    """Encodes a request, without a transactional id, that all in-sync replicas store a batch."""
+    entry = struct.pack(">ii", partition, len(batch)) + batch
+    return form.framed(struct.pack(">hhi", -1, -1, timeout_ms) + form.topics({topic: [entry]}), client_id)
+
+
+def read_produced(form: "Form", topic: str, partition: int, answer: bytes) -> tuple[int, int, str]:
+    """Returns the error code, the batch's first offset or -1, and the error message. Raises ResponseError."""
+    at = form.cursor(answer)
+    if (at.count(), at.text(), at.count(), at.number(">i")) != (1, topic, 1, partition):
+        raise ResponseError("its partitions are not the requested ones")
+    code, offset = at.number(">h"), at.number(">q")
+    if not code or form.version < _MESSAGES_FROM:
+        return code, offset, ""
+    at.skip(16)  # log append time, log start offset
+    for _ in range(at.count()):  # the errors of single records
+        at.skip(4)
+        at.text()
+    return code, offset, at.text()
+
+
 # --- bytes ------------------------------------------------------------------------------------------------------------
 
 
@@ -367,11 +393,11 @@ def is_flexible(key: int, version: int) -> bool:
     return key in _FLEXIBLE_FROM and version >= _FLEXIBLE_FROM[key]
 
 
-class _Form:
+class Form:
     """Encodes the parts of a request in one version."""
 
     def __init__(self, api: Api, version: int) -> None:
-        self._key, self._version = api.key, version
+        self._key, self.version = api.key, version
         self.tags = b"\0" if is_flexible(api.key, version) else b""
 
     def text(self, text: str) -> bytes:
@@ -389,7 +415,7 @@ class _Form:
         # The API key doubles as the correlation id, because only one request is in flight.
         name = client_id.encode()
         whole = (
-            struct.pack(">hhih", self._key, self._version, self._key, len(name)) + name + self.tags + body + self.tags
+            struct.pack(">hhih", self._key, self.version, self._key, len(name)) + name + self.tags + body + self.tags
         )
         return struct.pack(">i", len(whole)) + whole
 

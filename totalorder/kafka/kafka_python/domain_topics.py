@@ -25,9 +25,9 @@ class TopicList(NamedTuple):
 
 @dataclass(frozen=True, repr=False)
 class DomainTopicList:
-    """Looks up a domain's Kafka topics. It is also the ConnectionSettings of the consumer that does so.
+    """Looks up a domain's Kafka topics. It is also the ConnectionSettings of the reader that does so.
 
-    A subscriber needs no permission for either log. The lookup therefore has its own short-lived consumer, so that a
+    A subscriber needs no permission for either log. The lookup therefore has its own short-lived reader, so that a
     denied read cannot disturb the consumers that deliver events.
     """
 
@@ -53,13 +53,13 @@ class DomainTopicList:
         if not transport.partitions(log.topic, once=True) or not transport.end_offsets([log], once=True)[log]:
             return None
         # Imported here because importing the subscriber package must not load a Kafka client.
-        from totalorder.kafka.kafka_python import ranges
+        from totalorder.kafka.log.reader import LogReader
 
-        with ranges.reader(self) as consumer:
-            ((at, (first, end)),) = ranges.held(consumer, {log.topic: 1}).items()
+        with LogReader.of(self) as reader:
+            ((at, (first, end)),) = reader.held({log.topic: 1}).items()
 
             def read(begin: int, until: int) -> Iterator[Any]:
-                return ranges.records(consumer, {at: (begin, until)}, self.broker_timeout_s)
+                return reader.records({at: (begin, until)})
 
             return find(read, first, end)
 

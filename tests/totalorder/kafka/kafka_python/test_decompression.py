@@ -20,8 +20,8 @@ from totalorder.config import make_settings
 from totalorder.errors import Error
 from totalorder.kafka.decoding import compression as decompression
 from totalorder.kafka.decoding.compression import MAX_UNPACKED_BYTES
-from totalorder.kafka.kafka_python import ranges
 from totalorder.kafka.kafka_python.decompression import bounded
+from totalorder.kafka.log.reader import LogReader
 from totalorder.local.broker import LocalBroker
 
 NewTopic = Callable[..., str]
@@ -176,7 +176,7 @@ def test_librdkafka_unpacks_no_more_zstd_than_it_may_receive(
 
 
 @pytest.mark.broker
-def test_range_reads_through_kafka_python_limit_decompression(
+def test_range_reads_limit_decompression(
     broker: LocalBroker, new_topic: NewTopic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(decompression, "MAX_UNPACKED_BYTES", 2 * MB)
@@ -185,6 +185,6 @@ def test_range_reads_through_kafka_python_limit_decompression(
     settings = make_settings(domain="d", topics=[topic], bootstrap_servers=broker.bootstrap_servers, checkpoint_dir="/")
     with (
         pytest.raises(Error, match=rf"{topic}\[0\]@0 has more than 2,097,152 bytes when decompressed"),
-        ranges.reader(settings) as consumer,
+        LogReader.of(settings) as reader,
     ):
-        list(ranges.records(consumer, ranges.held(consumer, {topic: 1}), 10))
+        list(reader.records(reader.held({topic: 1})))
