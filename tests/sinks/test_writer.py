@@ -148,7 +148,7 @@ def test_many_deliveries_are_written_in_several_appends_and_a_crash_between_them
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("most_bytes", [1, 500, 2_000])
+@pytest.mark.parametrize("max_bytes", [1, 500, 2_000])
 def test_each_write_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch, max_bytes: int) -> None:
     """Uses a large and a small batch, changes that affect several groups, and many receipts."""
     world = DomainWorld()

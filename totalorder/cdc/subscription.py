@@ -6,7 +6,7 @@ from typing import Any
 
 from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.call_guard import CallGuard
-from totalorder.subscriber.api.domain_subscription import LiveSubscriptionSource, StampedSubscriptionSource
+from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.event import Event
@@ -19,7 +19,7 @@ from totalorder.subscriber.start import Start
 FindStart = Callable[[Transport], Start]
 
 
-class _Stamped(StampedSubscriptionSource):
+class _CursorSource(DomainSubscriptionSource):
     def __init__(self, options: Options, guard: CallGuard, topics: TopicFilter, find_start: FindStart) -> None:
         self._chosen, self._find_start = topics, find_start
         super().__init__(options, guard)
@@ -40,10 +40,6 @@ class _Stamped(StampedSubscriptionSource):
         super()._start(replace(options, start=start), choice)
 
 
-class _Live(_Stamped, LiveSubscriptionSource):
-    pass
-
-
 class CursorSubscriber(Subscriber[Event]):
     """A Subscriber that calls `find_start` just before it subscribes, and whose metrics include the assembler's wait.
 
@@ -52,7 +48,7 @@ class CursorSubscriber(Subscriber[Event]):
         is_stalled: Whether that wait was reported as a stall.
     """
 
-    _source: StampedSubscriptionSource
+    _source: DomainSubscriptionSource
     hold: Hold | None = None
     is_stalled = False
 
@@ -62,7 +58,7 @@ class CursorSubscriber(Subscriber[Event]):
 
     def _new_source(self, options: Options) -> SubscriptionSource:
         self._id, self._store = options.id, None
-        return (_Live if options.live else _Stamped)(options, self._guard, self._chosen, self._find_start)
+        return _CursorSource(options, self._guard, self._chosen, self._find_start)
 
     def metrics(self) -> Metrics:
         """See Subscriber."""

@@ -349,12 +349,10 @@ class RowBatch(EventBatch[Handed]):
         RowBatch.__init__(batch, lost, events, self.origin, self._deserializer)
         return batch
 
-    def split(self, max_events: int) -> tuple[Self, Self]:
+    def split(self, most: int) -> tuple[Self, Self]:
         """See EventBatch."""
-        count = max(0, max_events - len(self.lost))
-        return self._of(self.lost[:max_events], self._events[:count]), self._of(
-            self.lost[max_events:], self._events[count:]
-        )
+        count = max(0, most - len(self.lost))
+        return self._of(self.lost[:most], self._events[:count]), self._of(self.lost[most:], self._events[count:])
 
     def select(self, mask: Iterable[bool]) -> Self:
         """See EventBatch."""

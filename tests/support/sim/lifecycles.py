@@ -24,7 +24,7 @@ from totalorder.errors import (
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Grant, Renew, encode_request
 from totalorder.subscriber import LiveEvent, Subscriber
-from totalorder.subscriber.api.domain_subscription import LiveSubscriptionSource, StampedSubscriptionSource
+from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
 
 if TYPE_CHECKING:
     from sim.simulation import Simulation
@@ -36,8 +36,7 @@ class _InspectableSubscriber(Subscriber):
     """A Subscriber whose session is visible during a start, and after one that failed."""
 
     def _new_source(self, options):
-        kind = LiveSubscriptionSource if options.live else StampedSubscriptionSource
-        self._id, self._store, self._source = options.id, options.positions, kind.__new__(kind)
+        self._id, self._store, self._source = options.id, options.positions, object.__new__(DomainSubscriptionSource)
         self._source.__init__(options, self._guard)
         return self._source
 

@@ -20,7 +20,7 @@ from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.sites.core.position import Within
 from totalorder.sites.federation import Site
 from totalorder.sites.session.timed_reader import TimedReader
-from totalorder.subscriber.api.domain_reading import StampedReadingSource
+from totalorder.subscriber.api.domain_reading import DomainReadingSource
 from totalorder.subscriber.live_position import UNBOUNDED, LivePosition, RecordRef, Window
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
@@ -85,7 +85,7 @@ class KafkaSiteClient:
 
     def _resolve(self, topics: Iterable[str], start: Start) -> int:
         """Return the g after which a Reader would start."""
-        source = StampedReadingSource(Options(topics=topics, start=start, **self.reader_arguments()))
+        source = DomainReadingSource(Options(topics=topics, start=start, **self.reader_arguments()))
         source.close(None)
         return int(source.position.g)
 

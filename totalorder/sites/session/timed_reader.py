@@ -6,7 +6,7 @@ from typing import Any
 
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.session.runs import TimedRun
-from totalorder.subscriber.api.domain_reading import LiveReadingSource
+from totalorder.subscriber.api.domain_reading import DomainReadingSource
 from totalorder.subscriber.api.event_stream import EventStream
 from totalorder.subscriber.batch import bytes_of
 from totalorder.subscriber.delivery.budget import BATCH_BYTES
@@ -60,14 +60,13 @@ class _RunReading(TimedReading):
         return TimedRun(columns=part.events, times_ms=times_ms, make_events=make, n=rows.n, g=rows.g)
 
 
-class _TimedSource(LiveReadingSource):
+class _TimedSource(DomainReadingSource):
     live: _RunReading
 
-    def _open_feed(self) -> _RunReading:
+    def _open_live(self) -> _RunReading:
         assert not self.options.late_limits, "late events have no slice times"
         self.session.warns_of_unseen = False  # a federation passes a position even when the user starts "now"
-        self.live = _RunReading(self.session, self._connect_live(), self.options)
-        return self.live
+        return _RunReading(self.session, self._connect_live(), self.options)
 
     def take_timed(self, max_events: int) -> list[Timed]:
         """Return up to `max_events` items. They end at about `BATCH_BYTES`."""

@@ -1,6 +1,5 @@
-"""The sources of a Reader of one domain: by stamps, and live."""
+"""The source of a Reader of one domain."""
 
-from dataclasses import replace
 from typing import Any
 
 from totalorder.errors import Error
@@ -20,8 +19,10 @@ from totalorder.subscriber.start import check_start, check_until
 from totalorder.subscriber.validation import checked_choice
 
 
-class StampedReadingSource(DomainSource, ReadingSource):
-    """Reads a domain by its stamps."""
+class DomainReadingSource(DomainSource, ReadingSource):
+    """Reads a domain by its stamps. With `live`, it delivers the session's events before their stamps arrive."""
+
+    live: LiveReading | None = None
 
     def __init__(self, options: Options) -> None:
         super().__init__(options)
@@ -34,7 +35,8 @@ class StampedReadingSource(DomainSource, ReadingSource):
         self.news, self.on_tick = self._reporter.news, self._reporter.on_tick
         self._delivered = self._losses = 0
         try:
-            self._delivery = self._open_feed()
+            if (live := self._open_live()) is not None:
+                self._delivery = self.live = live
             self.has_fast_path = self.selection is None
             self.session.start()
             if (topics := self.session.machine.kafka_topics) and options.warn_unseen and self._topic_list is not None:
@@ -43,8 +45,8 @@ class StampedReadingSource(DomainSource, ReadingSource):
             self.close(None)
             raise
 
-    def _open_feed(self) -> ReaderSession | LiveReading:
-        return self.session
+    def _open_live(self) -> LiveReading | None:
+        return LiveReading(self.session, self._connect_live(), self.options) if self.options.live else None
 
     def take_at_once(self) -> Any:
         """See StreamSource."""
@@ -53,6 +55,8 @@ class StampedReadingSource(DomainSource, ReadingSource):
         return event
 
     def _is_ready(self) -> bool:
+        if self.live is not None:
+            self.live.tick()
         return bool(self._delivery.available)
 
     def take(self) -> Event | Lost | None:
@@ -91,7 +95,21 @@ class StampedReadingSource(DomainSource, ReadingSource):
     @property
     def frontier(self) -> Position:
         """See Reader."""
-        return self.session.origin.at(self.session.frontier_g)
+        g = self.session.frontier_g
+        if self.live is not None:  # the session's frontier does not cover the prepared events that were just taken
+            g = max(g, self.session.delivered_g)
+        return self.session.origin.at(g)
+
+    @property
+    def live_frontier(self) -> LivePosition | None:
+        """See Reader."""
+        parts = None if self.live is None else self.live.frontier
+        return None if parts is None else parts.position(self.session.origin)
+
+    @property
+    def progress(self) -> object:
+        """See StreamSource."""
+        return self.frontier if self.live is None else (self.live.frontier, self.session.frontier_g)
 
     @property
     def finished(self) -> bool:
@@ -127,6 +145,8 @@ class StampedReadingSource(DomainSource, ReadingSource):
             lag_events=self._delivery.available,
             lag_s=max(0.0, age_s, 0.0 if hold is None else hold.for_s),
             silent_s=self.silent_s,
+            live=0 if self.live is None else self.live.delivered_live,
+            unconfirmed=0 if self.live is None else self.live.ledger.pending,
         )
 
     def describe(self) -> str:
@@ -136,45 +156,8 @@ class StampedReadingSource(DomainSource, ReadingSource):
 
     def close(self, failure: Error | None) -> None:  # noqa: ARG002
         """See StreamSource."""
-        self.transport.close()
-
-
-class LiveReadingSource(StampedReadingSource):
-    """Delivers the events of the stamped session before their stamps arrive."""
-
-    live: LiveReading
-
-    def _open_feed(self) -> LiveReading:
-        self.live = LiveReading(self.session, self._connect_live(), self.options)
-        return self.live
-
-    def _is_ready(self) -> bool:
-        self.live.tick()
-        return bool(self.live.available)
-
-    @property
-    def frontier(self) -> Position:
-        """See Reader. The session's own does not cover the prepared events that were just taken."""
-        return self.session.origin.at(max(self.session.frontier_g, self.session.delivered_g))
-
-    @property
-    def live_frontier(self) -> LivePosition | None:
-        """See Reader."""
-        return None if (parts := self.live.frontier) is None else parts.position(self.session.origin)
-
-    @property
-    def progress(self) -> object:
-        """See StreamSource."""
-        return self.live.frontier, self.session.frontier_g
-
-    def metrics(self) -> Metrics:
-        """See StreamSource."""
-        return replace(super().metrics(), live=self.live.delivered_live, unconfirmed=self.live.ledger.pending)
-
-    def close(self, failure: Error | None) -> None:
-        """See StreamSource."""
         try:
-            super().close(failure)
+            self.transport.close()
         finally:
-            if self._delivery is not self.session:
+            if self.live is not None:
                 self.live.close()

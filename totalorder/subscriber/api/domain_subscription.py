@@ -1,4 +1,4 @@
-"""The sources of a Subscriber of one domain: by stamps, and live."""
+"""The source of a Subscriber of one domain."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -28,10 +28,11 @@ from totalorder.subscriber.validation import check_lease, check_name, checked_ch
 _LIVE = (LiveEvent, LiveBatch)
 
 
-class StampedSubscriptionSource(DomainSource, SubscriptionSource):
-    """A subscription at a domain's sequencer, delivered by its stamps."""
+class DomainSubscriptionSource(DomainSource, SubscriptionSource):
+    """A subscription at a domain's sequencer, delivered by its stamps, or with `live` before they arrive."""
 
     _delivery: Session | LiveSubscription
+    _live: LiveSubscription | None = None
     _turn: Turn | None = None
 
     def __init__(self, options: Options, guard: CallGuard) -> None:
@@ -57,6 +58,14 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         check_name(options.id, options.domain)
         check_lease(options.lease_s)
         options.signer()
+        if options.live and options.positions is not None:
+            check_domain(options.domain)
+            if options.late_limits:
+                raise SettingsError(
+                    "positions= cannot be used with max_wait_ms or max_buffered_events: an event may overtake earlier "
+                    "ones, and its position would skip them",
+                    remedy="Leave out the limits or the store",
+                )
 
     def _start(self, options: Options, choice: TopicFilter) -> None:
         transport = self.transport = self._connect()
@@ -64,7 +73,10 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         self.news, self.on_tick = self.session.reporter.news, self.session.reporter.on_tick
         self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=options.id, wall_clock=options.wall_clock)
         try:
-            self._delivery = self._open_feed()
+            if options.live:
+                self._delivery = self._live = LiveSubscription(self.session, self._connect_live(), self.options)
+                if self.selection is None and options.positions is None:
+                    self.acknowledge_at_once = self._live.acknowledge_newest
             self.has_fast_path = self.selection is None
             self.take_at_once = self._delivery.at_once  # type: ignore[method-assign]
             self.session.start(choice)
@@ -73,9 +85,6 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
             self._end_turn()
             self._close_sessions(save=False, failure=None)
             raise
-
-    def _open_feed(self) -> Session | LiveSubscription:
-        return self.session
 
     def _end_turn(self) -> None:
         turn, self._turn = self._turn, None
@@ -125,6 +134,12 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         """See SubscriptionSource."""
         self.is_paused = self._delivery.held = is_paused
 
+    def drain(self) -> None:
+        """See SubscriptionSource."""
+        super().drain()
+        if self._live is not None:
+            self._live.is_draining = True
+
     # --- acknowledgements ---------------------------------------------------------------------------------------------
 
     def has_delivered(self, item: Delivered) -> bool:
@@ -152,8 +167,14 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         assert self.session.stored is not None
         self.session.stored.write(connection, item.sequence, item.position)
 
+    def position_after(self, event: Event) -> Any:
+        """See SubscriptionSource. With `live`, the position waits for the event's stamp."""
+        return super().position_after(event) if self._live is None else None
+
     def save(self) -> None:
         """See SubscriptionSource."""
+        if self._live is not None:
+            self._live.pass_acknowledgements()
         self.session.save()
 
     def open_dead_letters(self, topic: str) -> None:
@@ -162,7 +183,7 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
 
     def park(self, event: Event, error: Exception, attempts: int) -> str:
         """See SubscriptionSource."""
-        return self._dead_letters.park(event, error, attempts)
+        return self._dead_letters.park(event if self._live is None else self._live.stamped_copy(event), error, attempts)
 
     def unpark(self, event: Event) -> None:
         """See SubscriptionSource."""
@@ -189,6 +210,8 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
 
     def _before_request(self) -> None:
         """Wait until a request cannot take effect before an event that was already delivered."""
+        if self._live is not None:
+            self._live.settle()
 
     def _warn_of_unseen(self) -> None:
         """Warn once about each granted topic that the domain has not seen. A pattern matches only known topics."""
@@ -219,6 +242,8 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
     @property
     def position(self) -> Position | None:
         """See StreamSource."""
+        if self._live is not None:
+            self._live.pass_acknowledgements()
         origin, g = self.session.ready.origin, self.session.machine.acknowledged_g
         return None if origin is None else origin.at(g)
 
@@ -237,7 +262,7 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         """See StreamSource."""
         session, machine, reporter = self.session, self.session.machine, self.session.reporter
         held, (lag_events, lag_s) = machine.buffered(), session.lag()
-        return Metrics(
+        stamped = Metrics(
             delivered=session.last_delivered - session.already_done - self.filtered - session.compacted,
             compacted=session.compacted,
             filtered=self.filtered,
@@ -258,6 +283,7 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
             lag_s=lag_s,
             silent_s=self.transport.silent_s,
         )
+        return stamped if self._live is None else self._live.adjusted(stamped, self.options.wall_clock())
 
     def describe(self) -> str:
         """See StreamSource."""
@@ -269,78 +295,16 @@ class StampedSubscriptionSource(DomainSource, SubscriptionSource):
         """See StreamSource."""
         try:
             if isinstance(failure, Interrupted | Defect):
-                self._disconnect()  # the last saved position remains valid
+                self.transport.close()  # the last saved position remains valid
+                if self._live is not None:
+                    self._live.close()
             else:
                 self._close_sessions(save=not isinstance(failure, Fenced), failure=failure)
         finally:
             self._end_turn()
 
-    def _disconnect(self) -> None:
-        self.transport.close()
-
-    def _close_sessions(self, *, save: bool, failure: Error | None) -> None:  # noqa: ARG002
-        self.session.close(save=save)
-
-
-class LiveSubscriptionSource(StampedSubscriptionSource):
-    """Delivers the events of the stamped session before their stamps arrive."""
-
-    live: LiveSubscription
-
-    def _check(self, options: Options) -> None:
-        super()._check(options)
-        if options.positions is not None:
-            check_domain(options.domain)
-            if options.late_limits:
-                raise SettingsError(
-                    "positions= cannot be used with max_wait_ms or max_buffered_events: an event may overtake earlier "
-                    "ones, and its position would skip them",
-                    remedy="Leave out the limits or the store",
-                )
-
-    def _open_feed(self) -> LiveSubscription:
-        self.live = LiveSubscription(self.session, self._connect_live(), self.options)
-        if self.selection is None and self.options.positions is None:
-            self.acknowledge_at_once = self.live.acknowledge_newest
-        return self.live
-
-    def drain(self) -> None:
-        """See SubscriptionSource."""
-        super().drain()
-        self.live.is_draining = True
-
-    def _before_request(self) -> None:
-        self.live.settle()
-
-    def position_after(self, event: Event) -> None:  # noqa: ARG002
-        """See SubscriptionSource. The position waits for the event's stamp."""
-        return
-
-    def save(self) -> None:
-        """See SubscriptionSource."""
-        self.live.pass_acknowledgements()
-        super().save()
-
-    def park(self, event: Event, error: Exception, attempts: int) -> str:
-        """See SubscriptionSource."""
-        return super().park(self.live.stamped_copy(event), error, attempts)
-
-    @property
-    def position(self) -> Position | None:
-        """See StreamSource."""
-        self.live.pass_acknowledgements()
-        return super().position
-
-    def metrics(self) -> Metrics:
-        """See StreamSource."""
-        return self.live.adjusted(super().metrics(), self.options.wall_clock())
-
-    def _disconnect(self) -> None:
-        super()._disconnect()
-        self.live.close()
-
     def _close_sessions(self, *, save: bool, failure: Error | None) -> None:
-        if self._delivery is self.session:  # the live client could not connect
+        if self._live is None:
             self.session.close(save=save)
         else:  # a failed handler leaves the sessions intact
-            self.live.finish(save=save, wait=save and isinstance(failure, HandlerFailed | None))
+            self._live.finish(save=save, wait=save and isinstance(failure, HandlerFailed | None))

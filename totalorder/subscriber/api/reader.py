@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 from totalorder.kafka.factory import Client
 from totalorder.kafka.transport import Transport
-from totalorder.subscriber.api.domain_reading import LiveReadingSource, StampedReadingSource
+from totalorder.subscriber.api.domain_reading import DomainReadingSource
 from totalorder.subscriber.api.event_stream import EventStream
 from totalorder.subscriber.api.source import ReadingSource
 from totalorder.subscriber.batch import EventBatch
@@ -124,15 +124,16 @@ class Reader(EventStream[Handed]):
     ) -> None:
         self._open(Options.of(locals()))
 
-    def _new_source(self, options: Options) -> ReadingSource:
-        kind: Callable[..., ReadingSource] = LiveReadingSource if options.live else StampedReadingSource
-        if options.federation is not None:
-            from totalorder.sites.reading import FederationReadingSource
+    @classmethod
+    def _federation_class(cls) -> type[Any]:
+        return FederationReader if cls is Reader else cls
 
-            kind = FederationReadingSource
-            if type(self) is Reader:  # applications test for that class
-                self.__class__ = FederationReader
-        return kind(options)
+    def _new_source(self, options: Options) -> ReadingSource:
+        if options.federation is None:
+            return DomainReadingSource(options)
+        from totalorder.sites.reading import FederationReadingSource
+
+        return FederationReadingSource(options)
 
     def poll_batch(
         self, max_events: int = 1_000, timeout_s: float = 0.0, *, progress: bool = False

@@ -16,7 +16,7 @@ from totalorder.errors import (
 )
 from totalorder.kafka.factory import Client
 from totalorder.kafka.transport import Transport
-from totalorder.subscriber.api.domain_subscription import LiveSubscriptionSource, StampedSubscriptionSource
+from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
 from totalorder.subscriber.api.event_stream import ITERATE_S, EventStream
 from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
 from totalorder.subscriber.api.handler_loop import run
@@ -193,16 +193,17 @@ class Subscriber(EventStream[Handed]):
     ) -> None:
         self._open(Options.of(locals()))
 
-    def _new_source(self, options: Options) -> SubscriptionSource:
-        kind: Callable[..., SubscriptionSource] = LiveSubscriptionSource if options.live else StampedSubscriptionSource
-        if options.federation is not None:
-            from totalorder.sites.subscribing import FederationSubscriptionSource
+    @classmethod
+    def _federation_class(cls) -> type[Any]:
+        return FederationSubscriber if cls is Subscriber else cls
 
-            kind = FederationSubscriptionSource
-            if type(self) is Subscriber:  # applications test for that class
-                self.__class__ = FederationSubscriber
+    def _new_source(self, options: Options) -> SubscriptionSource:
         self._id, self._store = options.id, options.positions
-        return kind(options, self._guard)
+        if options.federation is None:
+            return DomainSubscriptionSource(options, self._guard)
+        from totalorder.sites.subscribing import FederationSubscriptionSource
+
+        return FederationSubscriptionSource(options, self._guard)
 
     # --- events -------------------------------------------------------------------------------------------------------
 

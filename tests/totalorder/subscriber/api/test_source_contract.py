@@ -279,6 +279,12 @@ def test_a_federation_returns_its_own_subclasses_but_keeps_an_applications(syste
         assert (type(subscriber), type(reader), type(own)) == (FederationSubscriber, FederationReader, Own)
 
 
+@pytest.mark.parametrize(("kind", "foreign"), [(to.Reader, {"id": "x"}), (to.Subscriber, {"id": "x", "until": "now"})])
+def test_a_federation_does_not_widen_the_arguments(kind, foreign):
+    with pytest.raises(TypeError, match="unexpected keyword argument"):
+        kind(["eu/a"], federation="missing.toml", **foreign)
+
+
 def test_the_collector_needs_a_name_for_a_reader(system):
     with system.reader() as reader, pytest.raises(to.SettingsError, match="a reader has no id"):
         to.SubscriberCollector().add(reader)

@@ -39,7 +39,7 @@ class History:
             begins, number = [ends[place] for place in places], len(self.slices)
             for place in places:
                 ends[place] += rng.randint(1, 6)
-            offsets = {"places": places, "begins": begins, "ends": [ends[place] for place in places]}
+            offsets = {"indexes": places, "begins": begins, "ends": [ends[place] for place in places]}
             piece = Slice(offset=number, time_ms=100 + number, layout=layout, **offsets)
             self.slices.append(QueuedSlice(piece, layout.sources))
             for tau, one in slice_order_with_tau(piece, {part.source: self._write(*part) for part in piece.ranges}):
