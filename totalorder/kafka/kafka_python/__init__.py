@@ -1,5 +1,5 @@
-"""Clients and the transport that are built on kafka-python, the default client.
+"""The parts that are built on kafka-python: logins, administration, and its own consumers and producers.
 
-`clients` creates consumers, producers and admin clients from Java-style settings. `transport` and `consumer` serve a
-subscriber; `ranges` and `writer` serve the job's driver. `decompression` bounds the memory of a record batch.
+`clients` creates consumers, producers and admin clients from Java-style settings. `decompression` bounds the memory
+of a consumer's record batch.
 """
