@@ -19,7 +19,7 @@ from totalorder.sequencer.wire.limits import MAX_PART_BYTES
 from totalorder.sequencer.wire.receipts import Receipts, encode_receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
-from totalorder.sinks.decode import PLACE, SCHEMAS, ChainEnd, LogRecord, event_ranges, with_reads
+from totalorder.sinks.decode import RECORD_KEY, SCHEMAS, ChainEnd, LogRecord, event_ranges, with_reads
 from totalorder.sinks.groups import Interval
 from totalorder.sinks.writer import Bulk, LineageWriter, Marks, RowCounts
 
@@ -320,9 +320,9 @@ def reads(world: DomainWorld, ranges: Mapping[Source, tuple[int, int]]) -> pa.Ta
     for source, (first, end) in ranges.items():
         held = world.events.get(source.topic, []) if world.ids[source.topic] == source.topic_id else []
         for offset, value in enumerate(held[first:end], first):
-            place = dict(zip(PLACE, (*source, offset), strict=True))
+            place = dict(zip(RECORD_KEY, (*source, offset), strict=True))
             found.append(place | {"event_time": offset * 1000, "read_crc32": zlib.crc32(value)})
-    names = [*PLACE, "event_time", "read_crc32"]
+    names = [*RECORD_KEY, "event_time", "read_crc32"]
     return pa.Table.from_pylist(found, schema=pa.schema([SCHEMAS["events"].field(name) for name in names]))
 
 

@@ -20,10 +20,10 @@ from sim.simulation import Simulation
 from sim.truth import Truth
 
 from totalorder.kafka.transport import Partition
-from totalorder.sinks.decode import PLACE, SCHEMAS, LogRecord, event_ranges, with_reads
+from totalorder.sinks.decode import RECORD_KEY, SCHEMAS, LogRecord, event_ranges, with_reads
 from totalorder.sinks.writer import LineageWriter, RowCounts
 
-_READS = pa.schema([SCHEMAS["events"].field(name) for name in (*PLACE, "event_time", "read_crc32")])
+_READS = pa.schema([SCHEMAS["events"].field(name) for name in (*RECORD_KEY, "event_time", "read_crc32")])
 _KINDS = {
     "Grant": "granted",
     "Ended": "ended",
@@ -111,7 +111,7 @@ def check_lineage(sim: Simulation, truth: Truth) -> None:
     _check_cuts(tables, sim)
     _require_equal("groups", sorted(tables.intervals.items()), sorted(truth.members.items()))
     delivered = [row for slot in sim.slots for row in _receipt_rows(sim.kafka, slot.id)]
-    columns = ("subscriber", "nonce", "generation", "delivery_index", "topic", *PLACE, "n", "g", "tag")
+    columns = ("subscriber", "nonce", "generation", "delivery_index", "topic", *RECORD_KEY, "n", "g", "tag")
     _require_equal("deliveries", sorted(_rows(tables, "deliveries", *columns)), sorted(delivered))
     check_audits(sim, {name: tables.rows(name) for name in SCHEMAS})
 
@@ -127,7 +127,7 @@ def _require_equal(what: str, found: list[Any], true: list[Any]) -> None:
 
 
 def _check_events(tables: MemoryTables, truth: Truth) -> None:
-    columns = ("g", "n", "topic", *PLACE, "batch", "stamps_partition", "crc32")
+    columns = ("g", "n", "topic", *RECORD_KEY, "batch", "stamps_partition", "crc32")
     items = [item for item in truth.items if item.topic]
     true = [
         (
