@@ -100,7 +100,6 @@ def compile_code() -> None:
     subprocess.run([str(VENV_PYTHON), str(ROOT / "scripts" / "bytecode.py")], check=True)
     programs = (
         "from totalorder.sequencer import kernel; kernel.warm()",
-        "from totalorder.kafka.librdkafka import ffi_columns; ffi_columns.warm()",
         "from totalorder.kafka.decoding.compiler import compile_kernel; compile_kernel()",
     )
     processes = [subprocess.Popen([str(VENV_PYTHON), "-c", program]) for program in programs]

@@ -20,6 +20,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 from totalorder.config import Settings
 from totalorder.control_keys import read_signatures
 from totalorder.errors import Error, StateError
+from totalorder.jobs.reading.reader import check_job_settings
 from totalorder.jobs.spark.session import is_hosted, is_local, prepare, start_session, stop_session
 from totalorder.jobs.spark.stall_detector import StallDetector
 from totalorder.jobs.spark.watchdog import Status, Watchdog, ask
@@ -27,8 +28,6 @@ from totalorder.jobs.spark.worker_errors import error_from, explained, failure_m
 from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
 from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
 from totalorder.jobs.topics.topic_admin import TopicAdmin
-from totalorder.kafka.librdkafka.config import consumer_settings
-from totalorder.kafka.librdkafka.version import require_supported
 from totalorder.kafka.retry import BrokerMonitor, retry_until
 from totalorder.local.spark_versions import check_session
 from totalorder.sequencer.wire.signing import Signatures
@@ -210,8 +209,7 @@ class Sequencer:
     def _prepare(self) -> None:
         settings = self.settings
         # Validate the client settings and keys first, so that errors appear before Spark starts.
-        require_supported()
-        consumer_settings(settings.bootstrap_servers, settings.kafka)
+        check_job_settings(settings.bootstrap_servers, settings.kafka)
         self._signatures = read_signatures(settings.control_key_file, settings.domain)
         self._snapshots = Snapshots(settings, self._log, keys=self._signatures.prints if self._signatures else ())
         if self._given_spark is None:

@@ -105,7 +105,7 @@ def reading_s(servers: str, kafka_topics: Sequence[str], *, events: int, size: i
 
 def _plan(servers: str, kafka_topics: Sequence[str], begin: int, end: int, silence_s: float) -> ReadPlan:
     ranges = [
-        Range(topic=topic, topic_id=_ID, partition=0, begin=begin, end=end, slices=(SliceEnd(0, end),))
+        Range(topic=topic, topic_id="", partition=0, begin=begin, end=end, slices=(SliceEnd(0, end),))
         for topic in kafka_topics
     ]
     return ReadPlan(

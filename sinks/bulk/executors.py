@@ -13,7 +13,6 @@ from pyspark.sql import SparkSession
 
 from totalorder.jobs.reading import task as reading
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
-from totalorder.jobs.reading.topic_ids import present_ids
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.sinks.bulk import plan, rows
 from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, Ranges, ReceiptsPlan
@@ -107,7 +106,7 @@ def _events(domain: str, reader: ReadPlan, unread: Any, task: EventsTask) -> Ite
         Range(topic=topic, topic_id=topic_id, partition=partition, begin=first, end=end, slices=(SliceEnd(0, end),))
         for (topic, topic_id, partition), (first, end) in task.ranges.items()
     )
-    records = reading.read(replace(reader, ranges=ranges), verify=present_ids)
+    records = reading.read(replace(reader, ranges=ranges))
     for table in rows.event_rows(domain, task, records):
         unread.add(table.column("read_crc32").null_count)
         yield table

@@ -150,11 +150,10 @@ class CutReader(_SimpleStreamReaderWrapper):
         """Reads the chunks of one task. This runs in a worker."""
         from totalorder.jobs.reading import task
         from totalorder.jobs.reading.chunk import encode
-        from totalorder.jobs.reading.topic_ids import present_ids
 
         assert isinstance(partition, TaskPartition)
         with _worker_errors():
-            yield from _batches(encode(chunk) for chunk in task.read(partition.plan, verify=present_ids))
+            yield from _batches(encode(chunk) for chunk in task.read(partition.plan))
 
     def stop(self) -> None:
         """Closes the coordinator, if this process has one."""

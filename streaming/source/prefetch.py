@@ -8,11 +8,10 @@ import threading
 from dataclasses import dataclass, field
 
 from totalorder.errors import Error
-from totalorder.jobs.reading import pool, task
+from totalorder.jobs.reading import task
 from totalorder.jobs.reading.chunk import Chunk
 from totalorder.jobs.reading.ranges import ReadPlan
-from totalorder.jobs.reading.records import RangeReader
-from totalorder.jobs.reading.topic_ids import present_ids
+from totalorder.jobs.reading.reader import RangeReader
 
 MAX_EVENTS = 4_000
 """The largest batch to prefetch. The Python reader takes about 3 µs per record, and Spark needs them after 30 ms."""
@@ -66,9 +65,10 @@ class Prefetcher:
 
     def _run(self, read: _Read) -> None:
         try:
+            plan = read.plan
             if self._reader is None:
-                self._reader = pool.plain(pool.client_settings(read.plan.bootstrap_servers, read.plan.kafka))
-            read.chunks.extend(task.read(read.plan, verify=present_ids, reader=self._reader))
+                self._reader = RangeReader(plan.bootstrap_servers, plan.kafka, timeout_s=plan.silence_s)
+            read.chunks.extend(task.read(plan, reader=self._reader))
         except Error as error:
             read.error = error
         except Exception as error:

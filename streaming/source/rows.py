@@ -86,6 +86,5 @@ def chunks_of(data: bytes, settings: SourceSettings) -> Iterator[Chunk]:
         return
     # Imported lazily, because the process in which Spark initializes the processor must start within ten seconds.
     from totalorder.jobs.reading import task
-    from totalorder.jobs.reading.topic_ids import present_ids
 
-    yield from task.read(decode_plan(data, settings), verify=present_ids)
+    yield from task.read(decode_plan(data, settings))

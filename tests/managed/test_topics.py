@@ -169,9 +169,7 @@ def test_check_finds_hand_made_topics_and_a_damaged_checkpoint(service, topic, t
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "kind", ["kafka-python", "librdkafka subscriber", "native reader", "python reader", "producer"]
-)
+@pytest.mark.parametrize("kind", ["kafka-python", "librdkafka subscriber", "range reader", "producer"])
 def test_a_quota_stall_names_throttling(kind, service, unique_name, monkeypatch, caplog):
     user, topic = f"user{3 + list(CLIENTS).index(kind)}", service.create(unique_name("large"))
     monkeypatch.setattr(throttling.THROTTLING, "__dict__", vars(throttling.Throttling()))

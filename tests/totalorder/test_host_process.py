@@ -143,9 +143,8 @@ def test_the_error_names_a_damaged_cache_that_cannot_be_replaced(double, tmp_pat
 def test_the_decoder_and_the_jobs_kernels_recover_from_emptied_cache_files(tmp_path):
     program = """
 from totalorder.kafka.decoding.compiler import LOADER
-from totalorder.kafka.librdkafka import ffi_columns
 from totalorder.sequencer import kernel
-LOADER.load(), kernel.warm(), ffi_columns.warm()
+LOADER.load(), kernel.warm()
 print(len(LOADER.compiled.scan.stats.cache_hits), len(kernel.gather_into.stats.cache_hits))
 """
     run(program, NUMBA_CACHE_DIR=tmp_path)

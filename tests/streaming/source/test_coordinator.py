@@ -12,7 +12,6 @@ from waiting import wait_until
 from totalorder.errors import LimitExceeded, StateError, TopicChanged
 from totalorder.jobs.reading import task
 from totalorder.jobs.reading.ranges import ReadPlan
-from totalorder.jobs.reading.topic_ids import present_ids
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Retire, Skip, parse_request
@@ -302,7 +301,7 @@ def test_planned_range_is_never_read_from_a_recreated_topic(
     with kafka_clients.producer(broker.bootstrap_servers) as fresh:
         publish(fresh, a, refilled)
     with pytest.raises(TopicChanged, match=f"Topic was deleted and recreated .*: {a}"):
-        list(task.read(plan, verify=present_ids))
+        list(task.read(plan))
 
 
 def test_records_deleted_before_stamping_are_reported(
@@ -361,7 +360,7 @@ def test_lost_offsets_are_skipped_in_a_separate_batch_with_a_control_request(
         behind = next_end(process, end)
         found = counted(process.shares(end, behind))
         assert found.items() <= {(a, 0): 2, (b, 0): 1}.items()
-        assert all(list(task.read(plan, verify=present_ids)) for plan in process.shares(end, behind))
+        assert all(list(task.read(plan)) for plan in process.shares(end, behind))
     again = next_end(driver.cutter(), begin)  # After a kill, the new process reports the loss again.
     assert again.ends == {0: (2,), 1: (7,), 2: (0,)}
 

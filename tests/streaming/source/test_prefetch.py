@@ -8,7 +8,6 @@ from kafka import KafkaAdminClient
 
 from totalorder.errors import StateError
 from totalorder.jobs.reading.ranges import ReadPlan
-from totalorder.jobs.reading.topic_ids import present_ids
 from totalorder.local.broker import LocalBroker
 from totalorder.streaming.source.prefetch import MAX_CONTROLS, MAX_EVENTS, Prefetcher, is_small
 
@@ -57,7 +56,7 @@ class TestOnABroker:
             ahead.begin(plan)
             found = ahead.chunks(plan)
             assert found is not None
-            assert rows_of(found) == world.expected(plan) == rows_of(chunks(plan, verify=present_ids))
+            assert rows_of(found) == world.expected(plan) == rows_of(chunks(plan))
             assert ahead.chunks(plan) is None, "the chunks are returned only once"
 
     def test_another_plan_than_the_last_is_left_to_workers(

@@ -4,38 +4,31 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from uuid import UUID
 
-import numpy as np
 import pytest
-from builders.event_topics import World, chunks, plan_of, rows_of, whole
+from builders.event_topics import World, chunks, plan_of, reader_of, rows_of, whole
 from confluent_kafka import Producer
 from harness.source_driver import Driver
 from kafka import KafkaAdminClient
 from waiting import wait_until
 
 from totalorder.errors import StateError
-from totalorder.jobs.reading import pool
-from totalorder.jobs.reading.fallback import PythonRangeReader
-from totalorder.jobs.reading.native import NativeRangeReader, _Held, _Run
-from totalorder.jobs.reading.records import NONE, Names, RangeReader, Records
-from totalorder.jobs.reading.topic_ids import present_ids
+from totalorder.jobs.reading.reader import RangeReader
 from totalorder.local.broker import LocalBroker
-from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]
 
 
-@pytest.fixture(params=[PythonRangeReader, NativeRangeReader])
-def reader(request: pytest.FixtureRequest, broker: LocalBroker) -> Iterator[RangeReader]:
-    made = request.param(pool.client_settings(broker.bootstrap_servers, {}))
-    yield made
-    made.close()
+@pytest.fixture
+def reader(broker: LocalBroker) -> Iterator[RangeReader]:
+    with reader_of(broker.bootstrap_servers) as made:
+        yield made
 
 
 def test_prefetched_records_keep_their_topic_names(
     reader: RangeReader, broker: LocalBroker, new_topic: NewTopic
 ) -> None:
-    """Each plan numbers the names afresh, and prefetched records have the numbers of the previous plan."""
+    """Each plan numbers the names afresh."""
     topic, count, step = new_topic("keys"), 6_000, 500
     producer: Any = Producer({"bootstrap.servers": broker.bootstrap_servers})
     for at in range(count):
@@ -68,7 +61,7 @@ def test_recreated_topic_is_detected_although_all_its_records_are_aborted(
     world.write("none", [((topic, 0), b"v", 1)] * 9, outcome="abort")
     plan = plan_of(broker.bootstrap_servers, [whole(topic, 0, 0, 9, topic_id=str(UUID(int=1)))])
     with pytest.raises(StateError, match=f"Topic was deleted and recreated .*: {topic}"):
-        chunks(plan, reader, present_ids)
+        chunks(plan, reader)
 
 
 def test_a_topic_that_is_deleted_while_a_backlog_is_divided(
@@ -89,19 +82,3 @@ def test_a_topic_that_is_deleted_while_a_backlog_is_divided(
     monkeypatch.setattr(cutter, "_awaited", deleting)
     with pytest.raises(StateError, match=f"Topic was deleted while the job was running: {topic}"):
         cutter.end_after(begin, 3, 30.0)
-
-
-def test_values_of_control_records_count_for_what_may_be_kept(broker: LocalBroker, new_topic: NewTopic) -> None:
-    """A backlog of maximum-size requests builds up while the records of another partition are late."""
-    reader, place = NativeRangeReader(pool.client_settings(broker.bootstrap_servers, {})), (new_topic("control"), 0)
-    reader._client.start(*place, 0)
-    held = reader._held[place] = _Held("id", 0, 0, is_fetched=True)
-    column, count = np.zeros(1, dtype=np.int64), 0
-    while held.is_fetched:
-        records = Records(column + count, column, column, column + NONE, {0: b"x" * MAX_CONTROL_BYTES})
-        count += 1
-        assert count * MAX_CONTROL_BYTES < 20_000_000, "it is prefetched"
-        assert list(reader._took(_Run(place, 1, records, count), {}, set(), Names())) == []
-        reader._bound_kept({})
-    assert len(held.kept) == count > 10
-    reader.close()

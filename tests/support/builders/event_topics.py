@@ -3,6 +3,7 @@
 import random
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -10,8 +11,8 @@ from confluent_kafka import KafkaError, Message, Producer
 
 from totalorder.jobs.reading.chunk import Chunk, decode, encode
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
-from totalorder.jobs.reading.records import RangeReader
-from totalorder.jobs.reading.task import Verify, read
+from totalorder.jobs.reading.reader import RangeReader
+from totalorder.jobs.reading.task import read
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 FLUSH_S = 60
@@ -91,8 +92,8 @@ class World:
         return sorted(rows)
 
 
-def whole(topic: str, partition: int, begin: int, end: int, *, topic_id: str = "id") -> Range:
-    """A range of one slice."""
+def whole(topic: str, partition: int, begin: int, end: int, *, topic_id: str = "") -> Range:
+    """A range of one slice. Without an id, its topic is read by name."""
     slices = (SliceEnd(0, end),)
     return Range(topic=topic, topic_id=topic_id, partition=partition, begin=begin, end=end, slices=slices)
 
@@ -110,9 +111,14 @@ def plan_of(servers: str, ranges: Sequence[Range], **more: Any) -> ReadPlan:
     return ReadPlan(bootstrap_servers=servers, ranges=tuple(ranges), **{**given, **more})
 
 
-def chunks(plan: ReadPlan, reader: RangeReader | None = None, verify: Verify | None = None) -> list[Chunk]:
+def reader_of(servers: str, kafka: Mapping[str, str] | None = None, timeout_s: float = 60.0) -> closing[RangeReader]:
+    """Return a context manager for a new reader."""
+    return closing(RangeReader(servers, kafka or {}, timeout_s=timeout_s))
+
+
+def chunks(plan: ReadPlan, reader: RangeReader | None = None) -> list[Chunk]:
     """Read a plan and return its chunks after packing and unpacking them."""
-    return [decode(encode(chunk)) for chunk in read(plan, reader=reader, verify=verify)]
+    return [decode(encode(chunk)) for chunk in read(plan, reader=reader)]
 
 
 def rows_of(found: Iterable[Chunk]) -> list[Row]:

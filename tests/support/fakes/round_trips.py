@@ -9,10 +9,9 @@ from fakes.brokers import FakeBrokers
 from managed.gateway import Gateway
 from waiting import wait_until
 
-from totalorder.jobs.reading import pool, task
-from totalorder.jobs.reading.fallback import PythonRangeReader
-from totalorder.jobs.reading.native import NativeRangeReader
+from totalorder.jobs.reading import task
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
+from totalorder.jobs.reading.reader import RangeReader
 from totalorder.kafka.builtin.live_transport import BuiltinLiveTransport
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.factory import transport_of
@@ -49,7 +48,6 @@ def cluster_with_gateway(highest=None):
 
 def failures(scenario, kinds):
     """Runs the scenario for all clients at once, because each mostly waits. Returns their errors as text."""
-    assert pool.is_fast()  # It compiles the native reader, which must not count as waiting for a broker.
     with ThreadPoolExecutor(len(kinds)) as threads:
         runs = {kind: threads.submit(scenario, kind) for kind in kinds}
     return "\n".join(f"{kind}: {run.exception()!r}" for kind, run in runs.items() if run.exception())
@@ -107,10 +105,7 @@ def _driver_reads(brokers, kafka, bound_s=BOUND_S):
 
 
 @contextmanager
-def _range_reader(kind, brokers, kafka, bound_s=BOUND_S):
-    def ids(_plan):
-        return {name: min(found) for name, found in metadata.reported_ids([TOPIC]).items()}
-
+def _range_reader(brokers, kafka, bound_s=BOUND_S):
     def use():
         at = _added(brokers)
         wanted = Range(
@@ -126,10 +121,9 @@ def _range_reader(kind, brokers, kafka, bound_s=BOUND_S):
             ranges=(wanted,),
             silence_s=bound_s,
         )
-        assert [chunk.offset.tolist() for chunk in task.read(plan, verify=ids, reader=reader)] == [[at]]
+        assert [chunk.offset.tolist() for chunk in task.read(plan, reader=reader)] == [[at]]
 
-    metadata = MetadataClient(brokers.bootstrap_servers, kafka, timeout_s=bound_s)
-    with closing(metadata), closing(kind(pool.client_settings(brokers.bootstrap_servers, kafka))) as reader:
+    with closing(RangeReader(brokers.bootstrap_servers, kafka, timeout_s=bound_s)) as reader:
         yield use
 
 
@@ -183,8 +177,7 @@ CLIENTS = WRITERS | {
     "librdkafka live": partial(_subscriber_reads, LibrdkafkaLiveTransport),
     "raw": _raw,
     "driver reads": _driver_reads,
-    "native reader": partial(_range_reader, NativeRangeReader),
-    "python reader": partial(_range_reader, PythonRangeReader),
+    "range reader": _range_reader,
     "slice log reads": partial(_slice_log, False),
 }
 """Each takes the brokers and the Kafka settings."""

@@ -5,9 +5,7 @@ from functools import partial
 
 from builders.event_topics import chunks, plan_of, rows_of, whole
 
-from totalorder.jobs.reading import pool
-from totalorder.jobs.reading.fallback import PythonRangeReader
-from totalorder.jobs.reading.native import NativeRangeReader
+from totalorder.jobs.reading.reader import RangeReader
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.factory import transport_of
 from totalorder.kafka.log.writer import LogWriter
@@ -42,13 +40,12 @@ def _raw(servers, kafka, topic, bound_s=BOUND_S):
 
 
 @contextmanager
-def _reader(kind, servers, kafka, topic, bound_s=BOUND_S):
+def _reader(servers, kafka, topic, bound_s=BOUND_S):
     def use():
         plan = plan_of(servers, [whole(topic, 0, 0, 1)], kafka=kafka, silence_s=bound_s)
         assert len(rows_of(chunks(plan, reader))) == 1
-        reader.forget(topic)
 
-    with closing(kind(pool.client_settings(servers, kafka))) as reader:
+    with closing(RangeReader(servers, kafka, timeout_s=bound_s)) as reader:
         yield use
 
 
@@ -65,8 +62,7 @@ CLIENTS = {
     "kafka-python": partial(_transport, "kafka-python"),
     "librdkafka subscriber": partial(_transport, "confluent"),
     "raw": _raw,
-    "native reader": partial(_reader, NativeRangeReader),
-    "python reader": partial(_reader, PythonRangeReader),
+    "range reader": _reader,
     "producer": _producer,
 }
 """Each takes the servers, the Kafka settings, and a topic whose partition 0 has a record."""

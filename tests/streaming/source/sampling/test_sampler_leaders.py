@@ -9,13 +9,11 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from builders.event_topics import plan_of, whole
 from fakes.brokers import API_VERSIONS, EPOCH_END, LIST_OFFSETS, METADATA, FakeBrokers
 from structlog.testing import capture_logs
 from waiting import wait_until
 
 from totalorder.errors import EnvironmentProblem, Error, StateError
-from totalorder.jobs.reading.topic_ids import present_ids
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.policy import MOMENT_S, OffsetSample
@@ -376,17 +374,3 @@ def test_requests_go_to_leaders_and_responsive_brokers(brokers: FakeBrokers) -> 
     with pytest.raises(Error, match="topic orders: TopicAuthorizationFailed"):
         asked.ends(wanted)
     asked.close()
-
-
-def test_topic_id_is_accepted_only_if_the_leaders_confirm_it(brokers: FakeBrokers) -> None:
-    """A lagging broker still reports the old id after the leader of the new topic has returned its records."""
-    plan = plan_of(brokers.bootstrap_servers, [whole("orders", 1, 0, 9, topic_id=str(ID))])
-    assert present_ids(plan) == {"orders": str(ID)}
-    for stale in (0, 1):
-        brokers.stale[stale] = dict(brokers.ids)
-        brokers.ids["orders"] = UUID(int=6)
-        assert present_ids(plan) == {"orders": str(UUID(int=6))}
-        del brokers.ids["orders"]
-        assert present_ids(plan) == {"orders": None}
-        brokers.ids, brokers.stale = brokers.stale[stale], {}
-        assert present_ids(plan) == {"orders": str(ID)}

@@ -1,44 +1,27 @@
-"""Tests on a real broker that both readers return every committed record of a range once and in order."""
+"""Tests on a real broker that the reader returns every committed record of a range once and in order."""
 
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
-from builders.event_topics import CODECS, World, chunks, plan_of, rows_of
+from builders.event_topics import CODECS, World, chunks, plan_of, reader_of, rows_of
 from hypothesis import HealthCheck, given, settings, strategies as st
 
-from totalorder.jobs.reading import pool
-from totalorder.jobs.reading.fallback import PythonRangeReader
-from totalorder.jobs.reading.native import NativeRangeReader
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
-from totalorder.jobs.reading.records import RangeReader
+from totalorder.jobs.reading.reader import RangeReader
 from totalorder.local.broker import LocalBroker
 
 pytestmark = pytest.mark.broker
-KINDS: list[Callable[[dict[str, str]], RangeReader]] = [PythonRangeReader, NativeRangeReader]
 PARTITIONS = 3
 NOW_MS = int(time.time() * 1000) - 10_000_000
 """A time that is recent enough for retention, which uses record timestamps, to keep the records."""
 
 
-def make(kind: Callable[[dict[str, str]], RangeReader], servers: str) -> RangeReader:
-    return kind(pool.client_settings(servers, {}))
-
-
-@pytest.fixture(params=KINDS)
-def reader(request: pytest.FixtureRequest, broker: LocalBroker) -> Iterator[RangeReader]:
-    made = make(request.param, broker.bootstrap_servers)
-    yield made
-    made.close()
-
-
 @pytest.fixture(scope="module")
-def warm(broker: LocalBroker) -> Iterator[list[RangeReader]]:
-    made = [make(kind, broker.bootstrap_servers) for kind in KINDS]
-    yield made
-    for each in made:
-        each.close()
+def warm(broker: LocalBroker) -> Iterator[RangeReader]:
+    with reader_of(broker.bootstrap_servers) as made:
+        yield made
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +67,7 @@ def stories(draw: st.DrawFn, world: World) -> list[ReadPlan]:
             numbers = sorted(draw(st.sets(st.integers(0, 50), min_size=len(cuts), max_size=len(cuts))))
             slices = tuple(SliceEnd(number, cut) for number, cut in zip(numbers, cuts, strict=True))
             ranges.append(
-                Range(topic=place[0], topic_id="id", partition=place[1], begin=at[place], end=end, slices=slices)
+                Range(topic=place[0], topic_id="", partition=place[1], begin=at[place], end=end, slices=slices)
             )
             at[place] = end
         plans.append(plan_of(world.servers, ranges))
@@ -93,8 +76,7 @@ def stories(draw: st.DrawFn, world: World) -> list[ReadPlan]:
 
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(data=st.data())
-def test_ranges_read_in_any_order_match_the_log(written: World, warm: list[RangeReader], data: st.DataObject) -> None:
-    """Both readers return exactly the records in the log, regardless of what they read before."""
+def test_ranges_read_in_any_order_match_the_log(written: World, warm: RangeReader, data: st.DataObject) -> None:
+    """The reader returns exactly the records in the log, regardless of what it read before."""
     for plan in data.draw(stories(written)):
-        for each in warm:
-            assert rows_of(chunks(plan, each)) == written.expected(plan), type(each).__name__
+        assert rows_of(chunks(plan, warm)) == written.expected(plan)

@@ -1,4 +1,4 @@
-"""Tests both readers with unusual log contents, and with logs that change while they are read."""
+"""Tests the reader with unusual log contents, and with logs that change while they are read."""
 
 import random
 import time
@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from builders.event_topics import CODECS, World, chunks, plan_of, rows_of, whole
+from builders.event_topics import CODECS, World, chunks, plan_of, reader_of, rows_of, whole
 from builders.odd_headers import NotUtf8
 from confluent_kafka import Producer
 from harness.frozen_broker import frozen
@@ -16,41 +16,20 @@ from kafka.structs import TopicPartition
 from waiting import wait_until
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError
-from totalorder.jobs.reading import native, pool, task
+from totalorder.jobs.reading import pool, task
 from totalorder.jobs.reading.chunk import MAX_EVENTS, Chunk
-from totalorder.jobs.reading.fallback import PythonRangeReader
-from totalorder.jobs.reading.native import NativeRangeReader
 from totalorder.jobs.reading.ranges import Range, SliceEnd
-from totalorder.jobs.reading.records import RangeReader
+from totalorder.jobs.reading.reader import RangeReader, check_job_settings
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES, MAX_TOPIC_CHARS
 
 pytestmark = pytest.mark.broker
-Kind = Callable[[dict[str, str]], RangeReader]
-KINDS: list[Kind] = [PythonRangeReader, NativeRangeReader]
 NewTopic = Callable[..., str]
 NOW_MS = int(time.time() * 1000) - 10_000_000
 """A time that is recent enough for retention, which uses record timestamps, to keep the records."""
 LONG_S = 1_000.0
 """A timeout longer than any test, so that it can never be the reason why a read ends."""
-
-
-@pytest.fixture(params=KINDS)
-def kind(request: pytest.FixtureRequest) -> Kind:
-    return request.param  # type: ignore[no-any-return]
-
-
-@pytest.fixture
-def reader(kind: Kind, broker: LocalBroker) -> Iterator[RangeReader]:
-    made = kind(pool.client_settings(broker.bootstrap_servers, {}))
-    yield made
-    made.close()
-
-
-@pytest.fixture
-def world(broker: LocalBroker) -> World:
-    return World(broker.bootstrap_servers)
 
 
 def rows(topic: str, count: int, *, partition: int = 0, size: int = 20) -> list[tuple[tuple[str, int], bytes, int]]:
@@ -172,21 +151,14 @@ def test_topic_by_header(reader: RangeReader, broker: LocalBroker, new_topic: Ne
     assert [row.name for row in rows_of(chunks(plan, reader))] == ["orders", "last", "", "", "", "", "", ""]
 
 
-def test_a_header_whose_name_is_not_utf8_is_read_or_named(
-    reader: RangeReader, broker: LocalBroker, new_topic: NewTopic
-) -> None:
-    """The header follows enough records for Python to specialize the call, which then checks C results less."""
+def test_a_header_whose_name_is_not_utf8_is_read(reader: RangeReader, broker: LocalBroker, new_topic: NewTopic) -> None:
     topic, count = new_topic("headers"), 100
     with kafka_clients.producer(broker.bootstrap_servers) as producer:
         for odd in (*[()] * count, ((NotUtf8("name"), b""),)):
             producer.send(topic, value=b"v", headers=[*odd, ("kind", b"orders")])
         producer.flush(60)
     plan = plan_of(broker.bootstrap_servers, [whole(topic, 0, 0, count + 1)], topic_by="header:kind")
-    if isinstance(reader, PythonRangeReader):
-        with pytest.raises(StateError, match=rf"header name that is not UTF-8: {topic}\[0\]@{count}"):
-            chunks(plan, reader)
-    else:
-        assert [row.name for row in rows_of(chunks(plan, reader))] == ["orders"] * (count + 1)
+    assert [row.name for row in rows_of(chunks(plan, reader))] == ["orders"] * (count + 1)
 
 
 @pytest.mark.parametrize("topic_by", ["topic", "key"])
@@ -228,7 +200,7 @@ def test_many_partitions_and_many_slices(world: World, reader: RangeReader, new_
     ranges = []
     for (name, partition), end in sorted(world.ends.items()):
         slices = tuple(SliceEnd(3 * at + chance.randint(0, 2), at + 1) for at in range(end))
-        ranges.append(Range(topic=name, topic_id="id", partition=partition, begin=0, end=end, slices=slices))
+        ranges.append(Range(topic=name, topic_id="", partition=partition, begin=0, end=end, slices=slices))
     plan = plan_of(world.servers, ranges)
     found = rows_of(chunks(plan, reader))
     assert found == world.expected(plan)
@@ -245,76 +217,27 @@ def test_a_large_range_comes_in_several_chunks(world: World, reader: RangeReader
     assert rows_of(found) == world.expected(plan)
 
 
-def test_backlog_is_prefetched_and_unused_prefetches_are_dropped(
-    world: World, broker: LocalBroker, new_topic: NewTopic
-) -> None:
-    topic, other, step = new_topic("backlog", partitions=2), new_topic("other"), 2_000
-    world.write("none", [row for part in range(2) for row in rows(topic, 10 * step, partition=part)])
-    world.write("none", rows(other, 5))
-    reader = NativeRangeReader(pool.client_settings(broker.bootstrap_servers, {}))
-    held = reader._held
-
-    def is_ahead(partition: int, end: int) -> bool:
-        return held[topic, partition].is_fetched or held[topic, partition].end > end
-
-    def go_on() -> None:
-        if not held[topic, 0].is_fetched:
-            reader._fetch([(topic, 0)])
-
-    for begin in range(0, 4 * step, step):
-        plan = plan_of(world.servers, [whole(topic, part, begin, begin + step) for part in range(2)])
-        assert rows_of(chunks(plan, reader)) == world.expected(plan)
-        assert is_ahead(0, begin + step), "a backlog is prefetched"
-        assert is_ahead(1, begin + step), "a backlog is prefetched"
-    go_on()
-    plan = plan_of(world.servers, [whole(topic, 0, 0, step), whole(other, 0, 0, 5)])
-    assert rows_of(chunks(plan, reader)) == world.expected(plan)
-    assert (topic, 1) not in held
-    assert not any(each.is_fetched for each in held.values()), "a wasted prefetch is not repeated"
-    reader._spared = 0
-    go_on()
-    reader.release()
-    assert not held
-    reader.close()
-
-
-def test_prefetch_buffer_is_bounded(
-    world: World, broker: LocalBroker, new_topic: NewTopic, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One partition has a backlog. The plan needs one record from the other, and that record arrives late."""
-    monkeypatch.setattr(native, "MAX_KEPT", 3_000)
-    topic = new_topic("kept", partitions=2)
-    world.write("none", rows(topic, 60_000))
-    world.write("none", rows(topic, 1, partition=1))
-    reader = NativeRangeReader(pool.client_settings(broker.bootstrap_servers, {}))
-    for begin in range(0, 60_000, 6_000):
-        plan = plan_of(world.servers, [whole(topic, 0, begin, begin + 6_000), whole(topic, 1, 0, 1)])
-        assert rows_of(chunks(plan, reader)) == world.expected(plan)
-        assert reader._kept() <= 3_000 + native.MAX_RECORDS
-    reader.close()
-
-
 def test_a_topic_that_was_created_again(
     world: World, reader: RangeReader, new_topic: NewTopic, kafka_admin: KafkaAdminClient
 ) -> None:
     """Records prefetched under the old topic id must not be used for the new topic, even at the same offsets."""
     topic = new_topic("again")
+    old = str(kafka_admin.describe_topics([topic])[0]["topic_id"])
     world.write("none", rows(topic, 4_000))
-    plan = plan_of(world.servers, [whole(topic, 0, 0, 10, topic_id="old")])
-    assert rows_of(chunks(plan, reader, lambda _: {topic: "old"})) == world.expected(plan)
+    plan = plan_of(world.servers, [whole(topic, 0, 0, 10, topic_id=old)])
+    assert rows_of(chunks(plan, reader)) == world.expected(plan)
     kafka_admin.delete_topics([topic])
     wait_until(lambda: topic not in kafka_admin.list_topics(), "the topic is deleted")
     kafka_admin.create_topics({topic: {"num_partitions": 1}})
     kafka_admin.wait_for_topics([topic])
+    new = str(kafka_admin.describe_topics([topic])[0]["topic_id"])
     world.records.clear()
     world.write("none", rows(topic, 4_000, size=7))
-    plan = plan_of(world.servers, [whole(topic, 0, 10, 20, topic_id="new")])
-    assert rows_of(chunks(plan, reader, lambda _: {topic: "new"})) == world.expected(plan)
-    stale = plan_of(world.servers, [whole(topic, 0, 10, 20, topic_id="old")])
-    with pytest.raises(StateError, match=rf"deleted and recreated .*: {topic} .planned id old, current id new"):
-        chunks(stale, reader, lambda _: {topic: "new"})
-    with pytest.raises(StateError, match=rf"Topic was deleted before .*: {topic}"):
-        chunks(stale, reader, lambda _: {topic: None})
+    plan = plan_of(world.servers, [whole(topic, 0, 10, 20, topic_id=new)])
+    assert rows_of(chunks(plan, reader)) == world.expected(plan)
+    stale = plan_of(world.servers, [whole(topic, 0, 20, 30, topic_id=old)])
+    with pytest.raises(StateError, match=rf"deleted and recreated .*: {topic} .planned id {old}, current id {new}"):
+        chunks(stale, reader)
 
 
 def test_topics_and_partitions_that_come_later(
@@ -333,11 +256,13 @@ def test_topics_and_partitions_that_come_later(
     assert rows_of(chunks(plan, reader)) == later.expected(plan)
 
 
-def test_invalid_settings_are_refused(kind: Kind, broker: LocalBroker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool, "is_fast", lambda: kind is NativeRangeReader)
-    plan = plan_of(broker.bootstrap_servers, [], kafka={"fetch.min.bytes": "many"})
-    with pytest.raises(SettingsError, match=r"librdkafka rejected its settings: .*fetch\.min\.bytes"):
-        pool.of(plan)
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("fetch.min.bytes", "many"), ("fetch.max.bytes", "-1"), ("proxy.url", "socks5://proxy"), ("fetch.bytes", "1")],
+)
+def test_invalid_settings_are_refused(broker: LocalBroker, name: str, value: str) -> None:
+    with pytest.raises(SettingsError, match=rf"kafka.{name}"):
+        check_job_settings(broker.bootstrap_servers, {name: value})
 
 
 def test_one_reader_for_the_same_settings(broker: LocalBroker) -> None:
@@ -347,7 +272,6 @@ def test_one_reader_for_the_same_settings(broker: LocalBroker) -> None:
         assert pool.of(plans[-1]) is made[-1]
         assert pool.of(plans[0]) is not made[0], "only a few stay open"
         assert len(pool._readers) == pool.MAX_READERS
-        assert isinstance(made[0], NativeRangeReader)
     finally:
         pool.close()
 
@@ -361,6 +285,12 @@ def own_broker() -> Iterator[LocalBroker]:
         yield running
 
 
+@pytest.fixture
+def own_reader(own_broker: LocalBroker) -> Iterator[RangeReader]:
+    with reader_of(own_broker.bootstrap_servers) as made:
+        yield made
+
+
 def create(broker: LocalBroker, topic: str, partitions: int = 1, **configs: str) -> None:
     with kafka_clients.admin(broker.bootstrap_servers) as admin:
         admin.create_topics({topic: {"num_partitions": partitions, "configs": configs}})
@@ -368,50 +298,45 @@ def create(broker: LocalBroker, topic: str, partitions: int = 1, **configs: str)
 
 
 @pytest.mark.long
-def test_a_broker_that_restarts_amid_a_read(kind: Kind, own_broker: LocalBroker, unique_name: Any) -> None:
+def test_a_broker_that_restarts_amid_a_read(own_reader: RangeReader, own_broker: LocalBroker, unique_name: Any) -> None:
     topic, count = unique_name("restart"), 150_000
     create(own_broker, topic)
     world = World(own_broker.bootstrap_servers)
     world.write("none", rows(topic, count, size=100))
-    reader = kind(pool.client_settings(own_broker.bootstrap_servers, {}))
     plan = plan_of(own_broker.bootstrap_servers, [whole(topic, 0, 0, count)])
     found: list[Chunk] = []
-    for chunk in task.read(plan, reader=reader):
+    for chunk in task.read(plan, reader=own_reader):
         if not found:
             own_broker.kill()
             own_broker.start()
         found.append(chunk)
     assert rows_of(found) == world.expected(plan)
-    reader.close()
 
 
 @pytest.mark.long
 def test_unreachable_broker_raises_and_reading_works_after_it_returns(
-    kind: Kind, own_broker: LocalBroker, unique_name: Any
+    own_reader: RangeReader, own_broker: LocalBroker, unique_name: Any
 ) -> None:
     topic = unique_name("silent")
     create(own_broker, topic)
     world = World(own_broker.bootstrap_servers)
-    world.write("none", rows(topic, 20))
-    reader = kind(pool.client_settings(own_broker.bootstrap_servers, {}))
+    world.write("none", rows(topic, 3))
     first = plan_of(own_broker.bootstrap_servers, [whole(topic, 0, 0, 3)])
-    assert rows_of(chunks(first, reader)) == world.expected(first)
+    assert rows_of(chunks(first, own_reader)) == world.expected(first)
+    world.write("none", rows(topic, 17))
     plan = plan_of(own_broker.bootstrap_servers, [whole(topic, 0, 3, 9)], silence_s=0.5)
     said = rf"sent no records for 0\.5 s\. Still missing: {topic}\[0\] 3 to 9"
-    with frozen(own_broker):
-        reader.forget(topic)  # The first read may have fetched ahead.
-        with pytest.raises(BrokerUnavailable, match=said):
-            chunks(plan, reader)
+    with frozen(own_broker), pytest.raises(BrokerUnavailable, match=said):
+        chunks(plan, own_reader)
     own_broker.kill()
     with pytest.raises(BrokerUnavailable, match=said):
-        chunks(plan, reader)
+        chunks(plan, own_reader)
     own_broker.start()
     plan = plan_of(own_broker.bootstrap_servers, [whole(topic, 0, 3, 9)])
-    assert rows_of(chunks(plan, reader)) == world.expected(plan)
-    reader.close()
+    assert rows_of(chunks(plan, own_reader)) == world.expected(plan)
 
 
-def test_gaps_of_compaction(kind: Kind, own_broker: LocalBroker, unique_name: Any) -> None:
+def test_gaps_of_compaction(own_reader: RangeReader, own_broker: LocalBroker, unique_name: Any) -> None:
     topic = unique_name("compacted")
     configs = {"cleanup.policy": "compact", "segment.bytes": "1048576", "min.cleanable.dirty.ratio": "0.0"}
     create(own_broker, topic, 1, **configs, **{"min.compaction.lag.ms": "0"})
@@ -421,11 +346,10 @@ def test_gaps_of_compaction(kind: Kind, own_broker: LocalBroker, unique_name: An
         producer.produce(topic, b"x" * size, key=b"%d" % (at % 7), partition=0, timestamp=NOW_MS + at)
         if at % 10 == 9:
             assert producer.flush(60) == 0
-    reader = kind(pool.client_settings(own_broker.bootstrap_servers, {}))
     plan = plan_of(own_broker.bootstrap_servers, [whole(topic, 0, 0, count)], silence_s=LONG_S)
 
     def offsets() -> list[int]:
-        return [row.offset for row in rows_of(chunks(plan, reader))]
+        return [row.offset for row in rows_of(chunks(plan, own_reader))]
 
     # Wait for all segments but the last (230 records). Until then, the log can change while it is read.
     wait_until(lambda: len(offsets()) < 300, "the log is compacted", bound_s=60)
@@ -434,5 +358,4 @@ def test_gaps_of_compaction(kind: Kind, own_broker: LocalBroker, unique_name: An
     gap = next(at for at in range(count) if at not in kept)
     for begin, end in ((0, gap + 1), (gap, gap + 1), (gap, count)):
         part = plan_of(own_broker.bootstrap_servers, [whole(topic, 0, begin, end)], silence_s=LONG_S)
-        assert [row.offset for row in rows_of(chunks(part, reader))] == [at for at in kept if begin <= at < end]
-    reader.close()
+        assert [row.offset for row in rows_of(chunks(part, own_reader))] == [at for at in kept if begin <= at < end]

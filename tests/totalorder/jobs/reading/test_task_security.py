@@ -1,22 +1,18 @@
 """Tests reading from a broker that requires SASL, TLS or both, with the Java client's setting names."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
-from builders.event_topics import chunks, plan_of, rows_of, whole
+from builders.event_topics import chunks, plan_of, reader_of, rows_of, whole
 from confluent_kafka import Producer
 from harness.secure_broker import PASSWORD, SCRAM, USER, SecureBroker
 
-from totalorder.errors import BrokerUnavailable, SettingsError
-from totalorder.jobs.reading import pool
-from totalorder.jobs.reading.fallback import PythonRangeReader
-from totalorder.jobs.reading.native import NativeRangeReader
-from totalorder.jobs.reading.records import RangeReader
+from totalorder.errors import SettingsError
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.kafka.librdkafka.producer import Publisher
-from totalorder.sequencer.wire.stamps_codec import WireRecord
+from totalorder.kafka.log.writer import LogWriter
 
 pytestmark = pytest.mark.broker
 QUOTED = PASSWORD.replace("\\", "\\\\").replace("'", "\\'")
@@ -36,11 +32,6 @@ def secure() -> Iterator[SecureBroker]:
         yield running
 
 
-@pytest.fixture(params=[PythonRangeReader, NativeRangeReader])
-def kind(request: pytest.FixtureRequest) -> Callable[[dict[str, str]], RangeReader]:
-    return request.param  # type: ignore[no-any-return]
-
-
 def jaas(quoted: str = QUOTED) -> dict[str, str]:
     module = "org.apache.kafka.common.security.plain.PlainLoginModule"
     return {"sasl.jaas.config": f"{module} required username='{USER}' password='{quoted}';"}
@@ -56,17 +47,12 @@ def login(protocol: str = "SASL_PLAINTEXT", quoted: str = QUOTED) -> dict[str, s
     return {"security.protocol": protocol, "sasl.mechanism": "PLAIN"} | jaas(quoted)
 
 
-def read(kind: Callable[[dict[str, str]], RangeReader], servers: str, kafka: dict[str, str], silence_s: float) -> int:
-    reader = kind(pool.client_settings(servers, kafka))
-    try:
+def read(servers: str, kafka: dict[str, str], silence_s: float) -> int:
+    with reader_of(servers, kafka) as reader:
         return len(rows_of(chunks(plan_of(servers, [whole(TOPIC, 0, 0, 1)], kafka=kafka, silence_s=silence_s), reader)))
-    finally:
-        reader.close()
 
 
-def test_reading_works_with_valid_security_settings(
-    kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker
-) -> None:
+def test_reading_works_with_valid_security_settings(secure: SecureBroker) -> None:
     pem = str(secure.certificate)
     trusted = [
         {"ssl.truststore.location": pem},
@@ -76,51 +62,42 @@ def test_reading_works_with_valid_security_settings(
         {"ssl.cafile": pem},
     ]
     plain = {"security.protocol": "sasl_plaintext", "sasl.mechanisms": "PLAIN"}
-    assert read(kind, secure.login, login(), LONG_S) == 1
+    assert read(secure.login, login(), LONG_S) == 1
     for user, password in (("sasl.username", "sasl.password"), ("sasl.plain.username", "sasl.plain.password")):
-        assert read(kind, secure.login, plain | {user: USER, password: PASSWORD}, LONG_S) == 1
+        assert read(secure.login, plain | {user: USER, password: PASSWORD}, LONG_S) == 1
     for store in trusted:
-        assert read(kind, secure.tls, {"security.protocol": "SSL"} | store, LONG_S) == 1
-        assert read(kind, secure.both, login("SASL_SSL") | store, LONG_S) == 1
+        assert read(secure.tls, {"security.protocol": "SSL"} | store, LONG_S) == 1
+        assert read(secure.both, login("SASL_SSL") | store, LONG_S) == 1
 
 
 @pytest.mark.long
-def test_scram_works_for_reading_sampling_and_writing(
-    kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker
-) -> None:
-    """The sampler's requests use kafka-python, and everything else uses librdkafka."""
+def test_scram_works_for_reading_sampling_and_writing(secure: SecureBroker) -> None:
     secure.add_scram_user("bob", "s3cret word")
     given = scram("s3cret word")
     asked = MetadataClient(secure.login, given, timeout_s=30)
     assert asked.ends([(TOPIC, 0)]).tolist() == [1]
     asked.close()
-    assert read(kind, secure.login, given, LONG_S) == 1
-    publisher = Publisher(secure.login, given, "scram.cuts")
-    publisher.send(WireRecord(value=b"cut", headers=()))
-    publisher.await_acknowledged(30)
-    publisher.close()
+    assert read(secure.login, given, LONG_S) == 1
+    with closing(LogWriter(secure.login, given, "scram.cuts")) as writer:
+        writer.append([b"cut"], 30)
     with pytest.raises(SettingsError, match="refused the login"):
-        read(kind, secure.login, scram("wrong"), LONG_S)
+        read(secure.login, scram("wrong"), LONG_S)
 
 
-def test_a_key_store_is_read(kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker) -> None:
+def test_a_key_store_is_read(secure: SecureBroker) -> None:
     """The broker requires no client certificate, so this only checks that the file needs its password to open."""
     settings = {"security.protocol": "SSL", "ssl.truststore.location": str(secure.certificate)}
     settings |= {"ssl.keystore.location": str(secure.data_dir / "broker.p12")}
-    assert read(kind, secure.tls, settings | {"ssl.keystore.password": "changeit"}, LONG_S) == 1
+    assert read(secure.tls, settings | {"ssl.keystore.password": "changeit"}, LONG_S) == 1
     with pytest.raises(SettingsError, match="the password is wrong"):
-        read(kind, secure.tls, settings | {"ssl.keystore.password": "wrong"}, LONG_S)
+        read(secure.tls, settings | {"ssl.keystore.password": "wrong"}, LONG_S)
 
 
-def test_wrong_password_is_reported_at_once(
-    kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker
-) -> None:
+def test_wrong_password_is_reported_at_once(secure: SecureBroker) -> None:
     with pytest.raises(SettingsError, match=r"refused the login: .*Invalid username or password"):
-        read(kind, secure.login, login(quoted="wrong"), LONG_S)
+        read(secure.login, login(quoted="wrong"), LONG_S)
 
 
-def test_an_untrusted_certificate_is_reported(
-    kind: Callable[[dict[str, str]], RangeReader], secure: SecureBroker
-) -> None:
-    with pytest.raises(BrokerUnavailable, match=r"sent no records .*secured\[0\] 0 to 1; last client error: .*SSL"):
-        read(kind, secure.tls, {"security.protocol": "SSL"}, 3.0)
+def test_an_untrusted_certificate_is_reported(secure: SecureBroker) -> None:
+    with pytest.raises(SettingsError, match="certificate"):
+        read(secure.tls, {"security.protocol": "SSL"}, 3.0)
