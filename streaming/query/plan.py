@@ -14,7 +14,7 @@ from totalorder.config import Settings
 from totalorder.jobs.spark import session
 from totalorder.jobs.spark.kafka_timeouts import JAVA_DEFAULT_S, java_timeouts
 from totalorder.kafka.config import spark_options
-from totalorder.kafka.kafka_python.writer import OWN_MAX_BYTES
+from totalorder.kafka.log.writer import OWN_MAX_BYTES
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox

@@ -10,8 +10,9 @@ import structlog
 from harness.secure_broker import ACLS, LOGIN, USER, SecureBroker
 from harness.spark_job import records
 from kafka import KafkaAdminClient
-from kafka.admin import ACL, ACLOperation, ACLPermissionType, ResourcePattern, ResourceType
+from kafka.admin import ACL, ACLFilter, ACLOperation, ACLPermissionType, ResourcePattern, ResourceType
 from structlog.testing import capture_logs
+from waiting import wait_until
 
 from totalorder.config import make_settings
 from totalorder.errors import BrokerUnavailable, Error
@@ -267,6 +268,9 @@ class Acls:
     def _add(self, operation: ACLOperation, pattern: ResourcePattern, permission: ACLPermissionType) -> None:
         made = self._admin.create_acls([ACL(f"User:{USER}", "*", operation, permission, pattern)])
         assert not made["failed"]
+        # The controller confirms an ACL before the broker applies it.
+        created = ACLFilter(f"User:{USER}", "*", operation, permission, pattern)
+        wait_until(lambda: self._admin.describe_acls(created)[0], "the broker has the ACL")
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Settings and helpers for every confluent-kafka consumer, in the job and in subscribers."""
+"""Settings and helpers for every confluent-kafka consumer."""
 
 from operator import methodcaller
 

@@ -1,5 +1,6 @@
 """Translates librdkafka errors into kafka-python exceptions, whose classes decide whether an error is transient."""
 
+import re
 from typing import Any
 
 from confluent_kafka import KafkaError as ConfluentError
@@ -17,9 +18,13 @@ from kafka.errors import (
 )
 
 from totalorder.kafka.auth.history import LoginHistory
-from totalorder.kafka.librdkafka.last_error import is_refusal
 
 END_OF_PARTITION, OFFSET_MISSING = int(ConfluentError._PARTITION_EOF), int(ConfluentError._AUTO_OFFSET_RESET)
+_INTERRUPTED = re.compile(
+    r"Local: |Disconnected|[Tt]imed out|current SASL state|Failed to acquire|no token available|invalid_token"
+)
+"""librdkafka uses one error code for every login that does not finish, so only its text shows the cause. These are a
+lost connection, a renewal that came too early, and a token that is missing or expired while its source is down."""
 _MIN_OF_BROKERS = -1
 """The lowest broker error code. Lower codes are librdkafka's own."""
 _OWN: dict[int, type[KafkaError]] = {
@@ -46,6 +51,12 @@ _OWN: dict[int, type[KafkaError]] = {
     ConfluentError._BAD_MSG: CorruptRecordError,
     ConfluentError._NOT_IMPLEMENTED: UnsupportedCodecError,
 }
+
+
+def is_refusal(code: int, text: str) -> bool:
+    """Returns whether an error means that a broker refused the credentials."""
+    is_login = code in (ConfluentError._AUTHENTICATION, ConfluentError.SASL_AUTHENTICATION_FAILED)
+    return is_login and _INTERRUPTED.search(text) is None
 
 
 def translated(error: Any) -> KafkaError:
