@@ -18,6 +18,7 @@ from kafka.errors import (
     NodeNotReadyError,
     RequestTimedOutError,
     RetriableError,
+    TopicAuthorizationFailedError,
     UnknownBrokerIdError,
     UnknownTopicIdError,
     UnknownTopicOrPartitionError,
@@ -46,6 +47,11 @@ def is_outage(error: BaseException) -> bool:
 def is_unknown_topic(error: BaseException) -> bool:
     """Returns whether a translated error says that a topic or a partition does not exist."""
     return isinstance(error.__cause__, UnknownTopicOrPartitionError)
+
+
+def is_denied(error: BaseException) -> bool:
+    """Returns whether a translated error says that ACLs forbid access to a topic."""
+    return isinstance(error.__cause__, TopicAuthorizationFailedError)
 
 
 def refusal_of(outcome: object) -> Literal["too_large", "other"] | None:

@@ -7,7 +7,7 @@ from totalorder.errors import LimitExceeded
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.position import Progress
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.delivery.events import Events
+from totalorder.subscriber.delivery.events import SubscriptionBuffers
 from totalorder.subscriber.delivery.rows import BySource, Rows, counts, groups
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_set_change import PatternScope, TopicSetChange, granted
@@ -28,7 +28,7 @@ class AckTracker:
     An acknowledgement only stores a number. `settle` turns it into a position when one is needed.
     """
 
-    def __init__(self, sets: TopicSets, stamps: Stamps, events: Events) -> None:
+    def __init__(self, sets: TopicSets, stamps: Stamps, events: SubscriptionBuffers) -> None:
         self._sets, self._stamps, self._events = sets, stamps, events
         self.generation = self.switched_g = self.g = 0
         self.topics: Mapping[int, str] = {}

@@ -1,6 +1,6 @@
 """The buffered events of a partition, and how stamped rows of many partitions are matched with them."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple
@@ -210,16 +210,6 @@ def release(rows: Rows, here: Bools, state_of: Callable[[int], EventPartition]) 
     records = RecordBlock.joined(blocks)[order]
     assert (records.offsets == rows.offset[here]).all(), "the delivered events must be the first buffered ones"
     return Released(records, np.concatenate(topics)[order], counts)
-
-
-def altered_value(rows: Rows, here: Bools, records: RecordBlock, sources: Sequence[Source]) -> str | None:
-    """Describe the first released record whose checksum differs from its stamp's, if there is one."""
-    wrong = np.flatnonzero(records.crcs != rows.crc[here])
-    if not len(wrong):
-        return None
-    number, offset, stamped = rows.table[3:6, here][:, wrong[0]].tolist()
-    crc = records.crcs.item(wrong[0])
-    return f"{record_label(sources[number], offset)} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}"
 
 
 def runs(found: npt.NDArray[np.int8], records: RecordBlock) -> Iterator[tuple[int, int, int, RecordBlock]]:

@@ -1,5 +1,6 @@
 """Tracks the event partitions: where each is read, its buffered events, and its pending stamped offsets."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -18,7 +19,6 @@ from totalorder.subscriber.delivery.event_partition import (
     EventPartition,
     Ints,
     MissingEvent,
-    altered_value,
     held_of,
     record_label,
     release,
@@ -51,23 +51,16 @@ class EventBlock(NamedTuple):
     topics: Sequence[str | None] | None = None
 
 
-class Events:
-    """All event partitions that the subscription has read, by number.
+class EventBuffers(ABC):
+    """The event partitions of a machine, by number. A subclass decides which partitions and events are needed.
 
     Read effects are appended to `effects`, and `contradicts` builds the error for inconsistent input.
     """
 
     def __init__(
-        self,
-        sets: TopicSets,
-        effects: list[Effect],
-        stamps: Stamps,
-        contradicts: Callable[[str], Contradiction],
-        *,
-        max_buffered: int,
+        self, effects: list[Effect], contradicts: Callable[[str], Contradiction], *, max_buffered: int
     ) -> None:
-        self._sets, self._effects, self._stamps, self._contradicts = sets, effects, stamps, contradicts
-        self._budget = Budget(effects, max_buffered)
+        self._effects, self._contradicts, self._budget = effects, contradicts, Budget(effects, max_buffered)
         self.sources: list[Source] = []
         """The partitions by number. Numbers are stable for the life of the machine."""
         self.pending_offsets: list[PendingOffsets] = []
@@ -75,17 +68,13 @@ class Events:
         self._numbers: dict[Source, int] = {}
         self.read: dict[Source, EventPartition] = {}
         """The partitions being read."""
-        self._unready: set[Source] = set()
-        self._unstamped: dict[Source, int] = {}
-        """The partitions whose first buffered event will get no stamp, for a reason that is not known yet."""
-        self._retiring: dict[KafkaTopic, int] = {}
-        """The g at which each topic was retired, kept until all stamps up to it are known."""
+        self._by_number: dict[int, EventPartition] = {}
+        self.state = self._by_number.__getitem__
+        """Returns a partition that is being read, by its number."""
         self.closed: set[Source] = set()
         """Partitions whose stamped events are all delivered and that will get no more stamps."""
         self.repeated = 0
         """The number of duplicate records dropped."""
-        self._skipped: dict[Source, list[tuple[int, int]]] = {}
-        """Offset ranges that were never stamped and never will be."""
 
     def number(self, source: Source) -> int:
         """Return an event partition's number, assigning one if it is new."""
@@ -101,6 +90,111 @@ class Events:
         """The number of buffered events."""
         return sum(state.records.count for state in self.read.values())
 
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    def _open(self, source: Source, offset: int) -> EventPartition:
+        number = self.number(source)
+        state = EventPartition(source, offset, offset, self.pending_offsets[number])
+        self.read[source] = self._by_number[number] = state
+        self._effects.append(ReadEvents(source=source, offset=offset))
+        return state
+
+    def _stop(self, source: Source) -> None:
+        del self.read[source], self._by_number[self._numbers[source]]
+        self._effects.append(StopEvents(source=source))
+
+    def _resume_or_stop(self, state: EventPartition) -> None:
+        """Resume a partition that has space again. Stop a closed one once all its stamped events are delivered."""
+        self._budget.resume(state)
+        if state.closed and state.pending_offsets.next is None:
+            self._stop(state.source)
+            self.closed.add(state.source)
+
+    def regulate(self, order: Order) -> None:
+        """Call Budget.regulate."""
+        self._budget.regulate(self.read.values(), order)
+
+    # --- events -------------------------------------------------------------------------------------------------------
+
+    def take(self, block: EventBlock) -> bool:
+        """Buffer a partition's next records. Returns False if none was expected."""
+        source, records, topics = block
+        if (state := self.read.get(source)) is None:
+            return False
+        if repeated := records.count_below(state.received_to):
+            self.repeated += repeated
+            if repeated == len(records):
+                return False
+            records, topics = records[repeated:], topics and topics[repeated:]
+        state.received_to = records.end_offset
+        self._hold(state, records, topics)
+        return True
+
+    @abstractmethod
+    def _hold(self, state: EventPartition, records: RecordBlock, topics: Sequence[str | None] | None, /) -> None:
+        """Buffer those of the new records that may be needed, and add them to the budget."""
+
+    def note_deleted(self, source: Source, offset: int) -> bool:
+        """Record that Kafka has deleted a partition's records below `offset`. Returns False if that changes nothing."""
+        state = self.read.get(source)
+        if state is None or offset <= state.received_to:
+            return False
+        state.lose(state.received_to, offset)
+        return True
+
+    def missing(self, row: Rows) -> MissingEvent | None:
+        """Call EventPartition.missing for the first pending row."""
+        return self.state(int(row.source[0])).missing(int(row.offset[0]))
+
+    def remove(self, source: Source, end: int, *, is_compacted: bool) -> None:
+        """Call EventPartition.remove."""
+        self.read[source].remove(end, is_compacted=is_compacted)
+
+    # --- delivery -----------------------------------------------------------------------------------------------------
+
+    def has_come(self, number: int, offset: int) -> bool:
+        """Check cheaply whether a pending event of partition `number` may have another status than NOT_YET."""
+        state = self.state(number)
+        return not state.ready_batch and (offset < state.received_to)
+
+    def statuses(self, rows: Rows) -> npt.NDArray[np.int8]:
+        """Return the status of each row. Rows must be in g order and next in their partitions."""
+        return statuses(rows, self.state)
+
+    def found_after(self, number: int, offset: int) -> int:
+        """Call EventPartition.found_after for partition `number`."""
+        return self.state(number).found_after(offset)
+
+    def _check_values(self, rows: Rows, here: Bools, records: RecordBlock) -> None:
+        """Raise Contradiction if the checksum of a released record differs from its stamp's."""
+        if len(wrong := np.flatnonzero(records.crcs != rows.crc[here])):
+            number, offset, stamped = rows.table[3:6, here][:, wrong[0]].tolist()
+            at, crc = record_label(self.sources[number], offset), records.crcs.item(wrong[0])
+            raise self._contradicts(f"{at} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}")
+
+
+class SubscriptionBuffers(EventBuffers):
+    """Buffers the events of a subscription's active and upcoming topic sets."""
+
+    def __init__(
+        self,
+        sets: TopicSets,
+        effects: list[Effect],
+        stamps: Stamps,
+        contradicts: Callable[[str], Contradiction],
+        *,
+        max_buffered: int,
+    ) -> None:
+        super().__init__(effects, contradicts, max_buffered=max_buffered)
+        self._sets, self._stamps = sets, stamps
+        self._unready: set[Source] = set()
+        self._unstamped: dict[Source, int] = {}
+        """The partitions whose first buffered event will get no stamp, for a reason that is not known yet."""
+        self._retiring: dict[KafkaTopic, int] = {}
+        """The g at which each topic was retired, kept until all stamps up to it are known."""
+        self._skipped: dict[Source, list[tuple[int, int]]] = {}
+        """Offset ranges that were never stamped and never will be."""
+
     @property
     def head_times(self) -> list[int]:
         """The timestamp of the first buffered event of each partition that has one."""
@@ -115,17 +209,14 @@ class Events:
 
     def begin(self, source: Source, offset: int) -> EventPartition:
         """Read an event partition from `offset`, discarding its buffer if it was already being read."""
-        state = self.read.get(source)
-        if state is None:
-            state = EventPartition(source, offset, offset, self.pending_offsets[self.number(source)])
-            self.read[source] = state
-        else:
-            state.read_from = state.received_to = offset
-            state.lost, state.compacted_to = [], 0
-            self._unstamped.pop(source, None)
-            state.release(state.records.count)
-            self._budget.resume(state)
-            state.deferred = False
+        if (state := self.read.get(source)) is None:
+            return self._open(source, offset)
+        state.read_from = state.received_to = offset
+        state.lost, state.compacted_to = [], 0
+        self._unstamped.pop(source, None)
+        state.release(state.records.count)
+        self._budget.resume(state)
+        state.deferred = False
         self._effects.append(ReadEvents(source=source, offset=offset))
         return state
 
@@ -153,30 +244,20 @@ class Events:
                 self._stop(source)
 
     def _stop(self, source: Source) -> None:
-        del self.read[source]
+        super()._stop(source)
         self._unready.discard(source)
         self._unstamped.pop(source, None)
-        self._effects.append(StopEvents(source=source))
 
     def regulate(self, order: Order) -> None:
-        """Call Budget.regulate."""
-        self._budget.regulate(self.read.values(), order)
+        """See EventBuffers."""
+        super().regulate(order)
         for source in [source for source, offset in self._unstamped.items() if offset >= self.read[source].received_to]:
             del self._unstamped[source]  # it was discarded
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    def take(self, block: EventBlock) -> bool:
-        """Buffer a partition's next records. Returns False if none was expected."""
-        source, records, topics = block
-        if (state := self.read.get(source)) is None:
-            return False
-        if repeated := records.count_below(state.received_to):
-            self.repeated += repeated
-            if repeated == len(records):
-                return False
-            records, topics = records[repeated:], topics and topics[repeated:]
-        state.received_to, ids = records.end_offset, self._sets.ids
+    def _hold(self, state: EventPartition, records: RecordBlock, topics: Sequence[str | None] | None) -> None:
+        source, ids = state.source, self._sets.ids
         topic = (
             ids.get(source.topic, _UNKNOWN) if topics is None else [ids.get(name or "", _UNKNOWN) for name in topics]
         )
@@ -189,24 +270,11 @@ class Events:
             state.hold(held, records)
             self.check_first(state)
             self._budget.added(state, records)
-        return True
 
     def _wants_all(self, held: Ints, state: EventPartition) -> bool:
         """Check cheaply that events of a single topic are all `_wanted`."""
         is_active = held.item(1, 0) in self._sets.topics and held.item(0, 0) >= state.delivered_to
         return is_active and not state.closed and state.source not in self._skipped
-
-    def note_deleted(self, source: Source, offset: int) -> bool:
-        """Record that Kafka has deleted a partition's records below `offset`. Returns False if that changes nothing."""
-        state = self.read.get(source)
-        if state is None or offset <= state.received_to:
-            return False
-        state.lose(state.received_to, offset)
-        return True
-
-    def missing(self, row: Rows) -> MissingEvent | None:
-        """Call EventPartition.missing for the first pending row."""
-        return self.read[self.sources[int(row.source[0])]].missing(int(row.offset[0]))
 
     @property
     def unstamped(self) -> MissingEvent | None:
@@ -216,9 +284,8 @@ class Events:
 
     def remove(self, source: Source, end: int, *, is_compacted: bool) -> None:
         """Call EventPartition.remove. Raises Contradiction for an unstamped event if compaction is not the reason."""
-        state = self.read[source]
-        state.remove(end, is_compacted=is_compacted)
-        self.check_first(state)
+        super().remove(source, end, is_compacted=is_compacted)
+        self.check_first(state := self.read[source])
         if self._unstamped.pop(source, None) is not None and (part := self._passed_first(state)) is not None:
             offset, topic = state.held[:2, 0].tolist()
             raise self._contradicts(
@@ -338,19 +405,6 @@ class Events:
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 
-    def has_come(self, number: int, offset: int) -> bool:
-        """Check cheaply whether a pending event of partition `number` may have another status than NOT_YET."""
-        state = self.read[self.sources[number]]
-        return not state.ready_batch and (offset < state.received_to)
-
-    def statuses(self, rows: Rows) -> npt.NDArray[np.int8]:
-        """Return the status of each row. Rows must be in g order and next in their partitions."""
-        return statuses(rows, self.state)
-
-    def state(self, number: int) -> EventPartition:
-        """Return a partition that is being read."""
-        return self.read[self.sources[number]]
-
     def release(self, rows: Rows, here: Bools) -> tuple[RecordBlock, list[EventPartition]]:
         """Mark rows as delivered. `here` is true for those whose events have arrived.
 
@@ -361,20 +415,14 @@ class Events:
         if len(wrong := np.flatnonzero(released.topics != stamped)):
             topic, _, _, number, offset = rows.table[:5, here][:, wrong[0]].tolist()
             raise self._mistaken(self.state(number), offset, topic, self._sets.names[released.topics[wrong[0]]])
-        if (altered := altered_value(rows, here, released.records, self.sources)) is not None:
-            raise self._contradicts(altered)
+        self._check_values(rows, here, released.records)
         return released.records, [state for state, _ in released.counts]
 
     def after_delivery(self, states: list[EventPartition]) -> None:
         """Check, resume or stop partitions after some of their events were delivered."""
         for state in states:
             self.check_first(state)
-            self._budget.resume(state)
-            self._stop_closed(state)
-
-    def found_after(self, number: int, offset: int) -> int:
-        """Call EventPartition.found_after for partition `number`."""
-        return self.read[self.sources[number]].found_after(offset)
+            self._resume_or_stop(state)
 
     # --- set changes and retired topics -------------------------------------------------------------------------------
 
@@ -384,8 +432,7 @@ class Events:
             state.delivered_to = max(state.delivered_to, next_offsets.get(source, 0))
             state.closed |= self._retiring.get(source.kafka_topic, g + 1) <= g
             state.keep(self._wanted(state.held, state))
-            self._budget.resume(state)
-            self._stop_closed(state)
+            self._resume_or_stop(state)
 
     def retire(self, topic: KafkaTopic, g: int) -> None:
         """Record that a topic has no stamps after `g`."""
@@ -401,14 +448,7 @@ class Events:
         for state in [state for source, state in self.read.items() if source.kafka_topic in over]:
             state.closed = True
             state.keep(state.pending_offsets.has(state.held[0]))
-            self._budget.resume(state)
-            self._stop_closed(state)
-
-    def _stop_closed(self, state: EventPartition) -> None:
-        """Stop reading a closed partition once all its stamped events are delivered."""
-        if state.closed and state.pending_offsets.next is None:
-            self._stop(state.source)
-            self.closed.add(state.source)
+            self._resume_or_stop(state)
 
     def skip(self, answer: Skipped) -> bool:
         """Record offsets that were lost before stamping and will never be stamped. Returns False for a duplicate."""

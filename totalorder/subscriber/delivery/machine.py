@@ -30,7 +30,7 @@ from totalorder.subscriber.delivery.effects import (
     Tag,
 )
 from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, MissingEvent, record_label, runs
-from totalorder.subscriber.delivery.events import EventBlock, Events, ranges
+from totalorder.subscriber.delivery.events import EventBlock, SubscriptionBuffers, ranges
 from totalorder.subscriber.delivery.order import Found, Line, Order, Pool
 from totalorder.subscriber.delivery.rows import Rows, groups
 from totalorder.subscriber.delivery.stamp_gap import DeliveryProgress, Hole, StampsAfterGap, skip_gap
@@ -98,7 +98,9 @@ class DeliveryMachine:
         self._sets = TopicSets(self._contradicts)
         self._stamps = Stamps(domain, self._sets, self._effects, max_waiting=max_waiting)
         self._stamps.after_gap = after_gap or {}
-        self._events = Events(self._sets, self._effects, self._stamps, self._contradicts, max_buffered=max_buffered)
+        self._events = SubscriptionBuffers(
+            self._sets, self._effects, self._stamps, self._contradicts, max_buffered=max_buffered
+        )
         self._acked = AckTracker(self._sets, self._stamps, self._events)
         self._order: Order = Line({})
         self._notices: deque[Skipped] = deque()

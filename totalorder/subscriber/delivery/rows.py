@@ -73,7 +73,7 @@ class Rows:
 
     @property
     def source(self) -> Ints:
-        """Event partition numbers, as assigned by Events."""
+        """Event partition numbers, as assigned by EventBuffers."""
         return self._line(3)
 
     @property

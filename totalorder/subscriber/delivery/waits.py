@@ -5,7 +5,7 @@ from typing import Literal
 
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.event_partition import EventPartition, record_label
-from totalorder.subscriber.delivery.events import Events
+from totalorder.subscriber.delivery.events import SubscriptionBuffers
 from totalorder.subscriber.delivery.order import Order
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_sets import TopicSets
@@ -75,7 +75,9 @@ _DESCRIPTIONS = {
 }
 
 
-def waits(sets: TopicSets, stamps: Stamps, events: Events, order: Order, through: int | None) -> list[Wait]:
+def waits(
+    sets: TopicSets, stamps: Stamps, events: SubscriptionBuffers, order: Order, through: int | None
+) -> list[Wait]:
     """Return what delivery is waiting for.
 
     The first item is the wait of the stamped event with the smallest g, or of the change or loss at g `through`. The

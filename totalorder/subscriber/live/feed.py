@@ -272,6 +272,6 @@ class LiveFeed:
 
 
 def _is_denied(error: Error) -> bool:
-    from kafka.errors import TopicAuthorizationFailedError  # importing the library must not import a client
+    from totalorder.kafka.errors import is_denied  # importing the library must not import a client
 
-    return isinstance(error.__cause__, TopicAuthorizationFailedError)
+    return is_denied(error)

@@ -19,7 +19,7 @@ from totalorder.subscriber.delivery.events import EventBlock, ranges
 from totalorder.subscriber.delivery.order import Found, Line
 from totalorder.subscriber.delivery.rows import Rows
 from totalorder.subscriber.delivery.waits import Wait
-from totalorder.subscriber.reading.events import Sources
+from totalorder.subscriber.reading.events import ReaderBuffers
 from totalorder.subscriber.reading.stamps import Batches, CompleteBatch
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
@@ -71,7 +71,7 @@ class ReaderMachine:
             contradicts=self._contradicts,
             max_waiting=max_waiting,
         )
-        self._events = Sources(self._effects, self._contradicts, max_buffered=max_buffered)
+        self._events = ReaderBuffers(self._effects, self._contradicts, max_buffered=max_buffered)
         self._line = Line({})
         self._answers_g = 0
         self._topic_by = ""
@@ -221,7 +221,7 @@ class ReaderMachine:
                 offset=offset,
                 stamps_partition=stamps_partition(source.topic, self.partitions),
             )
-            for source, offset in self._events.unstamped()
+            for source, offset in self._events.awaiting_stamps()
             if self._by_topic and self._choice.selects(source.topic)
         ]
 
@@ -270,7 +270,7 @@ class ReaderMachine:
         self._complete_g = max(self._complete_g, min(whole.g, self._through))
         over = {topic for topic, g in self._retiring.items() if g <= whole.g}
         self._retiring = {topic: g for topic, g in self._retiring.items() if topic not in over}
-        self._events.close(over)
+        self._events.retire(over)
 
     def _know_all(self) -> None:
         if not self._all_known:

@@ -10,7 +10,7 @@ from builders.sources import src
 
 from totalorder.sequencer.wire import invariants
 from totalorder.sequencer.wire.position import StampsMark
-from totalorder.subscriber.reading.events import Sources
+from totalorder.subscriber.reading.events import ReaderBuffers
 from totalorder.subscriber.reading.machine import ReaderMachine
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
@@ -38,7 +38,7 @@ def part(machine: Any) -> Any:
 
 
 def held(machine: Any) -> Any:
-    return machine._events._states[0]
+    return machine._events.state(0)
 
 
 BREAKS: dict[str, Callable[[Any], Any]] = {
@@ -50,7 +50,7 @@ BREAKS: dict[str, Callable[[Any], Any]] = {
     "buffers an offset that has not arrived": lambda it: setattr(held(it), "received_to", 1),
     "differ from the queued rows": lambda it: held(it).pending_offsets.deliver(1),
     "buffers an event that is not chosen": lambda it: held(it).held.__setitem__((0, 0), 0),
-    "is no longer read but has buffered events": lambda it: it._events._read.pop(src("a")),
+    "queued row's partition is not read": lambda it: it._events.read.pop(src("a")),
     "but g 3 is still queued": lambda it: setattr(it, "g", 4),
 }
 
@@ -66,7 +66,7 @@ def test_broken_invariant_is_named(named: str) -> None:
 
 
 def test_leaked_event_breaks_an_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Sources, "_discard_unchosen", lambda *_: None)
+    monkeypatch.setattr(ReaderBuffers, "_discard_unchosen", lambda *_: None)
     machine = half_way()
     machine.events(event_block(src("a"), [2], [], [0], ["not stamped"]))
     second = stamped([("a", 3, 5, 3, {})], partition=0, batch=2, g=5, control_g=0, previous=FIRST.digest)
