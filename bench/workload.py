@@ -10,6 +10,9 @@ import numpy as np
 import numpy.typing as npt
 
 Ints = npt.NDArray[np.int64]
+Floats = npt.NDArray[np.float64]
+Groups = npt.NDArray[np.bool_]
+"""A topic-by-topic matrix. Row T marks the topics in T's sequencing group, SG_T."""
 SHAPES = (0.349, 0.901)
 _ROWS = 1_000
 """Subscriptions are drawn in blocks of this size, so that millions fit in memory."""
@@ -24,7 +27,7 @@ class Workload:
     seed: int = 1
 
     @property
-    def popularity(self) -> npt.NDArray[np.float64]:
+    def popularity(self) -> Floats:
         """Probability of each topic, the most popular one first."""
         weights = np.arange(1, self.topics + 1, dtype=np.float64) ** -(1 + self.shape)
         return np.asarray(weights / weights.sum())
@@ -45,3 +48,23 @@ class Workload:
         """Returns the topics of `count` events."""
         random = np.random.default_rng([self.seed, 2])
         return random.choice(self.topics, size=count, p=self.popularity)
+
+
+def topic_name(topic: int) -> str:
+    """Returns the name of a pub/sub topic, which is the key of its events."""
+    return f"t{topic:04}"
+
+
+def co_subscriptions(subscriptions: Ints, topics: int) -> Ints:
+    """Returns, for each pair of topics, the number of subscriptions that include both."""
+    # float32 is exact up to 2^24, and its matrix product is many times faster than that of integers.
+    held = np.zeros((len(subscriptions), topics), dtype=np.float32)
+    np.put_along_axis(held, subscriptions, 1, axis=1)
+    return (held.T @ held).astype(np.int64)
+
+
+def sequencing_groups(together: Ints, m: int) -> Groups:
+    """Returns each SG_T (the paper's definition 1): T and all topics that share at least m subscriptions with T."""
+    groups: Groups = together >= m
+    np.fill_diagonal(groups, val=True)
+    return groups

@@ -10,8 +10,8 @@ from totalorder.bench.bytes.delivery import DeliveryCost, ModeCost, delivery_cos
 from totalorder.bench.bytes.scalar import without_entries
 from totalorder.bench.bytes.stamps_log import StampsLog
 from totalorder.bench.domain import Domain
-from totalorder.bench.outcome import Outcome, Request, Table
-from totalorder.bench.plots import line_plot
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.plots import Panel, draw
 from totalorder.bench.workload import SHAPES, Workload
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.stamps import StampedBatch
@@ -25,7 +25,7 @@ ENTRY_BYTES = 12
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class BytesPlan:
     """The size of a run. After `settle` unmeasured events, `batches` maps each batch size to a number of batches."""
 
     subscribers: int
@@ -57,25 +57,28 @@ class Stored:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Measured:
+class Storage:
     """The results for one shape and one value of m."""
 
     mean_group: float
     by_batch: Mapping[int, Stored]
 
 
+PLANS = {
+    Size.SMOKE: BytesPlan(subscribers=200, settle=500, batches={100: 2, STEADY_BATCH: 1}),
+    Size.QUICK: BytesPlan(subscribers=10_000, settle=30_000, batches={100: 20, STEADY_BATCH: 4, 100_000: 1}),
+    Size.FULL: BytesPlan(subscribers=10_000, settle=100_000, batches={100: 50, STEADY_BATCH: 8, 100_000: 2}),
+}
+
+
 def run(request: Request) -> Outcome:
     """Measures both shapes on a local broker, with m = 2 (the paper's value) and m = 1 (the default)."""
-    plan = request.size.pick(
-        smoke=Plan(subscribers=200, settle=500, batches={100: 2, STEADY_BATCH: 1}),
-        quick=Plan(subscribers=10_000, settle=30_000, batches={100: 20, STEADY_BATCH: 4, 100_000: 1}),
-        full=Plan(subscribers=10_000, settle=100_000, batches={100: 50, STEADY_BATCH: 8, 100_000: 2}),
-    )
-    found: dict[tuple[float, int], Measured] = {}
+    plan = PLANS[request.size]
+    found: dict[tuple[float, int], Storage] = {}
     with LocalBroker() as broker:
         for shape in SHAPES:
             for m in (2, 1):
-                request.on_progress(f"shape {shape}, m = {m}: {plan.subscribers:,} subscribers, {plan.events:,} events")
+                progress(f"shape {shape}, m = {m}: {plan.subscribers:,} subscribers, {plan.events:,} events")
                 found[shape, m] = measure(Workload(topics=TOPICS, shape=shape), m, plan, broker.bootstrap_servers)
     costs = {shape: _delivery(request, shape, plan.subscribers) for shape in SHAPES}
     data = {str(shape): _json(found[shape, 2], found[shape, 1], costs[shape]) for shape in SHAPES}
@@ -86,7 +89,7 @@ def run(request: Request) -> Outcome:
     )
 
 
-def measure(workload: Workload, min_subscriptions: int, plan: Plan, bootstrap_servers: str) -> Measured:
+def measure(workload: Workload, min_subscriptions: int, plan: BytesPlan, bootstrap_servers: str) -> Storage:
     """Runs the plan and stores each batch twice: with its entries (vector) and without them (scalar)."""
     domain = Domain(workload, min_subscriptions=min_subscriptions, events=plan.events)
     domain.subscribe(workload.subscriptions(plan.subscribers, SUBSCRIPTION_SIZE))
@@ -101,7 +104,7 @@ def measure(workload: Workload, min_subscriptions: int, plan: Plan, bootstrap_se
         logs = _Logs(vector, scalar, cuts)
         logs.cuts.write(settled, is_backlog=True)
         by_batch = {size: _stored(domain, size, count, logs) for size, count in plan.batches.items()}
-    return Measured(mean_group=float(domain.group_sizes().mean()), by_batch=by_batch)
+    return Storage(mean_group=float(domain.group_sizes().mean()), by_batch=by_batch)
 
 
 class _Logs(NamedTuple):
@@ -148,12 +151,12 @@ def encoded(stamps: Iterable[StampedBatch]) -> list[tuple[int, WireRecord]]:
 
 def _delivery(request: Request, shape: float, subscribers: int) -> DeliveryCost:
     batches, readers = request.size.pick(smoke=(1, 1), quick=(4, 5), full=(8, 20))
-    request.on_progress(f"shape {shape}: measuring the delivery cost of {readers} subscribers")
+    progress(f"shape {shape}: measuring the delivery cost of {readers} subscribers")
     workload = Workload(topics=TOPICS, shape=shape)
     return delivery_cost(workload, subscribers=subscribers, size=STEADY_BATCH, batches=batches, readers=readers)
 
 
-def _json(two: Measured, one: Measured, cost: DeliveryCost) -> dict[str, Any]:
+def _json(two: Storage, one: Storage, cost: DeliveryCost) -> dict[str, Any]:
     return {
         **_figures(two),
         "m1": _figures(one),
@@ -161,7 +164,7 @@ def _json(two: Measured, one: Measured, cost: DeliveryCost) -> dict[str, Any]:
     }
 
 
-def _figures(measured: Measured) -> dict[str, Any]:
+def _figures(measured: Storage) -> dict[str, Any]:
     steady = measured.by_batch[STEADY_BATCH]
     return {
         "vector": round(steady.vector, 1),
@@ -180,7 +183,7 @@ def _cost(cost: ModeCost) -> dict[str, float]:
     return {name: round(value, 3) for name, value in vars(cost).items()}
 
 
-def _bytes_table(found: Mapping[tuple[float, int], Measured]) -> Table:
+def _bytes_table(found: Mapping[tuple[float, int], Storage]) -> Table:
     return Table(
         title="Broker storage, bytes per event",
         columns=("shape", "m", "batch", "vector", "scalar", "Kafka overhead", "cuts", "entries", "full vector"),
@@ -211,9 +214,8 @@ def _delivery_table(costs: Mapping[float, DeliveryCost]) -> Table:
     )
 
 
-def _plot(path: Path, found: Mapping[tuple[float, int], Measured]) -> Path:
-    return line_plot(
-        path,
+def _plot(path: Path, found: Mapping[tuple[float, int], Storage]) -> Path:
+    panel = Panel(
         title="Broker storage for stamps (m = 2)",
         x="events per batch",
         y="bytes per event",
@@ -224,4 +226,6 @@ def _plot(path: Path, found: Mapping[tuple[float, int], Measured]) -> Path:
             for shape in SHAPES
             for mode in ("full_vector", "vector", "scalar")
         },
+        log_y=True,
     )
+    return draw(path, [panel])

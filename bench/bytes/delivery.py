@@ -12,7 +12,7 @@ import numpy as np
 
 from totalorder.bench.bytes.scalar import without_entries
 from totalorder.bench.domain import EVENTS, Domain
-from totalorder.bench.timing import timed
+from totalorder.bench.harness.usage import timed
 from totalorder.bench.workload import Workload
 from totalorder.kafka.block import CRC, OFFSET, WIDTH, RecordBlock
 from totalorder.sequencer.batch import Batch

@@ -14,11 +14,13 @@ from typing import Any
 
 import numpy as np
 import psutil
-from confluent_kafka import Producer
 
 from totalorder.bench.cdc import assembler
 from totalorder.bench.cdc.row_by_row import apply_row_by_row, batches
-from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
+from totalorder.bench.harness.latency import percentiles_ms
+from totalorder.bench.harness.lifecycle import wait_until
+from totalorder.bench.harness.load import fast_producer, flush
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
 from totalorder.demo.cdc.deployment import APPLIER_READY, SOURCE, Deployment, deployed
 from totalorder.demo.cdc.postgres import TIMEOUT_S, find_programs
 from totalorder.demo.cdc.worker import records
@@ -44,39 +46,38 @@ _STATE = " UNION ALL ".join(f"SELECT sum(hashtext(t::text)) FROM {name} AS t" fo
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class CdcPlan:
     """The transactions in the backlog, the seconds for which latency is measured, and the large transaction's rows."""
 
     transactions: int
     seconds: int
     large_rows: int
 
-    @classmethod
-    def of(cls, size: Size) -> "Plan":
-        return size.pick(
-            smoke=cls(transactions=2_400, seconds=1, large_rows=5_000),
-            quick=cls(transactions=12_000, seconds=10, large_rows=300_000),
-            full=cls(transactions=24_000, seconds=20, large_rows=5_000_000),
-        )
+
+PLANS = {
+    Size.SMOKE: CdcPlan(transactions=2_400, seconds=1, large_rows=5_000),
+    Size.QUICK: CdcPlan(transactions=12_000, seconds=10, large_rows=300_000),
+    Size.FULL: CdcPlan(transactions=24_000, seconds=20, large_rows=5_000_000),
+}
 
 
 def run(request: Request) -> Outcome:
     """Measures the assembler alone, and then the backlog, latency and memory with a real connector."""
     find_programs()
-    plan, data = Plan.of(request.size), dict[str, Any]()
-    data["assembler_rows_per_cpu_s"] = _assembler_rates(plan.transactions, request.on_progress)
-    request.on_progress("Starting Kafka, PostgreSQL, and Kafka Connect with Debezium")
+    plan, data = PLANS[request.size], dict[str, Any]()
+    data["assembler_rows_per_cpu_s"] = _assembler_rates(plan.transactions)
+    progress("Starting Kafka, PostgreSQL, and Kafka Connect with Debezium")
     with LocalBroker() as broker, deployed(broker.bootstrap_servers, "shop", settings=_CONNECTOR) as shop:
-        _write_backlog(shop, plan.transactions, request.on_progress)
-        data["transactions_per_s"] = _backlog(shop, plan.transactions, request.on_progress)
-        data["latency"] = _latency(shop, plan.seconds, request.on_progress)
+        _write_backlog(shop, plan.transactions)
+        data["transactions_per_s"] = _backlog(shop, plan.transactions)
+        data["latency"] = _latency(shop, plan.seconds)
         shop.connect.kill()
-        data["peak_mb"] = _peak_mb(shop, plan.large_rows, request.on_progress)
+        data["peak_mb"] = _peak_mb(shop, plan.large_rows)
     data |= {"transactions": plan.transactions, "rate": RATE, "seconds": plan.seconds, "large_rows": plan.large_rows}
     return Outcome(data=data, tables=tables(data))
 
 
-def _assembler_rates(transactions: int, on_progress: ProgressCallback) -> dict[str, float]:
+def _assembler_rates(transactions: int) -> dict[str, float]:
     cases = {
         "4 rows": (transactions, 4, False),
         "4 rows, with schemas": (transactions, 4, True),
@@ -84,7 +85,7 @@ def _assembler_rates(transactions: int, on_progress: ProgressCallback) -> dict[s
     }
     trials = [[assembler.rows_per_cpu_second(n, rows, schemas=s) for n, rows, s in cases.values()] for _ in range(3)]
     rates: dict[str, float] = dict(zip(cases, np.median(trials, axis=0).tolist(), strict=True))
-    on_progress("Assembler, rows per CPU second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
+    progress("Assembler, rows per CPU second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
     return rates
 
 
@@ -92,7 +93,7 @@ def _database(number: int) -> str:
     return f"baseline_{number}"
 
 
-def _write_backlog(shop: Deployment, transactions: int, on_progress: ProgressCallback) -> None:
+def _write_backlog(shop: Deployment, transactions: int) -> None:
     """Runs pgbench while the connector is suspended and before the job starts, so that it has the whole machine."""
     postgres = shop.postgres
     postgres.create(SOURCE, "CREATE TABLE large (id int PRIMARY KEY, n int, note text)")
@@ -105,13 +106,13 @@ def _write_backlog(shop: Deployment, transactions: int, on_progress: ProgressCal
     shop.until(lambda: postgres.sql(SOURCE, streaming), "Starting the connector")
     assert shop.connect.process is not None
     worker = psutil.Process(shop.connect.process.pid)
-    on_progress(f"Writing {transactions:,} transactions with pgbench")
+    progress(f"Writing {transactions:,} transactions with pgbench")
     worker.suspend()
     try:
         postgres.finish(postgres.start_pgbench(SOURCE, "-n", "-c", _CLIENTS, "-t", transactions // _CLIENTS))
     finally:
         worker.resume()
-    on_progress("Starting the sequencer job, and waiting until it has stamped them")
+    progress("Starting the sequencer job, and waiting until it has stamped them")
     shop.start_job(topics, trigger_ms=_TRIGGER_MS)
     for _ in batches(shop, "stamped", transactions):
         pass
@@ -135,66 +136,62 @@ def _rate(shop: Deployment, database: str, started: float | None = None) -> floa
     return float(len(times) / (times.max() - (started or times.min())))
 
 
-def _backlog(shop: Deployment, transactions: int, on_progress: ProgressCallback) -> dict[str, float]:
-    on_progress("Applying the backlog")
+def _backlog(shop: Deployment, transactions: int) -> dict[str, float]:
+    progress("Applying the backlog")
     with _applying(shop) as (_, started):
         shop.until_equal(_COUNT, _REPLICA)
     rates = {"pgbench": _rate(shop, SOURCE), "cdc apply": _rate(shop, _REPLICA, started)}
     for number, (name, shares_commits) in enumerate(_BASELINES.items()):
         started = apply_row_by_row(shop, _database(number), transactions, shares_commits=shares_commits)
         rates[name] = _rate(shop, _database(number), started)
-    on_progress("Transactions per second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
+    progress("Transactions per second: " + "; ".join(f"{name}: {rate:,.0f}" for name, rate in rates.items()))
     return rates
 
 
-def _latency(shop: Deployment, seconds: int, on_progress: ProgressCallback) -> dict[str, dict[str, float]]:
+def _latency(shop: Deployment, seconds: int) -> dict[str, dict[str, float]]:
     postgres, polls = shop.postgres, records(shop.servers, [f"{shop.name}.transaction"])
     received: dict[str, float] = {}
 
-    def receive(count: int) -> None:
-        deadline = time.monotonic() + seconds + 120
-        while len(received) < count:
-            batch, now = next(polls), time.time()
-            for value in (json.loads(record.value()) for record in batch):
-                if value["status"] == "END" and value["event_count"]:
-                    received[value["id"].partition(":")[0]] = now
-            if time.monotonic() > deadline:
-                raise Error(f"The plain consumer received only {len(received)} of {count} transactions")
+    def has_received(count: int) -> bool:
+        batch, now = next(polls), time.time()
+        for value in (json.loads(record.value()) for record in batch):
+            if value["status"] == "END" and value["event_count"]:
+                received[value["id"].partition(":")[0]] = now
+        return len(received) >= count
 
     ((backlog,),) = postgres.sql(SOURCE, _COUNT)
-    receive(backlog)
+    wait_until(lambda: has_received(backlog), "Reading the backlog", seconds + 120, every_s=0)
     count = RATE * (_WARM_UP_S + seconds)
     with _applying(shop, "--live"):
         load = postgres.start_pgbench(SOURCE, "-n", "-t", count, "-R", RATE)
-        receive(backlog + count)
+        wait_until(lambda: has_received(backlog + count), "Receiving transactions", seconds + 120, every_s=0)
         postgres.finish(load)
         shop.until_equal(_COUNT, _REPLICA)
     source, replica = (postgres.sql(name, _COMMITS)[-RATE * seconds :] for name in (SOURCE, _REPLICA))
     ends = {"plain consumer": [received[xid] for _, xid in source], "cdc apply --live": [row[0] for row in replica]}
     latency = {}
     for name, times in ends.items():
-        p50, p99 = np.percentile((np.array(times) - [row[0] for row in source]) * 1000, (50, 99)).tolist()
+        p50, p99 = percentiles_ms(np.array(times) - [row[0] for row in source])
         latency[name] = {"p50_ms": p50, "p99_ms": p99}
-        on_progress(f"Latency of {name}: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
+        progress(f"Latency of {name}: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
     return latency
 
 
 def _publish_large(shop: Deployment, rows: int) -> None:
     """Writes the records directly, because the connector needs about four minutes for a million rows on two cores."""
-    producer = Producer({"bootstrap.servers": shop.servers, "linger.ms": 20, "enable.idempotence": True})
+    producer = fast_producer(shop.servers, **{"linger.ms": 20, "enable.idempotence": True})
     for number, (topic, key, value, headers) in enumerate(assembler.large_transaction("public.large", rows)):
         producer.produce(topic, value, key, headers=[*headers])
         if number % _IN_FLIGHT == 0:
             producer.flush(TIMEOUT_S)
-    if producer.flush(TIMEOUT_S):
-        raise Error(f"Timed out after {TIMEOUT_S:g} s: the broker has not accepted the large transaction")
+    flush(producer, TIMEOUT_S)
 
 
-def _peak_mb(shop: Deployment, rows: int, on_progress: ProgressCallback) -> float:
+def _peak_mb(shop: Deployment, rows: int) -> float:
     """Samples the applier's resident memory five times a second."""
-    on_progress(f"Publishing one transaction of {rows:,} rows")
+    progress(f"Publishing one transaction of {rows:,} rows")
     _publish_large(shop, rows)
-    on_progress("Applying it")
+    progress("Applying it")
     samples = []
     with _applying(shop) as (applier, _), shop.postgres.connect(_REPLICA) as replica:
 

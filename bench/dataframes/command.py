@@ -9,8 +9,8 @@ from statistics import median
 
 from pyspark.sql import DataFrame, Observation, SparkSession, functions as F  # noqa: N812
 
-from totalorder.bench.outcome import Outcome, Request, Table
-from totalorder.bench.rates.deployment import DOMAIN, deployed
+from totalorder.bench.harness.deployment import DOMAIN, deployed
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
 from totalorder.errors import Error
 from totalorder.local.jars import jar_paths
 from totalorder.local.java import find_java
@@ -26,12 +26,12 @@ _HISTORY_FACTOR, _OPENINGS = 100, 15
 def run(request: Request) -> Outcome:
     """Publishes while the job runs, and then reads everything in each way, in alternating rounds."""
     events, rounds = request.size.pick(smoke=(5_000, 1), quick=(1_000_000, 1), full=(5_000_000, 3))
-    request.on_progress("Starting a broker and the job")
+    progress("Starting a broker and the job")
     with deployed(_PARTITIONS) as deployment:
         options = {"kafka.bootstrap.servers": deployment.servers, "subscribe": ",".join(deployment.topics)}
         job, opening_s = deployment.start_job(), []
         for count in (events // _HISTORY_FACTOR, events - events // _HISTORY_FACTOR):
-            request.on_progress(f"Publishing {count:,} events")
+            progress(f"Publishing {count:,} events")
             deployment.publish(count, _RATE)
             deployment.wait_until_stamped()
             opening_s.append(_opening_s(options))
@@ -40,7 +40,7 @@ def run(request: Request) -> Outcome:
         with _session() as spark:
             for way in list(times) * rounds:
                 times[way].append(_read_s(spark, way, options, events))
-                request.on_progress(f"{way}: {times[way][-1]:.1f} s")
+                progress(f"{way}: {times[way][-1]:.1f} s")
     read_s = {way: median(each) for way, each in times.items()}
     reads = [(way, f"{seconds:.1f}", f"{seconds / read_s['totalorder']:.2f}") for way, seconds in read_s.items()]
     openings = [[*(f"{seconds * 1000:.0f}" for seconds in opening_s), f"{opening_s[1] / opening_s[0]:.2f}"]]

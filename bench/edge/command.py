@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from totalorder.bench.edge import trials
-from totalorder.bench.outcome import Outcome, Request, Table
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
 
 RATE = 50
 _MEMORY_MEMBERS, _MEMORY_RATE = 3, 200
@@ -12,19 +12,19 @@ _MEMORY_MEMBERS, _MEMORY_RATE = 3, 200
 
 def run(request: Request) -> Outcome:
     """Measures latency, traffic, the pause after a kill, and memory. Only a violated guarantee fails the command."""
-    pick, on_progress = request.size.pick, request.on_progress
+    pick = request.size.pick
     sizes: Sequence[int] = pick(smoke=[3], quick=[32], full=[8, 32])
     warm_s, seconds = pick(smoke=(0.2, 1.2), quick=(3, 15), full=(3, 30))
     steady = []
     for members in sizes:
-        on_progress(f"Running {members} members, then {members} NATS clients, for {seconds:g} s each")
+        progress(f"Running {members} members, then {members} NATS clients, for {seconds:g} s each")
         steady += [trial(members, RATE, warm_s, seconds) for trial in (trials.edge_steady, trials.nats_steady)]
     # Members drop a silent peer after 3 s, so a window of 4 s includes that moment.
     window_s, count = pick(smoke=(0.4, 1), quick=(4, 2), full=(4, 5))
-    on_progress(f"Killing {count} of {sizes[-1]} members")
+    progress(f"Killing {count} of {sizes[-1]} members")
     kills = trials.kills(sizes[-1], RATE, warm_s, window_s, count)
     tenth_s = pick(smoke=0.05, quick=3, full=10)
-    on_progress(f"Following memory for {10 * tenth_s:g} s")
+    progress(f"Following memory for {10 * tenth_s:g} s")
     memory = trials.memory(_MEMORY_MEMBERS, _MEMORY_RATE, tenth_s)
     return Outcome(
         data={"steady": [asdict(row) for row in steady], "kills": asdict(kills), "memory": asdict(memory)},
@@ -62,7 +62,7 @@ def _kills(kills: trials.Kills) -> Table:
     )
 
 
-def _memory(memory: trials.Memory) -> Table:
+def _memory(memory: trials.MemberMemory) -> Table:
     tenths = (1, 2, 5, 10)
     return Table(
         title=f"Memory of the largest of {memory.members} members",

@@ -9,13 +9,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-import nats
-
-from totalorder.bench.peers.nats import subject
+from totalorder.bench.harness.nats_server import REQUEST_TIMEOUT_S, connect, subject
 from totalorder.edge.demo.history import Entry, HistoryWriter
 from totalorder.edge.demo.member import commands, label_of, report, value_of
 
-_TIMEOUT_S = 60
 _TCP_INFO = struct.Struct("120xQQ")
 """The fields tcpi_bytes_acked and tcpi_bytes_received of Linux's struct tcp_info."""
 
@@ -51,8 +48,8 @@ async def _main() -> None:
     async def deliver(message: Any) -> None:
         history.delivered(Entry(label_of(message.data), _place(message.metadata.sequence.stream), time.monotonic()))
 
-    connection = await nats.connect(spec["url"], connect_timeout=_TIMEOUT_S, allow_reconnect=False)
-    stream = connection.jetstream(timeout=_TIMEOUT_S)
+    connection = await connect(spec["url"])
+    stream = connection.jetstream(timeout=REQUEST_TIMEOUT_S)
     await stream.subscribe(subject("demo"), cb=deliver, ordered_consumer=True)
     watcher = asyncio.create_task(_watch())
     async for command in lines:

@@ -9,8 +9,10 @@ from random import Random
 
 import numpy as np
 
-from totalorder.bench.peers.nats import NatsServer
-from totalorder.bench.usage import CpuMeter, resident_mb
+from totalorder.bench.harness.latency import percentiles_ms
+from totalorder.bench.harness.lifecycle import StallTimer
+from totalorder.bench.harness.nats_server import NatsServer
+from totalorder.bench.harness.usage import CpuMeter, resident_mb
 from totalorder.edge.demo.check import check, first_deliveries
 from totalorder.edge.demo.cluster import MEMBER_PROGRAM, TIMEOUT_S, Cluster
 from totalorder.edge.demo.history import Entry, History, HistoryReader
@@ -52,7 +54,7 @@ class Kills:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Memory:
+class MemberMemory:
     """The resident memory of the largest member after each tenth of a run."""
 
     members: int
@@ -61,7 +63,7 @@ class Memory:
     violations: Sequence[str]
 
 
-class Load:
+class GroupLoad:
     """Publishes evenly spaced events at random members, and follows what the members deliver."""
 
     def __init__(self, members: Mapping[str, Process], history: Callable[[str], History], rate: float) -> None:
@@ -86,16 +88,14 @@ class Load:
 
     def drain(self) -> None:
         """Waits until every live member has delivered every event, or until deliveries have stalled."""
-        progress, deadline = -1, 0.0
+        timer = StallTimer(_STALL_S)
         while True:
             histories = {name: self._history(name) for name in self._members}
             expected = len(self.published())
             published = all(len(history.published) == self._sent[name] for name, history in histories.items())
             if published and all(len(history.delivered) >= expected for history in histories.values()):
                 return
-            if (delivered := sum(len(history.delivered) for history in histories.values())) > progress:
-                progress, deadline = delivered, time.monotonic() + _STALL_S
-            if time.monotonic() > deadline:
+            if timer.has_stalled(sum(len(history.delivered) for history in histories.values())):
                 return
             time.sleep(0.2)
 
@@ -133,13 +133,13 @@ def longest_gap_ms(streams: Mapping[str, Sequence[Entry]], start: float, end: fl
 
 
 @contextmanager
-def _group(members: int, rate: float) -> Iterator[tuple[Cluster, Load]]:
+def _group(members: int, rate: float) -> Iterator[tuple[Cluster, GroupLoad]]:
     with Processes(MEMBER_PROGRAM) as processes:
         cluster = Cluster(processes, status_s=1)
         cluster.start(f"m{number:03}" for number in range(members))
         cluster.until_connected()
         cluster.set_faults(loss=LOSS)
-        yield cluster, Load(cluster.members, cluster.history, rate)
+        yield cluster, GroupLoad(cluster.members, cluster.history, rate)
 
 
 def edge_steady(members: int, rate: float, warm_s: float, seconds: float) -> Steady:
@@ -156,12 +156,16 @@ def nats_steady(members: int, rate: float, warm_s: float, seconds: float) -> Ste
         histories = {name: HistoryReader(path) for name, path in paths.items()}
         clients = {name: processes.start(name, "client", url=server.url, history=str(paths[name])) for name in paths}
         processes.until(lambda: all(p.status for p in clients.values()), what="Starting clients", timeout_s=TIMEOUT_S)
-        load = Load(clients, lambda name: histories[name].read(), rate)
+        load = GroupLoad(clients, lambda name: histories[name].read(), rate)
         return _steady("NATS", list(clients.values()), load, lambda p: p.status["bytes"], (warm_s, seconds))
 
 
 def _steady(
-    system: str, processes: Sequence[Process], load: Load, traffic: Callable[[Process], int], times: tuple[float, float]
+    system: str,
+    processes: Sequence[Process],
+    load: GroupLoad,
+    traffic: Callable[[Process], int],
+    times: tuple[float, float],
 ) -> Steady:
     warm_s, seconds = times
     load.run(warm_s)
@@ -172,14 +176,14 @@ def _steady(
     load.drain()
     began = {entry.label: entry.time for entry in load.published() if int(entry.label) > first}
     measured = [e for stream in load.streams().values() for e in first_deliveries(stream) if e.label in began]
-    p50, p99 = np.percentile([1000 * (entry.time - began[entry.label]) for entry in measured] or [np.nan], [50, 99])
+    p50, p99 = percentiles_ms([entry.time - began[entry.label] for entry in measured] or [np.nan])
     expected = (load.count - first) * len(processes)
     return Steady(
         system=system,
         members=len(processes),
         deliveries=len(measured),
-        p50_ms=float(p50),
-        p99_ms=float(p99),
+        p50_ms=p50,
+        p99_ms=p99,
         late=sum(entry.late for entry in measured),
         missing=expected - len(measured),
         bytes_per_delivery=sent / expected,
@@ -214,7 +218,7 @@ def kills(members: int, rate: float, warm_s: float, window_s: float, count: int)
         )
 
 
-def memory(members: int, rate: float, tenth_s: float) -> Memory:
+def memory(members: int, rate: float, tenth_s: float) -> MemberMemory:
     """Follows the members' memory. Their journals keep all events of the run, as they do by default."""
     with _group(members, rate) as (cluster, load):
         sizes = []
@@ -222,4 +226,4 @@ def memory(members: int, rate: float, tenth_s: float) -> Memory:
             load.run(tenth_s)
             sizes.append(max(resident_mb(process.pid) for process in cluster.members.values()))
         load.drain()
-        return Memory(members=members, events=load.count, resident_mb=sizes, violations=load.violations())
+        return MemberMemory(members=members, events=load.count, resident_mb=sizes, violations=load.violations())

@@ -8,7 +8,7 @@ import numpy as np
 from totalorder.bench.epto.figures import Curve, Figures, of, run_figures
 from totalorder.bench.epto.plots import draw
 from totalorder.bench.epto.scenario import ROUND_TICKS, Algorithm, any_hole_bound, hole_bound
-from totalorder.bench.outcome import Outcome, Request, Table, write_json
+from totalorder.bench.harness.outcome import Outcome, Request, Table, write_json
 
 _ROUND_MS = 20
 """The length of an edge group's round."""
@@ -16,7 +16,7 @@ _ROUND_MS = 20
 
 def run(request: Request) -> Outcome:
     """Simulates figures 3 and 6 to 10. The seeds are fixed, so every run gives the same figures."""
-    figures = run_figures(request.size, request.on_progress)
+    figures = run_figures(request.size)
     bounds = [
         {"processes": n, "c": c, "given": hole_bound(n, c), "any": any_hole_bound(n, c)}
         for n in (100, 1000, 10_000)

@@ -7,7 +7,7 @@ from functools import cache
 
 from totalorder.bench.epto.measure import Result, measure
 from totalorder.bench.epto.scenario import Algorithm, Network, Scenario, paper_ttl
-from totalorder.bench.outcome import ProgressCallback, Size
+from totalorder.bench.harness.outcome import Size, progress
 
 HOLD = 8
 """The default hold of an edge group, in rounds."""
@@ -60,7 +60,7 @@ def experiments(size: Size) -> dict[str, list[tuple[str, Scenario]]]:
     }
 
 
-def run_figures(size: Size, on_progress: ProgressCallback) -> Figures:
+def run_figures(size: Size) -> Figures:
     """Runs every scenario once, with as many seeds as it takes to broadcast enough events."""
     events = size.pick(smoke=1, quick=100, full=250)
 
@@ -71,7 +71,7 @@ def run_figures(size: Size, on_progress: ProgressCallback) -> Figures:
 
     figures: Figures = {}
     for name, scenarios in experiments(size).items():
-        on_progress(
+        progress(
             f"Simulating {'the hold on a LAN' if name == 'hold' else f'figure {name}'} ({len(scenarios)} scenarios)"
         )
         figures[name] = [Curve(label, result(scenario)) for label, scenario in scenarios]

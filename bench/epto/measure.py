@@ -99,9 +99,9 @@ def measure(scenario: Scenario, seeds: Sequence[int]) -> Result:
             rounds, is_late = np.full(len(born), NEVER), np.zeros(len(born), bool)
             for number, event, was_late in deliveries(node.process, keys, scenario):
                 rounds[event], is_late[event] = number, was_late
-            came, in_order = counted & (arrived < NEVER), counted & (rounds < NEVER) & ~is_late
+            received, in_order = counted & (arrived < NEVER), counted & (rounds < NEVER) & ~is_late
             delays.append(times[rounds[in_order]] - born[in_order])
-            unordered.append(times[arrived[came]] - born[came])
+            unordered.append(times[arrived[received]] - born[received])
             pairs += int(counted.sum())
             late += int((counted & is_late).sum())
             absent += int((counted & (rounds == NEVER)).sum())

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from totalorder.bench.epto.figures import Curve, Figures, of
 from totalorder.bench.epto.scenario import Algorithm, any_hole_bound, hole_bound
+from totalorder.bench.harness.plots import drawing
 
 _COLOURS = {Algorithm.GLOBAL: "tab:blue", Algorithm.LOGICAL: "tab:orange", Algorithm.EDGE: "tab:green"}
 _STYLES = ("-", "--", ":", "-.")
@@ -38,15 +39,11 @@ def draw(figures: Figures, out: Path) -> list[Path]:
 
 @contextmanager
 def _panels(path: Path, count: int) -> Iterator[Any]:
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(11 if count == 2 else 13, 5), layout="constrained")
-    yield figure.subplots(1, count)
-    for axes in figure.axes:
-        axes.grid(visible=True, alpha=0.3)
-        axes.legend(fontsize="small", loc="upper center", bbox_to_anchor=(0.5, -0.2), frameon=False)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    figure.savefig(path, dpi=90)
+    with drawing(path, 1, count, inches=(11 if count == 2 else 13, 5), dpi=90) as (_, row):
+        yield row
+        for axes in row:
+            axes.grid(visible=True, alpha=0.3)
+            axes.legend(fontsize="small", loc="upper center", bbox_to_anchor=(0.5, -0.2), frameon=False)
 
 
 def _ends(curves: Sequence[Curve]) -> list[Curve]:

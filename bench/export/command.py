@@ -5,27 +5,27 @@ from a tenth of the backlog onwards, so it leaves out the start of the process.
 """
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import psutil
-from kafka import TopicPartition
-from kafka.admin import OffsetSpec
 
 from totalorder.bench.export import copiers
-from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import READY_TIMEOUT_S, Receiver, fill, publish_paced
-from totalorder.bench.outcome import Outcome, Request, Size, Table
-from totalorder.bench.usage import cpu_seconds
-from totalorder.bench.worker import Worker
+from totalorder.bench.harness.cluster import Cluster
+from totalorder.bench.harness.latency import READY_TIMEOUT_S, delays_of, percentiles_ms
+from totalorder.bench.harness.lifecycle import wait_until
+from totalorder.bench.harness.load import fill, publish_paced
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.topics import TOPICS, create_topics, records_in
+from totalorder.bench.harness.usage import cpu_seconds
+from totalorder.bench.harness.worker import Task
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python import clients
 from totalorder.subscriber import Reader
 
-TOPICS = ("a", "b", "c", "d")
 RATE = 500
 _DOMAIN = "export"
 _TIMEOUT_S = 1_800.0
@@ -35,63 +35,53 @@ _KEYS = 10_000
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class ExportPlan:
     """The events in the backlog, and the seconds for which latency is measured."""
 
     events: int
     seconds: int
 
-    @classmethod
-    def of(cls, size: Size) -> "Plan":
-        return size.pick(
-            smoke=cls(events=20_000, seconds=2),
-            quick=cls(events=300_000, seconds=10),
-            full=cls(events=10_000_000, seconds=60),
-        )
+
+PLANS = {
+    Size.SMOKE: ExportPlan(events=20_000, seconds=2),
+    Size.QUICK: ExportPlan(events=300_000, seconds=10),
+    Size.FULL: ExportPlan(events=10_000_000, seconds=60),
+}
 
 
 def run(request: Request) -> Outcome:
     """Measures the backlog with each copier, then latency, and then a takeover."""
-    plan, data = Plan.of(request.size), dict[str, Any]()
-    request.on_progress(f"Starting a broker and Spark, and ordering a backlog of {plan.events:,} events")
+    plan, data = PLANS[request.size], dict[str, Any]()
+    progress(f"Starting a broker and Spark, and ordering a backlog of {plan.events:,} events")
     with Cluster(TOPICS) as cluster:
         keys = [f"key-{number}" for number in range(_KEYS)]
         fill(cluster.servers, TOPICS, keys * (plan.events // _KEYS))
         with cluster.sequencing(cluster.settings(_DOMAIN, starting_offsets="earliest")):
-            with Worker(_read_backlog, cluster.servers, plan.events) as reader:
-                reader.receive("read the backlog", _TIMEOUT_S)
-            data["backlog"] = _backlogs(cluster, plan.events, request)
-            request.on_progress(f"Measuring latency at {RATE} events/s, and a takeover")
+            with Task(_read_backlog, cluster.servers, plan.events) as reader:
+                reader.receive("Reading the backlog", _TIMEOUT_S)
+            data["backlog"] = _backlogs(cluster, plan.events)
+            progress(f"Measuring latency at {RATE} events/s, and a takeover")
             data |= _latencies(cluster, plan.seconds)
     data |= {"events": plan.events, "rate": RATE, "commit_interval_ms": copiers.COMMIT_MS}
     return Outcome(data=data, tables=tables(data))
 
 
-def _read_backlog(pipe: Any, servers: str, events: int) -> None:
+def _read_backlog(servers: str, events: int) -> None:
     with Reader(TOPICS, domain=_DOMAIN, bootstrap_servers=servers, client="confluent", warn_unseen=False) as reader:
         while events > 0:
             events -= len(reader.poll_batch(10_000, 1.0))
-    pipe.send("done")
 
 
-def _wait(condition: Callable[[], bool], what: str, timeout_s: float = _TIMEOUT_S) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() >= deadline:
-            raise Error(f"Timed out after {timeout_s:g} s: {what}")
-        time.sleep(_SAMPLE_S)
-
-
-def _backlogs(cluster: Cluster, events: int, request: Request) -> dict[str, dict[str, float]]:
+def _backlogs(cluster: Cluster, events: int) -> dict[str, dict[str, float]]:
     servers, log, found = cluster.servers, cluster.folder / "export.log", {}
 
     def measure(name: str, pid: int | None, targets: Sequence[str]) -> None:
         found[name] = _copy(cluster, psutil.Process(pid), targets, events)
-        request.on_progress(f"{name}: " + ", ".join(f"{key} {value:,.1f}" for key, value in found[name].items()))
+        progress(f"{name}: " + ", ".join(f"{key} {value:,.1f}" for key, value in found[name].items()))
 
     mirrored = [f"source.{topic}" for topic in TOPICS]
-    cluster.make_topics(["bare", "live", "stamped", *mirrored], 1, retention_ms="-1")
-    with Worker(copiers.bare_loop, servers, TOPICS, "bare") as worker:
+    create_topics(servers, ["bare", "live", "stamped", *mirrored], 1, retention_ms="-1")
+    with Task(copiers.bare_loop, servers, TOPICS, "bare") as worker:
         measure("bare loop", worker.pid, ["bare"])
     for name, to, flag in (("export", "live", "--live"), ("export --no-live", "stamped", "--no-live")):
         with copiers.export(servers, TOPICS, _DOMAIN, to, log, "--start", "earliest", flag) as process:
@@ -102,19 +92,19 @@ def _backlogs(cluster: Cluster, events: int, request: Request) -> dict[str, dict
 
 
 def _copy(cluster: Cluster, process: psutil.Process, targets: Sequence[str], events: int) -> dict[str, float]:
-    """Follows the targets' end offsets. They include one marker per transaction, which is negligible."""
-    places, samples = {TopicPartition(topic, 0): OffsetSpec.LATEST for topic in targets}, []
+    """Follows the targets' end offsets and the copier's usage."""
+    samples = []
     with clients.admin(cluster.servers) as admin:
 
         def is_done() -> bool:
             if process.status() == psutil.STATUS_ZOMBIE:
                 logs = "\n".join(path.read_text()[-2_000:] for path in cluster.folder.glob("*.log"))
                 raise Error(f"The process that writes {targets[0]} has ended:\n{logs}")
-            copied = sum(end.offset for end in admin.list_partition_offsets(places).values())
+            copied = records_in(admin, targets)
             samples.append((time.monotonic(), copied, cpu_seconds(process), process.memory_info().rss / 1e6))
-            return bool(copied >= events)
+            return copied >= events
 
-        _wait(is_done, f"copying to {targets[0]}")
+        wait_until(is_done, f"Copying to {targets[0]}", _TIMEOUT_S, every_s=_SAMPLE_S)
     rows = np.array(samples)
     rows = rows[max(0, int(np.argmax(rows[:, 1] >= events / 10)) - 1) :]
     seconds, copied, cpu_s, _ = rows[-1] - rows[0]
@@ -132,20 +122,18 @@ def _latencies(cluster: Cluster, seconds: int) -> dict[str, Any]:
         processes = []
         for log, line in zip(logs, ("exporting to", "is a standby"), strict=True):
             processes.append(stack.enter_context(copiers.export(servers, TOPICS, _DOMAIN, "out", log, "--standby")))
-            _wait(lambda log=log, line=line: line in log.read_text(), "an export starts", 3 * READY_TIMEOUT_S)  # type: ignore[misc]
-        receivers = {
-            "live Reader": stack.enter_context(Receiver(copiers.receive_live, servers, TOPICS, _DOMAIN)),
-            **{
-                level: stack.enter_context(Receiver(copiers.receive_exported, servers, "out", level))
-                for level in ("read_uncommitted", "read_committed")
-            },
-        }
+            wait_until(lambda: line in log.read_text(), "Starting an export", 3 * READY_TIMEOUT_S)  # noqa: B023
+        receivers = {"live Reader": stack.enter_context(cluster.receiver("live", _DOMAIN))}
+        for level in ("read_uncommitted", "read_committed"):
+            receivers[level] = stack.enter_context(
+                cluster.receiver("plain", topics=("out",), kafka={"isolation.level": level})
+            )
         measured, total = RATE * (_WARM_UP_S + seconds), RATE * (_WARM_UP_S + seconds + 3)
-        stack.enter_context(Worker(publish_paced, servers, TOPICS, RATE, total / RATE))
+        stack.enter_context(Task(publish_paced, servers, TOPICS, RATE, total / RATE))
         latency = {}
         for name, receiver in receivers.items():
             rows = receiver.all_of(measured, seconds + READY_TIMEOUT_S)[RATE * _WARM_UP_S : measured]
-            p50, p99 = np.percentile((rows[:, 1] - rows[:, 0]) * 1000, (50, 99)).tolist()
+            p50, p99 = percentiles_ms(delays_of(rows))
             latency[name] = {"p50_ms": p50, "p99_ms": p99}
         processes[0].kill()
         rows = receivers["read_committed"].all_of(total, 2 * READY_TIMEOUT_S)

@@ -1,23 +1,21 @@
-"""The programs that copy topics to one topic, each in a process of its own, and the consumers of that topic."""
+"""The programs that copy topics to one topic, each in a process of its own."""
 
 import os
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from multiprocessing.connection import Connection
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
-from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, Consumer, Producer, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 
-from totalorder.bench.live.load import note_arrivals
 from totalorder.local.jars import jar_paths
 from totalorder.local.java import find_java
-from totalorder.subscriber import Reader
 
 COMMIT_MS = 100
-_AT_ONCE, _POLL_S = 2_000, 0.1
+_AT_ONCE = 2_000
+_Running = AbstractContextManager["subprocess.Popen[bytes]"]
 
 
 @contextmanager
@@ -29,18 +27,13 @@ def _running(command: Sequence[str], log: Path) -> Iterator["subprocess.Popen[by
             process.kill()
 
 
-@contextmanager
-def export(
-    servers: str, topics: Sequence[str], domain: str, to: str, log: Path, *flags: str
-) -> Iterator["subprocess.Popen[bytes]"]:
+def export(servers: str, topics: Sequence[str], domain: str, to: str, log: Path, *flags: str) -> _Running:
     """Runs `totalorder export`, and kills it at the end."""
     command = [sys.executable, "-m", "totalorder.cli", "export", *topics, "-b", servers, "--domain", domain]
-    with _running([*command, "--id", to, "--to", to, "--commit-interval-ms", str(COMMIT_MS), *flags], log) as process:
-        yield process
+    return _running([*command, "--id", to, "--to", to, "--commit-interval-ms", str(COMMIT_MS), *flags], log)
 
 
-@contextmanager
-def mirror_maker(servers: str, topics: Sequence[str], folder: Path) -> Iterator["subprocess.Popen[bytes]"]:
+def mirror_maker(servers: str, topics: Sequence[str], folder: Path) -> _Running:
     """Runs MirrorMaker 2's source connector with one task, which copies each topic to `source.TOPIC`, at least once."""
     converter = "org.apache.kafka.connect.converters.ByteArrayConverter"
     worker = {
@@ -72,11 +65,10 @@ def mirror_maker(servers: str, topics: Sequence[str], folder: Path) -> Iterator[
         path.write_text("".join(f"{name}={value}\n" for name, value in settings.items()), encoding="utf-8")
     classes = os.pathsep.join(map(str, [*jar_paths("connect"), *jar_paths("mirror")]))
     command = [str(find_java().executable), "-Xmx1g", "-cp", classes, "org.apache.kafka.connect.cli.ConnectStandalone"]
-    with _running([*command, *map(str, paths)], folder / "mirror.log") as process:
-        yield process
+    return _running([*command, *map(str, paths)], folder / "mirror.log")
 
 
-def bare_loop(_: Connection, servers: str, topics: Sequence[str], to: str) -> None:
+def bare_loop(servers: str, topics: Sequence[str], to: str) -> None:
     """Copies records as they arrive, with their offsets in the same transactions and the export's producer settings."""
     shared = {"bootstrap.servers": servers, "log_level": 0}
     consumer = Consumer({**shared, "group.id": to, "enable.auto.commit": False, "fetch.queue.backoff.ms": 5})
@@ -92,24 +84,3 @@ def bare_loop(_: Connection, servers: str, topics: Sequence[str], to: str) -> No
         offsets = [at for at in consumer.position(consumer.assignment()) if at.offset >= 0]
         producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata())
         producer.commit_transaction()
-
-
-def receive_live(pipe: Connection, servers: str, topics: Sequence[str], domain: str) -> None:
-    """Receives the topics with a live Reader."""
-    with Reader(topics, domain=domain, bootstrap_servers=servers, start="now", live=True, client="confluent") as reader:
-        note_arrivals(
-            pipe, lambda: [value for value in reader.poll_batch(_AT_ONCE, _POLL_S).value if value is not None]
-        )
-
-
-def receive_exported(pipe: Connection, servers: str, topic: str, isolation: str) -> None:
-    """Receives an ordered topic with a plain consumer."""
-    consumer = Consumer({"bootstrap.servers": servers, "group.id": "bench", "isolation.level": isolation})
-    consumer.assign([TopicPartition(topic, 0, OFFSET_END)])
-
-    def values() -> list[bytes]:
-        first = consumer.poll(_POLL_S)
-        came = [] if first is None else [first, *consumer.consume(_AT_ONCE, 0)]
-        return [value for record in came if record.error() is None and (value := record.value()) is not None]
-
-    note_arrivals(pipe, values)

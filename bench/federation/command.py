@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 
 from totalorder.bench.federation.merging import merge_rate
-from totalorder.bench.outcome import Outcome, Request, Table
+from totalorder.bench.harness.lifecycle import wait_until
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
 from totalorder.config import Settings
 from totalorder.demo.sites.deployment import TIMEOUT_S, Deployment, deployed, topic_of
 from totalorder.demo.sites.proxy import FAR
-from totalorder.errors import Error
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.client import KafkaSiteClient
 
@@ -94,11 +94,7 @@ def _stamping_rate(deployment: Deployment, sites: Sequence[str], events: int) ->
             producer.produce(topic_of(site), value)
     producer.flush(TIMEOUT_S)
     for site, end in ends.items():
-        while stamped(site) < end:
-            deployment.processes.check()
-            if time.monotonic() > began + TIMEOUT_S:
-                raise Error(f"Stamping took longer than {TIMEOUT_S:g} s at site {site}")
-            time.sleep(0.2)
+        wait_until(lambda: stamped(site) >= end, f"Stamping at {site}", TIMEOUT_S, check=deployment.processes.check)  # noqa: B023
     return events * len(sites) / (time.monotonic() - began)
 
 
@@ -108,14 +104,14 @@ def run(request: Request) -> Outcome:
         smoke=(50, 2.0, 1_000), quick=(1_000, 10.0, 200_000), full=(1_000, 30.0, 1_000_000)
     )
     low_rate, phases = max(rate // 10, 10), {}
-    with deployed([[_NEAR], _FAR], request.on_progress) as deployment:
-        request.on_progress("Measuring the stamping rate")
+    with deployed([[_NEAR], _FAR], progress) as deployment:
+        progress("Measuring the stamping rate")
         _, one, two = (_stamping_rate(deployment, _FAR[:count], burst) for count in (1, 1, 2))
-        request.on_progress("Measuring the traffic")
+        progress("Measuring the traffic")
         load = _Load(deployment)
         load.run(_ALL, low_rate, seconds / 4)
         phases["full"] = load.run(_FAR, rate, seconds)
-        request.on_progress("Measuring the latency, with samplers instead of jobs")
+        progress("Measuring the latency, with samplers instead of jobs")
         load.drop("stamps")
         load.run(_ALL, low_rate, seconds / 4)
         deployment.replace_jobs_with_samplers()

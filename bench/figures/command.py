@@ -9,12 +9,12 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from totalorder.bench.figures.live import Domains, Load, Seen, measured
+from totalorder.bench.figures.live import Domains, LoadPoint, Seen, measured
 from totalorder.bench.figures.page import page
 from totalorder.bench.figures.panels import draw_all
 from totalorder.bench.figures.paper import SERVERS, Forwarded, forwarded_by_site
 from totalorder.bench.figures.size import TimestampSize, timestamp_sizes
-from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table, write_json, write_text
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress, write_json, write_text
 from totalorder.bench.workload import SHAPES, Workload
 
 TOPICS = 1_000
@@ -23,7 +23,7 @@ Sizes = Mapping[tuple[float, int], Mapping[int, TimestampSize]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class FiguresPlan:
     """The size of a run. Subscriptions are counted as (subscriber, topic) pairs."""
 
     clients: int
@@ -38,53 +38,52 @@ class Plan:
     draws: int
     """The number of random subscription sets over which the traffic between the paper's servers is averaged."""
 
-    @classmethod
-    def of(cls, size: Size) -> "Plan":
-        return size.pick(
-            smoke=cls(
-                clients=200,
-                sizes=(1, 10),
-                events=2_000,
-                rates=(400,),
-                subscriptions=(1_000,),
-                rate=400,
-                live=Domains(subscribers=100, warm_up_s=0.5, phase_s=1),
-                draws=1,
-            ),
-            quick=cls(
-                clients=10_000,
-                sizes=(1, 10, 50, 200),
-                events=20_000,
-                rates=(500, 5_000),
-                subscriptions=(10_000, 200_000),
-                rate=5_000,
-                live=Domains(subscribers=1_000, warm_up_s=5, phase_s=6),
-                draws=5,
-            ),
-            full=cls(
-                clients=10_000,
-                sizes=(1, 2, 5, 10, 20, 50, 100, 200),
-                events=60_000,
-                rates=(500, 1_000, 2_000, 5_000, 10_000),
-                subscriptions=(10_000, 50_000, 200_000),
-                rate=5_000,
-                live=Domains(subscribers=1_000, warm_up_s=10, phase_s=10),
-                draws=10,
-            ),
-        )
-
-    def by_rate(self, shape: float) -> list[Load]:
+    def by_rate(self, shape: float) -> list[LoadPoint]:
         """Returns the loads for figures 9 and 10."""
-        return [Load(shape=shape, subscriptions=self.subscriptions[0], rate=rate) for rate in self.rates]
+        return [LoadPoint(shape=shape, subscriptions=self.subscriptions[0], rate=rate) for rate in self.rates]
 
-    def by_subscriptions(self, shape: float) -> list[Load]:
+    def by_subscriptions(self, shape: float) -> list[LoadPoint]:
         """Returns the loads for figures 13 and 14."""
-        return [Load(shape=shape, subscriptions=count, rate=self.rate) for count in self.subscriptions]
+        return [LoadPoint(shape=shape, subscriptions=count, rate=self.rate) for count in self.subscriptions]
 
-    def loads(self) -> list[Load]:
+    def loads(self) -> list[LoadPoint]:
         """Returns all loads without duplicates."""
         found = [load for shape in SHAPES for load in (*self.by_rate(shape), *self.by_subscriptions(shape))]
         return list(dict.fromkeys(found))
+
+
+PLANS = {
+    Size.SMOKE: FiguresPlan(
+        clients=200,
+        sizes=(1, 10),
+        events=2_000,
+        rates=(400,),
+        subscriptions=(1_000,),
+        rate=400,
+        live=Domains(subscribers=100, warm_up_s=0.5, phase_s=1),
+        draws=1,
+    ),
+    Size.QUICK: FiguresPlan(
+        clients=10_000,
+        sizes=(1, 10, 50, 200),
+        events=20_000,
+        rates=(500, 5_000),
+        subscriptions=(10_000, 200_000),
+        rate=5_000,
+        live=Domains(subscribers=1_000, warm_up_s=5, phase_s=6),
+        draws=5,
+    ),
+    Size.FULL: FiguresPlan(
+        clients=10_000,
+        sizes=(1, 2, 5, 10, 20, 50, 100, 200),
+        events=60_000,
+        rates=(500, 1_000, 2_000, 5_000, 10_000),
+        subscriptions=(10_000, 50_000, 200_000),
+        rate=5_000,
+        live=Domains(subscribers=1_000, warm_up_s=10, phase_s=10),
+        draws=10,
+    ),
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,16 +93,16 @@ class Found:
     sizes: Sizes
     forwarded: Mapping[tuple[float, int], Forwarded]
     """Keyed by (shape, topic-subscriptions)."""
-    live: Mapping[Load, Seen]
+    live: Mapping[LoadPoint, Seen]
 
 
 def run(request: Request) -> Outcome:
     """Measures all figures. The outcome writes the plots, the data and a page to `request.out`."""
-    plan = Plan.of(request.size)
+    plan = PLANS[request.size]
     found = Found(
-        sizes=_sizes(plan, request.on_progress),
-        forwarded=_forwarded(plan, request.on_progress),
-        live=measured(plan.live, plan.loads(), request.on_progress),
+        sizes=_sizes(plan),
+        forwarded=_forwarded(plan),
+        live=measured(plan.live, plan.loads()),
     )
     data = summary(plan, found)
     shown = tables(data)
@@ -115,19 +114,19 @@ def run(request: Request) -> Outcome:
     return Outcome(data=data, tables=shown, write=write)
 
 
-def _sizes(plan: Plan, on_progress: ProgressCallback) -> Sizes:
+def _sizes(plan: FiguresPlan) -> Sizes:
     found = {}
     for shape in SHAPES:
         for size in plan.sizes:
-            on_progress(f"Timestamp size, shape {shape}: {plan.clients:,} clients with {size} topics each")
+            progress(f"Timestamp size, shape {shape}: {plan.clients:,} clients with {size} topics each")
             found[shape, plan.clients * size] = timestamp_sizes(
                 Workload(topics=TOPICS, shape=shape), plan.clients, size, plan.events
             )
     return found
 
 
-def _forwarded(plan: Plan, on_progress: ProgressCallback) -> dict[tuple[float, int], Forwarded]:
-    on_progress("Computing the traffic between the paper's servers")
+def _forwarded(plan: FiguresPlan) -> dict[tuple[float, int], Forwarded]:
+    progress("Computing the traffic between the paper's servers")
     clients = plan.live.subscribers
     return {
         (shape, count): forwarded_by_site(Workload(topics=TOPICS, shape=shape), clients, count // clients, plan.draws)
@@ -139,10 +138,10 @@ def _forwarded(plan: Plan, on_progress: ProgressCallback) -> dict[tuple[float, i
 # --- results ----------------------------------------------------------------------------------------------------------
 
 
-def summary(plan: Plan, found: Found) -> dict[str, Any]:
+def summary(plan: FiguresPlan, found: Found) -> dict[str, Any]:
     """Returns the benchmark's JSON output."""
 
-    def live(axis: str, loads: Callable[[float], list[Load]], *names: str) -> dict[str, Any]:
+    def live(axis: str, loads: Callable[[float], list[LoadPoint]], *names: str) -> dict[str, Any]:
         return {
             str(shape): [
                 {axis: getattr(load, axis)} | {name: round(getattr(found.live[load], name), 3) for name in names}

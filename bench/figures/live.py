@@ -1,35 +1,30 @@
 """Measures the real job's latency and throughput on a local broker, for the paper's figures 9, 10, 13 and 14."""
 
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
-from totalorder.bench.figures.load import Arrival, publish_keys, receive_stamps
-from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import Receiver
-from totalorder.bench.live.progress import BatchTimes
-from totalorder.bench.outcome import ProgressCallback
-from totalorder.bench.shards.command import topic_name
-from totalorder.bench.worker import Worker
-from totalorder.bench.workload import Workload
+from totalorder.bench.figures.load import publish_keys, receive_stamps
+from totalorder.bench.harness.batches import BatchTimes
+from totalorder.bench.harness.cluster import Cluster
+from totalorder.bench.harness.latency import Receiver, percentiles_ms
+from totalorder.bench.harness.lifecycle import Resource
+from totalorder.bench.harness.outcome import progress
+from totalorder.bench.harness.stamps import Arrival, Assemblers
+from totalorder.bench.harness.topics import TOPICS, log_bytes
+from totalorder.bench.harness.worker import Task
+from totalorder.bench.workload import Floats, Workload, topic_name
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
-Floats = npt.NDArray[np.float64]
-KAFKA_TOPICS = ("a", "b", "c", "d")
-"""Each topic has one partition. A key always goes to the same one, as with any producer."""
-_CHECK_S = 0.5
 _TIMEOUT_S = 120.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Load:
+class LoadPoint:
     """One phase: `rate` events per second, with a total of `subscriptions` (subscriber, topic) pairs."""
 
     shape: float
@@ -69,12 +64,12 @@ class Domains:
     topics: int = 1_000
 
 
-def measured(domains: Domains, loads: Sequence[Load], on_progress: ProgressCallback) -> dict[Load, Seen]:
+def measured(domains: Domains, loads: Sequence[LoadPoint]) -> dict[LoadPoint, Seen]:
     """Runs all loads in one Spark session, grouped by domain."""
-    on_progress("Starting a broker and Spark")
-    found: dict[Load, Seen] = {}
-    with Cluster(KAFKA_TOPICS, topic_by="key") as cluster, kafka_clients.admin(cluster.servers) as admin:
-        published = Published()
+    progress("Starting a broker and Spark")
+    found: dict[LoadPoint, Seen] = {}
+    with Cluster(TOPICS, topic_by="key") as cluster, kafka_clients.admin(cluster.servers) as admin:
+        published = SendTimes()
         for shape, subscriptions in dict.fromkeys((load.shape, load.subscriptions) for load in loads):
             own = [load for load in loads if (load.shape, load.subscriptions) == (shape, subscriptions)]
             with _Domain(cluster, admin, domains, own[0], published) as domain:
@@ -82,18 +77,16 @@ def measured(domains: Domains, loads: Sequence[Load], on_progress: ProgressCallb
                     domain.publish(load.rate, domains.phase_s)
                 seen = domain.seen()
             for load, each in zip(own, seen, strict=True):
-                on_progress(
-                    f"shape {shape}, {subscriptions:,} subscriptions, {load.rate:,}/s: mean {each.mean_ms:.0f} ms"
-                )
+                progress(f"shape {shape}, {subscriptions:,} subscriptions, {load.rate:,}/s: mean {each.mean_ms:.0f} ms")
                 found[load] = each
     return found
 
 
-class Published:
+class SendTimes:
     """Records each event's send time by Kafka topic and offset."""
 
     def __init__(self) -> None:
-        self._sent: dict[str, Floats] = dict.fromkeys(KAFKA_TOPICS, np.zeros(0))
+        self._sent: dict[str, Floats] = dict.fromkeys(TOPICS, np.zeros(0))
 
     def add(self, topics: Sequence[str], sent: Floats) -> dict[str, range]:
         """Records events in send order and returns their offsets by topic."""
@@ -114,10 +107,10 @@ class _Phase(NamedTuple):
     stamp_bytes: int
 
 
-class _Domain:
+class _Domain(Resource):
     """A domain with its subscriptions, a warmed-up job and a process that receives its stamps."""
 
-    def __init__(self, cluster: Cluster, admin: Any, domains: Domains, load: Load, published: Published) -> None:
+    def __init__(self, cluster: Cluster, admin: Any, domains: Domains, load: LoadPoint, published: SendTimes) -> None:
         self._cluster, self._admin, self._domains, self._published = cluster, admin, domains, published
         self._workload = Workload(topics=domains.topics, shape=load.shape)
         self._subscriptions = self._workload.subscriptions(
@@ -128,37 +121,27 @@ class _Domain:
         self._warm_up_rate = load.rate
         self._read = 0
         self._phases: list[_Phase] = []
-        self._left = ExitStack()
 
-    def __enter__(self) -> "_Domain":
-        with ExitStack() as stack:
-            rows = self._subscriptions.tolist()
-            self._cluster.subscribe(self._settings, [[topic_name(topic) for topic in row] for row in rows])
-            self._times = BatchTimes(stack.enter_context(self._cluster.sequencing(self._settings)))
-            self._until_read(len(rows))
-            self._receiver = stack.enter_context(self._receive())
-            self.publish(self._warm_up_rate, self._domains.warm_up_s)
-            self._phases.clear()
-            self._left = stack.pop_all()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._left.close()
+    def _open(self, stack: ExitStack) -> None:
+        rows = self._subscriptions.tolist()
+        self._cluster.subscribe(self._settings, [[topic_name(topic) for topic in row] for row in rows])
+        self._times = BatchTimes(stack.enter_context(self._cluster.sequencing(self._settings)))
+        self._until_read(len(rows))
+        self._receiver = stack.enter_context(Receiver(receive_stamps, self._cluster.servers, self._settings.domain))
+        self.publish(self._warm_up_rate, self._domains.warm_up_s)
+        self._phases.clear()
 
     def publish(self, rate: int, seconds: float) -> None:
         """Publishes events for `seconds` and waits until they are stamped."""
         count = round(rate * seconds)
         drawn = self._workload.events(count)
-        topics = [KAFKA_TOPICS[topic % len(KAFKA_TOPICS)] for topic in drawn.tolist()]
+        # Each Kafka topic has one partition. A key always goes to the same one, as with any producer.
+        topics = [TOPICS[topic % len(TOPICS)] for topic in drawn.tolist()]
         keys = [topic_name(topic) for topic in drawn.tolist()]
         before = self._log_bytes()
-        deadline = time.monotonic() + 3 * seconds + _TIMEOUT_S
-        with Worker(publish_keys, self._settings.bootstrap_servers, topics, keys, rate) as publisher:
-            while not publisher.pipe.poll(_CHECK_S):
-                self._times.poll()
-                if time.monotonic() > deadline:
-                    raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
-            offsets = self._published.add(topics, publisher.receive("publish", _CHECK_S))
+        with Task(publish_keys, self._cluster.servers, topics, keys, rate) as publisher:
+            sent = publisher.receive(f"Publishing {rate} events/s", 3 * seconds + _TIMEOUT_S, check=self._times.check)
+        offsets = self._published.add(topics, sent)
         self._until_read(count)
         events, stamps = (after - was for after, was in zip(self._log_bytes(), before, strict=True))
         self._phases.append(_Phase(offsets, events, stamps))
@@ -166,7 +149,7 @@ class _Domain:
     def seen(self) -> list[Seen]:
         """Returns the results of each phase after the warm-up."""
         self._receiver.pipe.send("enough")
-        stamps = stamp_times(self._receiver.receive("receive stamps", _TIMEOUT_S), self._settings.domain)
+        stamps = stamp_times(self._receiver.receive("Receiving stamps", _TIMEOUT_S), self._settings.domain)
         return [
             summary(
                 self._published.times_of(phase.offsets),
@@ -177,38 +160,22 @@ class _Domain:
             for phase in self._phases
         ]
 
-    def _receive(self) -> Receiver:
-        own = self._settings
-        return Receiver(receive_stamps, own.bootstrap_servers, own.own_topics.stamps, own.stamps_partitions)
-
     def _until_read(self, rows: int) -> None:
         self._read += rows
         self._times.until_read(self._read, _TIMEOUT_S)
 
     def _log_bytes(self) -> tuple[int, int]:
         """Returns the log sizes of the events and of the stamps."""
-        stamps = self._settings.own_topics.stamps
-        sizes = dict.fromkeys((*KAFKA_TOPICS, stamps), 0)
-        for broker in self._admin.describe_log_dirs(list(sizes)):
-            for directory in broker["log_dirs"]:
-                for topic in directory["topics"]:
-                    sizes[topic["name"]] += sum(partition["partition_size"] for partition in topic["partitions"])
-        return sum(sizes[topic] for topic in KAFKA_TOPICS), sizes[stamps]
+        return log_bytes(self._admin, *TOPICS), log_bytes(self._admin, self._settings.own_topics.stamps)
 
 
 def stamp_times(arrivals: Sequence[Arrival], domain: str) -> dict[tuple[str, int], float]:
     """Maps each event's (Kafka topic, offset) to the arrival time of the record that completed its stamp."""
-    assemblers: dict[int, StampsAssembler] = {}
     found: dict[tuple[str, int], float] = {}
-    for arrival in arrivals:
-        partition = arrival.partition
-        assembler = assemblers.setdefault(partition, StampsAssembler(domain=domain, partition=partition))
-        batch = assembler.add(arrival.value, dict(arrival.headers))
-        if batch is None:
-            continue
+    for at, batch in Assemblers(domain).add(arrivals):
         names = [source.topic for source in batch.sources]
         for source, offset in zip(batch.rows.source.tolist(), batch.rows.offset.tolist(), strict=True):
-            found[names[source], offset] = arrival.at
+            found[names[source], offset] = at
     return found
 
 
@@ -224,12 +191,12 @@ def times_of(offsets: Mapping[str, range], stamps: Mapping[tuple[str, int], floa
 
 def summary(sent: Floats, stamped: Floats, event_bytes: int, stamp_bytes: int) -> Seen:
     """Computes the results of one phase from the events' send times and their stamps' arrival times."""
-    delays_ms = (stamped - sent) * 1_000
+    p50_ms, p99_ms = percentiles_ms(stamped - sent)
     return Seen(
         events=len(sent),
-        mean_ms=float(delays_ms.mean()),
-        p50_ms=float(np.percentile(delays_ms, 50)),
-        p99_ms=float(np.percentile(delays_ms, 99)),
+        mean_ms=float((stamped - sent).mean()) * 1_000,
+        p50_ms=p50_ms,
+        p99_ms=p99_ms,
         stamps_per_s=float(len(sent) / (stamped.max() - sent.min())),
         event_bytes=event_bytes / len(sent),
         stamp_bytes=stamp_bytes / len(sent),

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from totalorder.bench.outcome import Table, markdown
+from totalorder.bench.harness.outcome import Table, markdown
 
 _HEAD = """# The paper's figures
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from totalorder.bench.figures.paper import SERVERS
-from totalorder.bench.figures.plots import Panel, Points, draw
+from totalorder.bench.harness.plots import Panel, Points, draw
 
 _SUBSCRIPTIONS = "total topic-subscriptions"
 _RATE = "events/s published"
@@ -101,7 +101,7 @@ def _forwarded(point: Data, shape: str, figure: int) -> Panel:
             "counted once per server": [100 * each for each in point["once"]],
             "counted at each manager": [100 * each for each in point["per_manager"]],
         },
-        places=_SERVERS,
+        categories=_SERVERS,
     )
 
 

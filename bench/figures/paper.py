@@ -7,13 +7,10 @@ starts at its topic's manager, and each manager forwards it to the next higher o
 from dataclasses import dataclass, replace
 
 import numpy as np
-import numpy.typing as npt
 
-from totalorder.bench.figures.size import Groups, co_subscriptions, sequencing_groups
-from totalorder.bench.workload import Workload
+from totalorder.bench.workload import Floats, Groups, Workload, co_subscriptions, sequencing_groups
 
 SERVERS = 5
-Floats = npt.NDArray[np.float64]
 
 
 @dataclass(frozen=True, kw_only=True)

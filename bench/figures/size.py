@@ -3,12 +3,8 @@
 from dataclasses import dataclass
 
 import numpy as np
-import numpy.typing as npt
 
-from totalorder.bench.workload import Ints, Workload
-
-Groups = npt.NDArray[np.bool_]
-"""A topic-by-topic matrix. Row T marks the topics in T's sequencing group, SG_T."""
+from totalorder.bench.workload import Groups, Ints, Workload, co_subscriptions, sequencing_groups
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,21 +29,6 @@ def _size(groups: Groups, events: Ints) -> TimestampSize:
     sizes = groups.sum(axis=1)
     late = delta_entries(groups, events)[len(events) // 2 :]
     return TimestampSize(mean=float(sizes.mean()), std=float(sizes.std()), delta_entries=float(late[late >= 0].mean()))
-
-
-def co_subscriptions(subscriptions: Ints, topics: int) -> Ints:
-    """Returns, for each pair of topics, the number of subscriptions that include both."""
-    # float32 is exact up to 2^24, and its matrix product is many times faster than that of integers.
-    held = np.zeros((len(subscriptions), topics), dtype=np.float32)
-    np.put_along_axis(held, subscriptions, 1, axis=1)
-    return (held.T @ held).astype(np.int64)
-
-
-def sequencing_groups(together: Ints, m: int) -> Groups:
-    """Returns each SG_T (the paper's definition 1): T and all topics that share at least m subscriptions with T."""
-    groups: Groups = together >= m
-    np.fill_diagonal(groups, val=True)
-    return groups
 
 
 def delta_entries(groups: Groups, events: Ints) -> Ints:

@@ -13,9 +13,9 @@ from pathlib import Path
 import numpy as np
 
 from totalorder.bench.domain import Domain
-from totalorder.bench.outcome import Outcome, Request, Table
-from totalorder.bench.plots import line_plot
-from totalorder.bench.timing import best_of, timed
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
+from totalorder.bench.harness.plots import Panel, draw
+from totalorder.bench.harness.usage import best_of, timed
 from totalorder.bench.workload import Workload
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_cold, encode_hot
@@ -87,7 +87,7 @@ def run(request: Request) -> Outcome:
     by_topics, by_subscriptions = request.size.pick(smoke=_SMOKE, quick=_QUICK, full=_FULL)
     known: dict[Scale, Point] = {}
     for scale in dict.fromkeys((*by_topics, *by_subscriptions)):
-        request.on_progress(f"{scale.topics:,} topics, {scale.subscribers:,} subscribers with {scale.size} topics each")
+        progress(f"{scale.topics:,} topics, {scale.subscribers:,} subscribers with {scale.size} topics each")
         known[scale] = measure(scale)
     lines = {
         "topics": [known[scale] for scale in by_topics],
@@ -113,12 +113,12 @@ def run(request: Request) -> Outcome:
 
 def _scales(topics: Sequence[int], subscribers: int, sizes: Sequence[int]) -> tuple[list[Scale], list[Scale]]:
     """Returns the two series. The second one starts with a tenth of the subscribers."""
-    most = 1_000
+    constant = 1_000
     return (
         [Scale(topics=count, subscribers=subscribers, size=10) for count in topics],
         [
-            Scale(topics=most, subscribers=subscribers // 10, size=10),
-            *(Scale(topics=most, subscribers=subscribers, size=size) for size in sizes),
+            Scale(topics=constant, subscribers=subscribers // 10, size=10),
+            *(Scale(topics=constant, subscribers=subscribers, size=size) for size in sizes),
         ],
     )
 
@@ -203,10 +203,10 @@ def slopes_of(points: Sequence[Point], axis: str) -> dict[str, float]:
 def exceeded(slopes: Mapping[str, Mapping[str, float]]) -> list[str]:
     """Returns a message for each exponent that exceeds its limit."""
     return [
-        f"Growth limit exceeded: {_label(name)} has exponent {of[name]:.2f} in {_label(axis)}; the limit is {most:g}"
+        f"Growth limit exceeded: {_label(name)} has exponent {of[name]:.2f} in {_label(axis)}; the limit is {limit:g}"
         for axis, of in slopes.items()
-        for name, most in CLAIMS.items()
-        if most is not None and of[name] > most
+        for name, limit in CLAIMS.items()
+        if limit is not None and of[name] > limit
     ]
 
 
@@ -230,13 +230,14 @@ def _plot(path: Path, points: Sequence[Point], axis: str) -> Path:
         "recovery, ms": lambda point: point.recovery_ms,
         "cold state, MB": lambda point: point.cold_bytes / 1e6,
     }
-    return line_plot(
-        path,
+    panel = Panel(
         title=f"Cost as {_label(axis)} grow (m = 1)",
         x=_label(axis),
         y="see the legend",
         lines={name: [(getattr(point, axis), of(point)) for point in points] for name, of in shown.items()},
+        log_y=True,
     )
+    return draw(path, [panel])
 
 
 def _table(axis: str, points: Sequence[Point]) -> Table:
@@ -259,7 +260,7 @@ def _slopes_table(slopes: Mapping[str, Mapping[str, float]]) -> Table:
         title="Growth exponents (1 is linear, 0 is constant)",
         columns=("measure", *map(_label, slopes), "upper limit"),
         rows=[
-            (_label(name), *(f"{of[name]:.2f}" for of in slopes.values()), "" if most is None else f"{most:g}")
-            for name, most in CLAIMS.items()
+            (_label(name), *(f"{of[name]:.2f}" for of in slopes.values()), "" if limit is None else f"{limit:g}")
+            for name, limit in CLAIMS.items()
         ],
     )

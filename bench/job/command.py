@@ -4,21 +4,15 @@ The baseline uses Spark's and Kafka's default settings, and the tuned baseline u
 alternating trials in one Spark session, with the same JVM, file system and local broker.
 """
 
-import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-import numpy as np
-from pyspark.sql.streaming.query import StreamingQuery
-
-from totalorder.bench.live.cluster import Cluster, copy_of
-from totalorder.bench.live.load import Floats, Receiver, fill, publish_paced, receive_ordered, receive_plain
-from totalorder.bench.live.progress import (
+from totalorder.bench.harness.batches import (
     PARTS,
     WHOLE,
+    Batches,
     BatchTime,
     BatchTimes,
     events_per_s,
@@ -27,12 +21,15 @@ from totalorder.bench.live.progress import (
     state_bytes,
     whole_batches,
 )
-from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
-from totalorder.bench.worker import Worker
-from totalorder.config import Settings
+from totalorder.bench.harness.cluster import Cluster, copies_of
+from totalorder.bench.harness.latency import Receiver, delays_of, percentiles_ms
+from totalorder.bench.harness.load import fill, publish_phase
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.readers import SHORT_FETCH
+from totalorder.bench.harness.topics import TOPICS
+from totalorder.bench.workload import Floats
 from totalorder.errors import Error
 
-TOPICS = ("a", "b", "c", "d")
 KINDS = {"copy": "baseline", "tuned": "tuned baseline", "job": "job"}
 """The compared queries: their JSON keys and printed names."""
 LIVE = "live"
@@ -40,13 +37,12 @@ LIVE = "live"
 _NAMES = KINDS | {LIVE: "job, live"}
 SLOWEST = 200
 """The event rate per second of the headline latency figures."""
-_BACKLOG_TIMEOUT_S = 400.0
+BACKLOG_TIMEOUT_S = 400.0
 _ARRIVAL_TIMEOUT_S = 60.0
-_CHECK_S = 0.5
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class JobPlan:
     """The size of a run.
 
     A trial publishes for `settle_s` seconds at the first of `rates`, then for `phase_s` seconds at each rate. Round 0
@@ -58,24 +54,23 @@ class Plan:
     rounds: int
     rates: tuple[int, ...]
     warm_up_s: float
-    settle_s: float
+    settle_s: float = 0
     phase_s: float
 
-    @classmethod
-    def of(cls, size: Size) -> "Plan":
-        return size.pick(
-            smoke=cls(events=4_000, batch=1_000, rounds=1, rates=(SLOWEST,), warm_up_s=1, settle_s=1, phase_s=2),
-            quick=cls(events=200_000, batch=50_000, rounds=1, rates=(SLOWEST,), warm_up_s=15, settle_s=5, phase_s=12),
-            full=cls(
-                events=10**6,
-                batch=100_000,
-                rounds=2,
-                rates=(SLOWEST, 1_000, 5_000),
-                warm_up_s=180,
-                settle_s=20,
-                phase_s=20,
-            ),
-        )
+
+PLANS = {
+    Size.SMOKE: JobPlan(events=4_000, batch=1_000, rounds=1, rates=(SLOWEST,), warm_up_s=1, settle_s=1, phase_s=2),
+    Size.QUICK: JobPlan(events=200_000, batch=50_000, rounds=1, rates=(SLOWEST,), warm_up_s=15, settle_s=5, phase_s=12),
+    Size.FULL: JobPlan(
+        events=10**6,
+        batch=100_000,
+        rounds=2,
+        rates=(SLOWEST, 1_000, 5_000),
+        warm_up_s=180,
+        settle_s=20,
+        phase_s=20,
+    ),
+}
 
 
 @dataclass
@@ -92,20 +87,20 @@ class Measured:
 
 def run(request: Request) -> Outcome:
     """Measures latency, then throughput. Round 0 of each is discarded, because the JVM takes minutes to warm up."""
-    plan = Plan.of(request.size)
+    plan = PLANS[request.size]
     measured = {kind: Measured() for kind in KINDS}
     live = Measured()
-    request.on_progress("Starting a broker and Spark")
+    progress("Starting a broker and Spark")
     with Cluster(TOPICS, max_events_per_batch=plan.batch) as cluster:
-        request.on_progress(f"Publishing a backlog of {plan.events} events")
+        progress(f"Publishing a backlog of {plan.events} events")
         fill(cluster.servers, TOPICS, [None] * plan.events)
         for number in range(plan.rounds + 1):
             for kind in KINDS:
                 kept = measured[kind] if number else Measured()
-                _Delays(cluster, plan, kept, request.on_progress).run(kind, number)
+                _latency(cluster, plan, kind, number, kept)
             if number:
-                _Delays(cluster, plan, live, request.on_progress).run(LIVE, number)
-        _backlogs(cluster, plan, measured, request.on_progress)
+                _latency(cluster, plan, LIVE, number, live)
+        _backlogs(cluster, plan, measured)
     data = summary(measured, live)
     return Outcome(data=data, tables=tables(data))
 
@@ -113,108 +108,74 @@ def run(request: Request) -> Outcome:
 # --- throughput -------------------------------------------------------------------------------------------------------
 
 
-def _backlogs(cluster: Cluster, plan: Plan, measured: Mapping[str, Measured], on_progress: ProgressCallback) -> None:
+def _backlogs(cluster: Cluster, plan: JobPlan, measured: Mapping[str, Measured]) -> None:
     for number in range(plan.rounds + 1):
         for kind in KINDS:
             settings = cluster.settings(f"backlog-{kind}-{number}")
             if kind == "job":
                 cluster.subscribe(settings, [TOPICS])
-            with _running(cluster, kind, settings) as query:
-                batches = BatchTimes(query).until_read(plan.events, _BACKLOG_TIMEOUT_S)
+            with cluster.running(kind, settings) as query:
+                batches = BatchTimes(query).until_read(plan.events, BACKLOG_TIMEOUT_S)
             counted = whole_batches(batches)
             if number:
                 measured[kind].backlog += counted
-            on_progress(f"Backlog, round {number}, {KINDS[kind]}: {events_per_s(counted):,.0f} events/s")
-
-
-@contextmanager
-def _running(cluster: Cluster, kind: str, settings: Settings) -> Iterator[StreamingQuery]:
-    running = (
-        cluster.sequencing(settings) if kind in ("job", LIVE) else cluster.copying(settings, tuned=kind == "tuned")
-    )
-    with running as query:
-        yield query
+            progress(f"Backlog, round {number}, {KINDS[kind]}: {events_per_s(counted):,.0f} events/s")
 
 
 # --- latency ----------------------------------------------------------------------------------------------------------
 
 
-class _Delays:
-    """One latency trial, with a query, a receiver and a publisher for each rate."""
+def _latency(cluster: Cluster, plan: JobPlan, kind: str, number: int, measured: Measured) -> None:
+    settings = cluster.settings(f"delay-{kind}-{number}", starting_offsets="latest")
+    name, warm_up_s = f"Latency, round {number}, {_NAMES[kind]}", plan.settle_s if number else plan.warm_up_s
+    with cluster.running(kind, settings) as query, _receiver(cluster, kind, settings.domain) as receiver:
 
-    def __init__(self, cluster: Cluster, plan: Plan, measured: Measured, on_progress: ProgressCallback) -> None:
-        self._cluster = cluster
-        self._plan = plan
-        self._measured = measured
-        self._on_progress = on_progress
+        def count_tasks() -> None:
+            measured.stages, measured.tasks = stages_and_tasks(cluster.spark, query)
 
-    def run(self, kind: str, number: int) -> None:
-        """Starts the query, publishes events and records their latencies once all have arrived."""
-        cluster, plan = self._cluster, self._plan
-        settle_s = plan.settle_s if number else plan.warm_up_s
-        self._on_progress(
-            f"Latency, round {number}, {_NAMES[kind]}: warming up for {settle_s:g} s at {plan.rates[0]} events/s"
-        )
-        settings = cluster.settings(f"delay-{kind}-{number}", starting_offsets="latest")
-        with _running(cluster, kind, settings) as query, self._receiver(kind, settings.domain) as receiver:
-            times = BatchTimes(query)
-            sent = self._publish(times, plan.rates[0], settle_s)[1]
-            skipped = len(times.poll())
-            phases = {}
-            for rate in plan.rates:
-                began, count = self._publish(times, rate, plan.phase_s)
-                sent += count
-                phases[rate] = (began, count)
-                if rate == plan.rates[0]:
-                    self._measured.small += times.poll()[skipped:]
-                    self._measured.stages, self._measured.tasks = stages_and_tasks(cluster.spark, query)
-            rows = receiver.all_of(sent, _ARRIVAL_TIMEOUT_S)
-            if kind == "job":
-                self._measured.state_bytes = state_bytes(cluster.folder / settings.domain)
-        self._note(kind, number, phases, rows)
+        measure_latency(name, cluster.servers, plan, measured, BatchTimes(query), receiver, warm_up_s, count_tasks)
+        if kind == "job":
+            measured.state_bytes = state_bytes(cluster.folder / settings.domain)
 
-    def _receiver(self, kind: str, domain: str) -> Receiver:
-        if kind in ("job", LIVE):
-            return Receiver(receive_ordered, self._cluster.servers, TOPICS, domain, "confluent", kind == LIVE)
-        return Receiver(receive_plain, self._cluster.servers, [copy_of(topic) for topic in TOPICS])
 
-    def _publish(self, times: BatchTimes, rate: int, seconds: float) -> tuple[float, int]:
-        """Publishes for `seconds` and returns the start time and the number of events."""
-        began = time.time()
-        with Worker(publish_paced, self._cluster.servers, TOPICS, rate, seconds) as publisher:
-            while not publisher.ended(_CHECK_S):
-                times.poll()
-                if time.time() - began > 3 * seconds + _ARRIVAL_TIMEOUT_S:
-                    raise Error(f"Publisher cannot keep up: {rate} events/s", remedy="Try again on an idle machine")
-        return began, round(rate * seconds)
+def _receiver(cluster: Cluster, kind: str, domain: str) -> Receiver:
+    if kind in ("job", LIVE):
+        return cluster.receiver("subscriber" if kind == LIVE else "stamps-subscriber", domain)
+    return cluster.receiver("plain", topics=copies_of(TOPICS), kafka=SHORT_FETCH)
 
-    def _note(self, kind: str, number: int, phases: Mapping[int, tuple[float, int]], rows: Floats) -> None:
-        ends = [*(began for began, _ in phases.values()), math.inf][1:]
-        for (rate, (began, count)), end in zip(phases.items(), ends, strict=True):
-            delays = delays_between(rows, began, end)
-            if len(delays) != count:
-                raise Error(
-                    f"Events missing: {len(delays)} of {count} arrived through the {_NAMES[kind]} at {rate} events/s",
-                    remedy=f"It did not catch up in {_ARRIVAL_TIMEOUT_S:g} s. This machine is too slow for that rate",
-                )
-            self._measured.delays.setdefault(rate, []).append(delays)
-            p50, p99 = percentiles_ms([delays])
-            self._on_progress(
-                f"Latency, round {number}, {_NAMES[kind]} at {rate} events/s: p50 {p50:.0f} ms, p99 {p99:.0f} ms"
+
+def measure_latency(
+    name: str,
+    servers: str,
+    plan: JobPlan,
+    measured: Measured,
+    batches: Batches,
+    receiver: Receiver,
+    warm_up_s: float,
+    after_first_rate: Callable[[], object] = lambda: None,
+) -> None:
+    """Publishes a warm-up and a phase at each rate, and adds their latencies to `measured` once all have arrived."""
+    progress(f"{name}: warming up for {warm_up_s:g} s at {plan.rates[0]} events/s")
+    phases, begins = [(plan.rates[0], warm_up_s), *((rate, plan.phase_s) for rate in plan.rates)], []
+    for number, (rate, seconds) in enumerate(phases):
+        skipped = len(batches.poll())
+        begins.append(time.time())
+        publish_phase(servers, TOPICS, rate, seconds, batches.check)
+        if number == 1:
+            measured.small += batches.poll()[skipped:]
+            after_first_rate()
+    rows = receiver.all_of(sum(round(rate * seconds) for rate, seconds in phases), _ARRIVAL_TIMEOUT_S)
+    for number, (rate, seconds) in enumerate(phases):
+        delays, count = delays_of(rows, *begins[number : number + 2]), round(rate * seconds)
+        if len(delays) != count:
+            raise Error(
+                f"{name}: {len(delays)} of {count} events arrived at {rate} events/s",
+                remedy=f"It did not catch up in {_ARRIVAL_TIMEOUT_S:g} s. This machine is too slow for that rate",
             )
-
-
-def delays_between(rows: Floats, began: float, end: float) -> Floats:
-    """Returns the latencies of the (sent, received) rows that were sent in [began, end)."""
-    sent = rows[:, 0]
-    found: Floats = (rows[:, 1] - sent)[(sent >= began) & (sent < end)]
-    return found
-
-
-def percentiles_ms(delays: Sequence[Floats]) -> tuple[float, float]:
-    """Returns the median and 99th percentile of all latencies combined, in milliseconds."""
-    p50, p99 = np.percentile(np.concatenate(delays), (50, 99)) * 1_000
-    return float(p50), float(p99)
+        if number:
+            measured.delays.setdefault(rate, []).append(delays)
+            p50, p99 = percentiles_ms(delays)
+            progress(f"{name} at {rate} events/s: p50 {p50:.0f} ms, p99 {p99:.0f} ms")
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
@@ -224,11 +185,11 @@ def summary(measured: Mapping[str, Measured], live: Measured) -> dict[str, Any]:
     """Returns the JSON output. Ratios compare the job with the baseline, or with the tuned baseline in `tuned_*`."""
     speeds = {kind: events_per_s(each.backlog) for kind, each in measured.items()}
     rates = {
-        str(rate): _compared({kind: percentiles_ms(each.delays[rate]) for kind, each in measured.items()})
+        str(rate): _compared({kind: percentiles_ms(*each.delays[rate]) for kind, each in measured.items()})
         for rate in measured["job"].delays
     }
     for rate, delays in live.delays.items():
-        rates[str(rate)] |= dict(zip(("live_p50_ms", "live_p99_ms"), percentiles_ms(delays), strict=True))
+        rates[str(rate)] |= dict(zip(("live_p50_ms", "live_p99_ms"), percentiles_ms(*delays), strict=True))
     phases = {
         f"{kind}_{name}": parts_ms(batches)
         for name in ("small", "backlog")
@@ -254,10 +215,10 @@ def _key(kind: str, name: str) -> str:
 def _compared(found: Mapping[str, tuple[float, float]]) -> dict[str, float]:
     """Returns the figures for one rate, given each kind's median and 99th percentile."""
     figures = {}
-    for place, part in enumerate(("p50", "p99")):
-        figures[f"{part}_ratio"] = found["job"][place] / found["copy"][place]
-        figures[f"tuned_{part}_ratio"] = found["job"][place] / found["tuned"][place]
-        figures |= {_key(kind, f"{part}_ms"): both[place] for kind, both in found.items()}
+    for index, part in enumerate(("p50", "p99")):
+        figures[f"{part}_ratio"] = found["job"][index] / found["copy"][index]
+        figures[f"tuned_{part}_ratio"] = found["job"][index] / found["tuned"][index]
+        figures |= {_key(kind, f"{part}_ms"): both[index] for kind, both in found.items()}
     return figures
 
 

@@ -4,16 +4,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
-import numpy.typing as npt
 
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
+from totalorder.bench.harness.usage import best_of
 from totalorder.bench.kernel.twin import PlainStamper
-from totalorder.bench.outcome import Outcome, Request, Table
-from totalorder.bench.timing import best_of
-from totalorder.bench.workload import SHAPES, Workload
+from totalorder.bench.workload import SHAPES, Ints, Workload, co_subscriptions, sequencing_groups
 from totalorder.sequencer.kernel import Groups, Recency, stamp_run, warm
 from totalorder.sequencer.state import EngineConfig
 
-Ints = npt.NDArray[np.int64]
 PAPER_STAMPS_PER_S = 4_000
 """Fig. 10: "more than 4k", with 5 servers."""
 _TOPICS, _SIZE, _MIN_SUBSCRIPTIONS = 1_000, 10, 2
@@ -38,28 +36,25 @@ def run(request: Request) -> Outcome:
     )
     found: dict[str, _Figures] = {}
     for shape in SHAPES:
-        request.on_progress(f"shape {shape}: {subscribers:,} subscribers, each with {_SIZE} of {_TOPICS:,} topics")
+        progress(f"shape {shape}: {subscribers:,} subscribers, each with {_SIZE} of {_TOPICS:,} topics")
         workload = Workload(topics=_TOPICS, shape=shape)
         members = groups_of(workload.subscriptions(subscribers, _SIZE), _TOPICS, _MIN_SUBSCRIPTIONS)
-        found[str(shape)] = _measured(members, workload.events(events), twin_events, request)
+        found[str(shape)] = _measured(members, workload.events(events), twin_events)
     return Outcome(data={shape: _json(figures) for shape, figures in found.items()}, tables=[_table(found)])
 
 
 def groups_of(subscriptions: Ints, topics: int, min_subscriptions: int) -> list[Ints]:
-    """Returns, for each topic, the other topics that share at least `min_subscriptions` subscriptions with it."""
-    together = np.zeros((topics, topics), dtype=np.int32)
-    for row in subscriptions:
-        together[np.ix_(row, row)] += 1
-    np.fill_diagonal(together, 0)
-    return [np.flatnonzero(row >= min_subscriptions) for row in together]
+    """Returns, for each topic, the other topics of its sequencing group."""
+    groups = sequencing_groups(co_subscriptions(subscriptions, topics), min_subscriptions)
+    return [np.flatnonzero(row) for row in groups & ~np.eye(topics, dtype=bool)]
 
 
-def _measured(members: list[Ints], events: Ints, twin_events: int, request: Request) -> _Figures:
+def _measured(members: list[Ints], events: Ints, twin_events: int) -> _Figures:
     groups = _as_groups(members)
     warm()
-    request.on_progress(f"  compiled kernel, {len(events):,} events, {_REPEATS} times")
+    progress(f"  compiled kernel, {len(events):,} events, {_REPEATS} times")
     entries, seconds = best_of(_REPEATS, lambda: _stamped(groups, events))
-    request.on_progress(f"  plain Python, {twin_events:,} events, {_REPEATS} times")
+    progress(f"  plain Python, {twin_events:,} events, {_REPEATS} times")
     plain = events[:twin_events].tolist()
     by_topic = dict(enumerate(peers.tolist() for peers in members))
     _, twin_seconds = best_of(_REPEATS, lambda: _twin(by_topic, plain))

@@ -5,8 +5,8 @@ docs/performance/subscriber.md.
 """
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
@@ -14,29 +14,25 @@ from typing import Any
 import numpy as np
 import psutil
 
-from totalorder.bench.job.command import delays_between, percentiles_ms
-from totalorder.bench.live.load import Floats, Receiver
-from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
-from totalorder.bench.rates.deployment import Deployment, deployed
-from totalorder.bench.rates.producer import JavaProducer
-from totalorder.bench.rates.ramp import arrivals
-from totalorder.bench.rates.readers import receive
-from totalorder.bench.usage import cpu_seconds
+from totalorder.bench.harness.deployment import SPARING_JOB, Deployment, deployed
+from totalorder.bench.harness.java_producer import JavaProducer
+from totalorder.bench.harness.latency import Receiver, arrivals, delays_of, percentiles_ms
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.readers import receive
+from totalorder.bench.harness.usage import cpu_seconds, descendants
+from totalorder.bench.workload import Floats
 from totalorder.errors import Error
 from totalorder.kafka.factory import CLIENTS, Client
-from totalorder.local.java import SHORT_RUN
 from totalorder.local.processes import Process
 from totalorder.streaming.standby import READY as SAMPLER_READY
 
 _PARTITIONS = 4
 _PLAIN, _LIVE = "plain", ("live-1", "live-2")
 _READERS, _READERS_RATE = (1, 6), 500
-_SPARING = ("--trigger-ms", "5000", "--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}")
-"""Makes the job leave the cores to the Readers, for which no delivery waits for a batch."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class LatencyPlan:
     """The size of a run. Each case is measured for `phase_s` seconds at each rate, `rounds` times."""
 
     rates: tuple[int, ...]
@@ -45,31 +41,28 @@ class Plan:
     phase_s: float
     idle_s: float
 
-    @classmethod
-    def of(cls, size: Size) -> "Plan":
-        return size.pick(
-            smoke=cls(rates=(200,), rounds=1, warm_up_s=1, phase_s=1, idle_s=1),
-            quick=cls(rates=(200, 2_000), rounds=1, warm_up_s=30, phase_s=8, idle_s=10),
-            full=cls(rates=(200, 2_000), rounds=2, warm_up_s=120, phase_s=15, idle_s=30),
-        )
+
+PLANS = {
+    Size.SMOKE: LatencyPlan(rates=(200,), rounds=1, warm_up_s=1, phase_s=1, idle_s=1),
+    Size.QUICK: LatencyPlan(rates=(200, 2_000), rounds=1, warm_up_s=30, phase_s=8, idle_s=10),
+    Size.FULL: LatencyPlan(rates=(200, 2_000), rounds=2, warm_up_s=120, phase_s=15, idle_s=30),
+}
 
 
 def run(request: Request) -> Outcome:
     """Measures with the job running, while it is killed and restarted, with the standby alone, and with neither."""
-    plan = Plan.of(request.size)
-    request.on_progress("Starting a broker, the job and a standby sampler")
+    plan = PLANS[request.size]
+    progress("Starting a broker, the job and a standby sampler")
     with deployed(_PARTITIONS) as deployment, JavaProducer(deployment.servers) as producer:
-        data = _Run(plan, deployment, producer, request.on_progress).measured()
+        data = _Phases(plan, deployment, producer).measured()
     return Outcome(data=data, tables=tables(data))
 
 
-class _Run:
+class _Phases:
     """The phases of one run."""
 
-    def __init__(
-        self, plan: Plan, deployment: Deployment, producer: JavaProducer, on_progress: ProgressCallback
-    ) -> None:
-        self._plan, self._deployment, self._producer, self._on_progress = plan, deployment, producer, on_progress
+    def __init__(self, plan: LatencyPlan, deployment: Deployment, producer: JavaProducer) -> None:
+        self._plan, self._deployment, self._producer = plan, deployment, producer
         self._delays: dict[tuple[str, int, str], list[Floats]] = {}
         """The latencies by case, rate and kind of receiver."""
         self._cpu: dict[tuple[str, int, str], list[float]] = {}
@@ -83,44 +76,36 @@ class _Run:
         job = self._deployment.start_job()
         sampler = self._deployment.start("sample", SAMPLER_READY)
         for number, client_name in enumerate(CLIENTS[::-1]):
-            with self._receiving(client_name):
+            with self._receiving(len(_LIVE), client=client_name):
                 self._publish(plan.rates[-1], plan.warm_up_s if number == 0 else plan.phase_s / 4)
                 self._phases(client_name, plan.rates)
         idle = {"job": self._idle(job), "passive_standby": self._idle(sampler)}
         self._deployment.stop(job)
-        job = self._deployment.start_job(*_SPARING)
+        job = self._deployment.start_job(*SPARING_JOB)
         for count in _READERS:
-            with self._reading(count):
+            self._deployment.wait_until_stamped()  # A new Reader starts after the last stamp.
+            with self._receiving(count, "live"):
                 self._publish(_READERS_RATE, plan.phase_s)
                 self._phases(f"readers_{count}", [_READERS_RATE])
-        with self._receiving("confluent"):
+        with self._receiving(len(_LIVE)):
             pause_s, job = self._restart(job)
             self._deployment.stop(job)
             self._phases("standby", plan.rates)
         idle["active_standby"] = self._idle(sampler)
         self._deployment.stop(sampler)
-        with self._receiving(None):
+        with self._receiving(0):
             self._phases("nothing", sorted({*plan.rates, _READERS_RATE}))
         return summary(self._delays, self._cpu, idle, pause_s)
 
-    def _receiving(self, client: Client | None) -> ExitStack:
-        """Starts a plain consumer, and two new live subscribers with this client."""
+    @contextmanager
+    def _receiving(self, count: int, way: str = "subscriber", client: Client = "confluent") -> Iterator[None]:
+        """Starts a plain consumer, and `count` new live receivers."""
+        readings = {f"live-{number + 1}": self._deployment.reading(way, client) for number in range(count)}
+        readings = {_PLAIN: self._deployment.reading("plain"), **readings}
         with ExitStack() as stack:
-            self._receivers = {_PLAIN: stack.enter_context(Receiver(receive, self._deployment.reading("plain")))}
-            for name in _LIVE if client else ():
-                reading = self._deployment.reading("subscriber", client)
-                self._receivers[name] = stack.enter_context(Receiver(receive, reading))
+            self._receivers = {name: stack.enter_context(Receiver(receive, one)) for name, one in readings.items()}
             self._sent = 0
-            return stack.pop_all()
-
-    def _reading(self, count: int) -> ExitStack:
-        """Starts a plain consumer and a number of live Readers, which begin after the last stamp."""
-        self._deployment.wait_until_stamped()
-        with self._receiving(None) as stack:
-            for number in range(1, count + 1):
-                reader = Receiver(receive, self._deployment.reading("live", "confluent"))
-                self._receivers[f"live-{number}"] = stack.enter_context(reader)
-            return stack.pop_all()
+            yield
 
     # --- measurements -------------------------------------------------------------------------------------------------
 
@@ -143,20 +128,20 @@ class _Run:
                 before = self._receivers_cpu_s()
                 started, rows = self._publish(rate, self._plan.phase_s)
                 after = self._receivers_cpu_s()
-                delays = {name: delays_between(found, started, np.inf) for name, found in rows.items()}
+                delays = {name: delays_of(found, started) for name, found in rows.items()}
                 for name, found in delays.items():
                     key = case, rate, name.partition("-")[0]
                     self._delays.setdefault(key, []).append(found)
                     self._cpu.setdefault(key, []).append((after[name] - before[name]) / self._plan.phase_s)
-                medians = ", ".join(f"{name} {percentiles_ms([found])[0]:.1f} ms" for name, found in delays.items())
-                self._on_progress(f"{case}, {rate} events/s: {medians}")
+                medians = ", ".join(f"{name} {percentiles_ms(found)[0]:.1f} ms" for name, found in delays.items())
+                progress(f"{case}, {rate} events/s: {medians}")
 
     def _receivers_cpu_s(self) -> dict[str, float]:
         return {name: _cpu_s([psutil.Process(receiver.pid)]) for name, receiver in self._receivers.items()}
 
     def _restart(self, job: Process) -> tuple[float, Process]:
         """Kills and restarts the job under load. Returns the longest pause of a live subscriber, and the new job."""
-        self._on_progress("Killing and restarting the job")
+        progress("Killing and restarting the job")
         rate, jobs = self._plan.rates[0], []
         self._publish(rate, self._plan.phase_s / 4)
 
@@ -171,8 +156,7 @@ class _Run:
     def _idle(self, process: Process) -> float:
         """Returns the share of a core that a process and its children use while no events arrive."""
         time.sleep(min(3.0, self._plan.idle_s))
-        root = psutil.Process(process.pid)
-        family = [root, *root.children(recursive=True)]
+        family = [psutil.Process(process.pid), *descendants(process.pid)]
         before, started = _cpu_s(family), time.monotonic()
         time.sleep(self._plan.idle_s)
         return (_cpu_s(family) - before) / (time.monotonic() - started)
@@ -208,7 +192,7 @@ def summary(
     """Returns the JSON output."""
     cases: dict[str, dict[str, dict[str, float]]] = {}
     for (case, rate, kind), found in delays.items():
-        p50, p99 = percentiles_ms(found)
+        p50, p99 = percentiles_ms(*found)
         figures = cases.setdefault(case, {}).setdefault(str(rate), {})
         figures |= {f"{kind}_p50_ms": p50, f"{kind}_p99_ms": p99, f"{kind}_core_share": fmean(cpu[case, rate, kind])}
     for rates in cases.values():

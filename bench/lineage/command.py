@@ -14,9 +14,9 @@ from typing import Any
 from deltalake import DeltaTable
 
 from totalorder import Subscriber
+from totalorder.bench.harness.deployment import DOMAIN, Deployment, deployed
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
 from totalorder.bench.lineage.usage import CommandUsage
-from totalorder.bench.outcome import Outcome, Request, Table
-from totalorder.bench.rates.deployment import DOMAIN, Deployment, deployed
 from totalorder.config import make_settings
 from totalorder.errors import Error
 from totalorder.jobs.spark.process_io import configure_logging
@@ -53,16 +53,16 @@ class Backlog:
 def run(request: Request) -> Outcome:
     """Measures the three backlogs, and then a full audit."""
     large, backlogs = request.size.pick(smoke=2_000, quick=1_000_000, full=2_000_000), []
-    request.on_progress("Starting a broker and the job")
+    progress("Starting a broker and the job")
     with deployed(_PARTITIONS) as deployment:
         job = deployment.start_job()
         deployment.subscribe(_SUBSCRIBER)
         deployment.stop(job)
         for events in (large // 10, large, large // 10):
-            request.on_progress(f"Ordering, recording and auditing a backlog of {events:,} events")
+            progress(f"Ordering, recording and auditing a backlog of {events:,} events")
             begins = _ends(deployment)
             backlogs.append(_backlog(deployment, events))
-            request.on_progress(", ".join(f"{name} {value:,.1f}" for name, value in asdict(backlogs[-1]).items()))
+            progress(", ".join(f"{name} {value:,.1f}" for name, value in asdict(backlogs[-1]).items()))
             if events == large:
                 copy_s = _copy(deployment, begins)
         _check_rows(deployment, sum(one.events for one in backlogs))

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import psutil
 
+from totalorder.bench.harness.usage import cpu_seconds
 from totalorder.errors import Error
 
 _SAMPLE_S = 1.0
@@ -45,7 +46,7 @@ class CommandUsage:
     def _sample(self, driver: psutil.Process) -> None:
         self.driver_mb = max(self.driver_mb, driver.memory_info().rss / 2**20)
         for process in (driver, *driver.children(recursive=True)):
-            self._all[process.pid] = sum(process.cpu_times()[:2])
+            self._all[process.pid] = cpu_seconds(process)
             if process.name() == "java":
                 for thread in process.threads():
                     if Path(f"/proc/{process.pid}/task/{thread.id}/comm").read_bytes().startswith(b"Executor task"):

@@ -5,16 +5,19 @@ acknowledged or delivered, by a producer with a correct or a wrong clock. The st
 """
 
 import random
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
 
-from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import fill
-from totalorder.bench.live.progress import BatchTimes
-from totalorder.bench.live.stamps import Stamps, read_stamps
+from totalorder.bench.harness.batches import BatchTimes
+from totalorder.bench.harness.cluster import Cluster
+from totalorder.bench.harness.lifecycle import wait_until
+from totalorder.bench.harness.load import fill
+from totalorder.bench.harness.outcome import Outcome, Request, Size, progress, write_page
+from totalorder.bench.harness.stamps import read_stamps
+from totalorder.bench.harness.topics import create_topics
+from totalorder.bench.harness.worker import Task
 from totalorder.bench.order.load import (
     CLOCKS_MS,
     Case,
@@ -24,10 +27,7 @@ from totalorder.bench.order.load import (
     publish_pairs,
 )
 from totalorder.bench.order.page import Judged, Variant, page, summary, tables
-from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, write_page
-from totalorder.bench.worker import Worker
 from totalorder.config import Settings
-from totalorder.errors import Error
 
 GAPS_MS = (0, 1, 3, 5, 10, 20)
 TOPIC_ORDER = "topic_order"
@@ -40,7 +40,7 @@ _FIRST = (None, None)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class OrderPlan:
     """The size of a run: `pairs` pairs per case at `rate` pairs per second, after an unmeasured warm-up."""
 
     partitions: tuple[int, ...]
@@ -48,22 +48,21 @@ class Plan:
     rate: int
     warm_up_s: float
 
-    @classmethod
-    def of(cls, size: Size) -> "Plan":
-        return size.pick(
-            smoke=cls(partitions=(2,), pairs=1, rate=50, warm_up_s=0.5),
-            quick=cls(partitions=(2, 64, 256), pairs=36, rate=250, warm_up_s=8),
-            full=cls(partitions=(2, 64, 256), pairs=1_000, rate=250, warm_up_s=20),
-        )
-
     def variants(self) -> list[Variant]:
         """Returns the variants to run. They include `topic_order` only if this installation has that setting."""
         kinds = [
-            Variant.of(partitions, kind)
+            Variant(kind=kind, partitions=partitions)
             for partitions in self.partitions
             for kind in ("plain", "log-append", TOPIC_ORDER)
         ]
         return [each for each in kinds if each.kind != TOPIC_ORDER or TOPIC_ORDER in Settings.model_fields]
+
+
+PLANS = {
+    Size.SMOKE: OrderPlan(partitions=(2,), pairs=1, rate=50, warm_up_s=0.5),
+    Size.QUICK: OrderPlan(partitions=(2, 64, 256), pairs=36, rate=250, warm_up_s=8),
+    Size.FULL: OrderPlan(partitions=(2, 64, 256), pairs=1_000, rate=250, warm_up_s=20),
+}
 
 
 def cases_of(variant: Variant, *, read: bool) -> list[Case]:
@@ -93,24 +92,24 @@ def drawn(cases: Sequence[Case], count: int) -> list[Case]:
 
 def run(request: Request) -> Outcome:
     """Runs each variant in its own domain. The outcome writes a page and data to `request.out`."""
-    plan = Plan.of(request.size)
+    plan = PLANS[request.size]
     variants, found = plan.variants(), {}
-    request.on_progress("Starting a broker and Spark")
+    progress("Starting a broker and Spark")
     with Cluster(variants[0].topics, partitions=variants[0].each) as cluster:
         for variant in variants[1:]:
-            cluster.make_topics(variant.topics, variant.each, **variant.configs)
+            create_topics(cluster.servers, variant.topics, variant.each, **variant.configs)
         for variant in variants:
-            found[variant] = _Run(cluster, plan, variant, request.on_progress).judged()
+            found[variant] = _VariantTrial(cluster, plan, variant).judged()
     data = summary(plan.pairs, found)
     write = partial(write_page, request.out, "order", data, page(data))
     return Outcome(data=data, tables=tables(data), write=write)
 
 
-class _Run:
+class _VariantTrial:
     """Runs one variant with its own domain, job and publishers."""
 
-    def __init__(self, cluster: Cluster, plan: Plan, variant: Variant, on_progress: ProgressCallback) -> None:
-        self._cluster, self._plan, self._variant, self._on_progress = cluster, plan, variant, on_progress
+    def __init__(self, cluster: Cluster, plan: OrderPlan, variant: Variant) -> None:
+        self._cluster, self._plan, self._variant = cluster, plan, variant
         more = {TOPIC_ORDER: variant.topics[::-1]} if variant.kind == TOPIC_ORDER else {}
         self._settings = cluster.settings(f"order-{variant.name}", topics=variant.topics, **more)
 
@@ -122,21 +121,20 @@ class _Run:
         with self._cluster.sequencing(self._settings) as query:
             times = BatchTimes(query)
             live = cases_of(self._variant, read=False)
-            self._on_progress(f"{name}: warming up")
+            progress(f"{name}: warming up")
             warm = self._published(times, drawn(live, round(plan.rate * plan.warm_up_s)), read=False)
-            self._on_progress(
-                f"{name}: {len(live)} cases, {plan.pairs} pairs each, child sent after the acknowledgement"
-            )
+            progress(f"{name}: {len(live)} cases, {plan.pairs} pairs each, child sent after the acknowledgement")
             pairs = self._published(times, drawn(live, plan.pairs * len(live)), read=False)
             read = cases_of(self._variant, read=True)
-            self._on_progress(f"{name}: {len(read)} cases, {plan.pairs} pairs each, child sent after the delivery")
+            progress(f"{name}: {len(read)} cases, {plan.pairs} pairs each, child sent after the delivery")
             pairs += self._published(times, drawn(read, plan.pairs * len(read)), read=True)
-            self._on_progress(f"{name}: the same with a live subscriber")
+            progress(f"{name}: the same with a live subscriber")
             read = [replace(case, is_live=True) for case in read]
             pairs += self._published(times, drawn(read, plan.pairs * len(read)), read=True)
-            stamps = self._stamps(times, len(_FIRST) + 2 * (len(warm) + len(pairs)))
-        first = are_children_first(pairs, stamps)
-        self._on_progress(f"{name}: {sum(first)} of {len(pairs)} children were ordered before their parents")
+            count, stamps = len(_FIRST) + 2 * (len(warm) + len(pairs)), partial(read_stamps, self._settings)
+            wait_until(lambda: len(stamps().g) >= count, "Stamping", _TIMEOUT_S, check=times.check, every_s=_READING_S)
+        first = are_children_first(pairs, stamps())
+        progress(f"{name}: {sum(first)} of {len(pairs)} children were ordered before their parents")
         return [
             Judged(pair.case, pair.gap_s, pair.acknowledged_s, is_first)
             for pair, is_first in zip(pairs, first, strict=True)
@@ -145,25 +143,8 @@ class _Run:
     def _published(self, times: BatchTimes, cases: Sequence[Case], *, read: bool) -> list[Pair]:
         variant, settings, rate = self._variant, self._settings, self._plan.rate
         arguments = (self._cluster.servers, variant.topics, variant.each, cases, rate)
-        work = Worker(publish_after_reading, *arguments, settings.domain) if read else Worker(publish_pairs, *arguments)
-        deadline = time.monotonic() + 2 * len(cases) / rate + 2 * _TIMEOUT_S
+        work = Task(publish_after_reading, *arguments, settings.domain) if read else Task(publish_pairs, *arguments)
+        timeout_s = 2 * len(cases) / rate + 2 * _TIMEOUT_S
         with work as publisher:
-            while not publisher.pipe.poll(_CHECK_S):
-                times.poll()
-                if time.monotonic() > deadline:
-                    raise Error("Publisher cannot keep up with the rate", remedy="Try again on an idle machine")
-            pairs: list[Pair] = publisher.receive("publish pairs", _CHECK_S)
+            pairs: list[Pair] = publisher.receive("Publishing pairs", timeout_s, check=times.check, every_s=_CHECK_S)
         return pairs
-
-    def _stamps(self, times: BatchTimes, count: int) -> Stamps:
-        """Waits until `count` events are stamped and returns the stamps."""
-        deadline = time.monotonic() + _TIMEOUT_S
-        while len((stamps := read_stamps(self._settings)).g) < count:
-            times.poll()
-            if time.monotonic() > deadline:
-                raise Error(
-                    f"Stamps missing: {len(stamps.g)} of {count} arrived within {_TIMEOUT_S:g} s",
-                    remedy="This machine is too slow for the load",
-                )
-            time.sleep(_READING_S)
-        return stamps

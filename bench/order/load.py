@@ -7,11 +7,10 @@ import struct
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
-from totalorder.bench.live.load import fast_producer
-from totalorder.bench.live.stamps import Stamps
+from totalorder.bench.harness.load import fast_producer
+from totalorder.bench.harness.stamps import Stamps
 from totalorder.errors import Error
 from totalorder.subscriber import Subscriber
 
@@ -42,7 +41,7 @@ class Case:
     is_live: bool = False
 
 
-class Place(NamedTuple):
+class Location(NamedTuple):
     """The location of an event in Kafka."""
 
     topic: str
@@ -58,8 +57,8 @@ class Pair(NamedTuple):
     """
 
     case: Case
-    parent: Place
-    child: Place
+    parent: Location
+    child: Location
     gap_s: float
     acknowledged_s: float
 
@@ -87,8 +86,8 @@ class _Pairs:
         self._acknowledged_s: dict[int, float] = {}
         self._caused_s: dict[int, float] = {}
         self._gaps_s: dict[int, float] = {}
-        self._parents: dict[int, Place] = {}
-        self._children: dict[int, Place] = {}
+        self._parents: dict[int, Location] = {}
+        self._children: dict[int, Location] = {}
         self._failed = ""
 
     def start(self, pair: int) -> None:
@@ -139,8 +138,8 @@ class _Pairs:
             if error is not None:
                 self._failed = str(error)
                 return
-            place = Place(message.topic(), message.partition(), message.offset())
-            (self._children if is_child else self._parents)[pair] = place
+            location = Location(message.topic(), message.partition(), message.offset())
+            (self._children if is_child else self._parents)[pair] = location
             if not is_child:
                 self._acknowledged_s[pair] = time.monotonic() - self._started_s[pair]
                 self._acknowledged(pair)
@@ -152,9 +151,9 @@ class _Pairs:
 
 
 def publish_pairs(
-    pipe: Connection, servers: str, topics: tuple[str, str], partitions: int, cases: Sequence[Case], rate: int
-) -> None:
-    """Publishes one pair per case at `rate` pairs per second, then sends the `Pair`s over the pipe."""
+    servers: str, topics: tuple[str, str], partitions: int, cases: Sequence[Case], rate: int
+) -> list[Pair]:
+    """Publishes one pair per case at `rate` pairs per second."""
     due: list[tuple[float, int]] = []
 
     def acknowledged(pair: int) -> None:
@@ -168,18 +167,12 @@ def publish_pairs(
         pairs.wait(max(0.0, next_s - time.monotonic()))
 
     pairs = _Pairs(servers, topics, partitions, cases, acknowledged)
-    pipe.send(pairs.publish_all(rate, between))
+    return pairs.publish_all(rate, between)
 
 
 def publish_after_reading(
-    pipe: Connection,
-    servers: str,
-    topics: tuple[str, str],
-    partitions: int,
-    cases: Sequence[Case],
-    rate: int,
-    domain: str,
-) -> None:
+    servers: str, topics: tuple[str, str], partitions: int, cases: Sequence[Case], rate: int, domain: str
+) -> list[Pair]:
     """Like `publish_pairs`, but publishes each child when a subscriber has delivered its parent."""
     live = cases[0].is_live
     with Subscriber(
@@ -203,7 +196,7 @@ def publish_after_reading(
                 subscriber.ack(event)
             pairs.wait(0)
 
-        pipe.send(pairs.publish_all(rate, between))
+        return pairs.publish_all(rate, between)
 
 
 def _before(deadline: float) -> float:
@@ -221,12 +214,14 @@ def _now_ms() -> int:
 def are_children_first(pairs: Sequence[Pair], stamps: Stamps) -> list[bool]:
     """Returns, for each pair, whether the child precedes the parent. Raises Error if either has no stamp."""
     sources = {source: number for number, source in enumerate(stamps.sources)}
-    places = dict(zip(zip(stamps.source.tolist(), stamps.offset.tolist(), strict=True), stamps.g.tolist(), strict=True))
+    g_at = dict(zip(zip(stamps.source.tolist(), stamps.offset.tolist(), strict=True), stamps.g.tolist(), strict=True))
 
-    def g(place: Place) -> int:
-        found: int | None = places.get((sources.get((place.topic, place.partition), -1), place.offset))
+    def g(location: Location) -> int:
+        found: int | None = g_at.get((sources.get((location.topic, location.partition), -1), location.offset))
         if found is None:
-            raise Error(f"No stamp arrived for the event at {place}", remedy="Please report this with the output above")
+            raise Error(
+                f"No stamp arrived for the event at {location}", remedy="Please report this with the output above"
+            )
         return found
 
     return [g(pair.child) < g(pair.parent) for pair in pairs]

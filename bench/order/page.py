@@ -6,8 +6,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from totalorder.bench.harness.latency import percentiles_ms
+from totalorder.bench.harness.outcome import Table, markdown
 from totalorder.bench.order.load import CLOCKS_MS, Case
-from totalorder.bench.outcome import Table, markdown
 
 _HEAD = """# Causal order
 
@@ -42,10 +43,6 @@ class Variant:
 
     kind: str
     partitions: int
-
-    @classmethod
-    def of(cls, partitions: int, kind: str) -> "Variant":
-        return cls(kind=kind, partitions=partitions)
 
     @property
     def name(self) -> str:
@@ -83,12 +80,12 @@ def summary(pairs: int, found: Mapping[Variant, Sequence[Judged]]) -> dict[str, 
         "cases": [
             {"kind": variant.kind, "partitions": variant.partitions} | _case(case, all_judged)
             for variant, all_judged in found.items()
-            for case in dict.fromkeys(sorted((judged.case for judged in all_judged), key=_place))
+            for case in dict.fromkeys(sorted((judged.case for judged in all_judged), key=_sort_key))
         ],
     }
 
 
-def _place(case: Case) -> tuple[bool, int, bool, int, bool]:
+def _sort_key(case: Case) -> tuple[bool, int, bool, int, bool]:
     return (
         not case.parent_named_first,
         [*CLOCKS_MS].index(case.clock),
@@ -113,8 +110,8 @@ def _case(case: Case, all_judged: Sequence[Judged]) -> dict[str, Any]:
 
 
 def _percentiles(seconds: Sequence[float]) -> dict[str, float]:
-    median, p99 = np.percentile(seconds, (50, 99)) * 1_000
-    return {"median": round(float(median), 2), "p99": round(float(p99), 2)}
+    median, p99 = percentiles_ms(seconds)
+    return {"median": round(median, 2), "p99": round(p99, 2)}
 
 
 # --- Tables -----------------------------------------------------------------------------------------------------------

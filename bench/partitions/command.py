@@ -4,7 +4,6 @@ They run in alternating trials in one Spark session, on the same topics. A query
 to catch up. If it does not, the benchmark reports that and skips its higher rates.
 """
 
-import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -13,16 +12,15 @@ from functools import partial
 
 from pyspark.sql.streaming.query import StreamingQuery
 
-from totalorder.bench.job.command import delays_between
-from totalorder.bench.live.cluster import Cluster, copy_of
-from totalorder.bench.live.load import Receiver
-from totalorder.bench.live.memory import memory_of
-from totalorder.bench.live.progress import BatchTimes
-from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, write_page
-from totalorder.bench.partitions.page import KINDS, Measured, Phase, page, summary, tables
-from totalorder.bench.rates.producer import JavaProducer
-from totalorder.bench.rates.readers import Reading, receive
-from totalorder.config import Settings
+from totalorder.bench.harness.batches import BatchTimes
+from totalorder.bench.harness.cluster import Cluster, copies_of
+from totalorder.bench.harness.java_producer import JavaProducer
+from totalorder.bench.harness.latency import Receiver, delays_of
+from totalorder.bench.harness.outcome import Outcome, Request, Size, progress, write_page
+from totalorder.bench.harness.topics import create_topics
+from totalorder.bench.job.command import KINDS
+from totalorder.bench.partitions.memory import memory_of
+from totalorder.bench.partitions.page import Phase, QueryResult, page, summary, tables
 from totalorder.errors import Error
 
 MAX_IN_TOPIC = 64
@@ -65,7 +63,7 @@ class Layout:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class PartitionsPlan:
     """The size of a run.
 
     Each kind of query first runs an unmeasured trial of `warm_up_s` on the first of `partitions`. A trial publishes for
@@ -82,85 +80,65 @@ class Plan:
     phase_s: float
     patience_s: float
 
-    @classmethod
-    def of(cls, size: Size) -> "Plan":
-        return size.pick(
-            smoke=cls(
-                partitions=(16,),
-                written=2,
-                rates=(200,),
-                warm_up_s=0.5,
-                settle_s=0.5,
-                phase_s=1,
-                patience_s=10,
-            ),
-            quick=cls(
-                partitions=(4, 256),
-                written=4,
-                rates=(200, 3_000),
-                warm_up_s=15,
-                settle_s=5,
-                phase_s=8,
-                patience_s=15,
-            ),
-            full=cls(
-                partitions=(4, 64, 256, 1_000),
-                written=4,
-                rates=(200, 3_000, 10_000),
-                warm_up_s=90,
-                settle_s=15,
-                phase_s=30,
-                patience_s=30,
-            ),
-        )
-
     @property
     def layouts(self) -> list[Layout]:
         """The layouts in the order in which they are measured."""
         return [*map(Layout.of, self.partitions), Layout.of(self.partitions[-1], self.written)]
 
 
+PLANS = {
+    Size.SMOKE: PartitionsPlan(
+        partitions=(16,), written=2, rates=(200,), warm_up_s=0.5, settle_s=0.5, phase_s=1, patience_s=10
+    ),
+    Size.QUICK: PartitionsPlan(
+        partitions=(4, 256), written=4, rates=(200, 3_000), warm_up_s=15, settle_s=5, phase_s=8, patience_s=15
+    ),
+    Size.FULL: PartitionsPlan(
+        partitions=(4, 64, 256, 1_000),
+        written=4,
+        rates=(200, 3_000, 10_000),
+        warm_up_s=90,
+        settle_s=15,
+        phase_s=30,
+        patience_s=30,
+    ),
+}
+
+
 def run(request: Request) -> Outcome:
     """Measures all layouts, smallest first. The outcome writes a page and data to `request.out`."""
-    plan = Plan.of(request.size)
+    plan = PLANS[request.size]
     layouts = plan.layouts
-    found = {layout.name: {kind: Measured() for kind in KINDS} for layout in layouts}
-    request.on_progress("Starting a broker and Spark")
+    found = {layout.name: {kind: QueryResult() for kind in KINDS} for layout in layouts}
+    progress("Starting a broker and Spark")
     with Cluster(layouts[0].topics, partitions=layouts[0].each) as cluster, JavaProducer(cluster.servers) as producer:
         for layout in layouts[1:]:
-            cluster.make_topics([*layout.topics, *map(copy_of, layout.topics)], layout.each)
+            create_topics(cluster.servers, [*layout.topics, *copies_of(layout.topics)], layout.each)
         for kind in KINDS:
-            request.on_progress(f"Warming up, {KINDS[kind]}: {plan.warm_up_s:g} s at {plan.rates[0]} events/s")
-            _Turn(cluster, producer, plan, layouts[0], kind, request.on_progress).warm_up()
+            progress(f"Warming up, {KINDS[kind]}: {plan.warm_up_s:g} s at {plan.rates[0]} events/s")
+            _LayoutTrial(cluster, producer, plan, layouts[0], kind).warm_up()
         for layout in layouts:
             topics, each = layout.load
             producer.prime(topics, each)
-            producer.prime([copy_of(topic) for topic in topics], layout.each)
+            producer.prime(copies_of(topics), layout.each)
             for kind in KINDS:
-                _Turn(cluster, producer, plan, layout, kind, request.on_progress).run(found[layout.name][kind])
+                _LayoutTrial(cluster, producer, plan, layout, kind).run(found[layout.name][kind])
     data = summary(plan.rates, found)
     write = partial(write_page, request.out, "partitions", data, page(data))
     return Outcome(data=data, tables=tables(data), write=write)
 
 
-class _Turn:
+class _LayoutTrial:
     """One trial of one query on one layout, with one receiver for all rates."""
 
     def __init__(
-        self,
-        cluster: Cluster,
-        producer: JavaProducer,
-        plan: Plan,
-        layout: Layout,
-        kind: str,
-        on_progress: ProgressCallback,
+        self, cluster: Cluster, producer: JavaProducer, plan: PartitionsPlan, layout: Layout, kind: str
     ) -> None:
         self._cluster = cluster
         self._producer = producer
         self._plan = plan
         self._layout = layout
         self._kind = kind
-        self._on_progress = on_progress
         self._sent = 0
 
     def warm_up(self) -> None:
@@ -168,23 +146,23 @@ class _Turn:
         with self._started("warm-up") as (query, receiver):
             self._phase(query, receiver, self._plan.rates[0], self._plan.warm_up_s)
 
-    def run(self, measured: Measured) -> None:
+    def run(self, measured: QueryResult) -> None:
         """Publishes at each rate until the query falls behind. An Error ends the trial and is recorded."""
         plan, name = self._plan, f"{self._layout.name} partitions, {KINDS[self._kind]}"
-        self._on_progress(f"{name}: starting")
+        progress(f"{name}: starting")
         try:
-            with self._started("turn") as (query, receiver):
+            with self._started("trial") as (query, receiver):
                 self._publish(BatchTimes(query), plan.rates[0], plan.settle_s)
                 for rate in plan.rates:
                     phase = self._phase(query, receiver, rate, plan.phase_s)
                     measured.phases[rate] = phase
-                    self._on_progress(f"{name} at {rate} events/s: {phase.describe()}")
+                    progress(f"{name} at {rate} events/s: {phase.describe()}")
                     if phase.missing:
                         break
                 measured.memory = memory_of(self._cluster.spark)
         except Error as error:
             measured.failure = error.what
-            self._on_progress(f"{name}: {error.what}")
+            progress(f"{name}: {error.what}")
 
     @contextmanager
     def _started(self, name: str) -> Iterator[tuple[StreamingQuery, Receiver]]:
@@ -192,26 +170,14 @@ class _Turn:
         settings = self._cluster.settings(
             f"partitions-{layout.topics[0]}-{self._kind}-{name}", topics=layout.topics, starting_offsets="latest"
         )
-        with self._running(settings) as query, self._receiver(settings.domain) as receiver:
-            yield query, receiver
-
-    @contextmanager
-    def _running(self, settings: Settings) -> Iterator[StreamingQuery]:
-        cluster = self._cluster
-        running = (
-            cluster.sequencing(settings)
-            if self._kind == "job"
-            else cluster.copying(settings, tuned=self._kind == "tuned", partitions=self._layout.each)
+        way, topics = (
+            ("stamps-subscriber", layout.topics) if self._kind == "job" else ("plain", copies_of(layout.topics))
         )
-        with running as query:
-            yield query
-
-    def _receiver(self, domain: str) -> Receiver:
-        layout, servers = self._layout, self._cluster.servers
-        is_job = self._kind == "job"
-        way, topics = ("stamps-subscriber", layout.topics) if is_job else ("plain", tuple(map(copy_of, layout.topics)))
-        reading = Reading(way=way, servers=servers, topics=topics, each=layout.each, domain=domain, client="confluent")
-        return Receiver(receive, reading)
+        with (
+            self._cluster.running(self._kind, settings, layout.each) as query,
+            self._cluster.receiver(way, settings.domain, topics=topics, each=layout.each) as receiver,
+        ):
+            yield query, receiver
 
     def _phase(self, query: StreamingQuery, receiver: Receiver, rate: int, seconds: float) -> Phase:
         times = BatchTimes(query)
@@ -219,7 +185,7 @@ class _Turn:
         began = time.time()
         acknowledged_s = self._publish(times, rate, seconds)
         rows = receiver.all_of(self._sent, self._plan.patience_s)
-        delays = delays_between(rows, began, math.inf)
+        delays = delays_of(rows, began)
         return Phase(
             delays=delays,
             missing=round(rate * seconds) - len(delays),

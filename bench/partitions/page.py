@@ -7,10 +7,12 @@ from typing import Any
 
 import numpy as np
 
-from totalorder.bench.live.load import Floats
-from totalorder.bench.live.memory import Memory
-from totalorder.bench.live.progress import WHOLE, BatchTime
-from totalorder.bench.outcome import Table, markdown
+from totalorder.bench.harness.batches import WHOLE, BatchTime
+from totalorder.bench.harness.latency import percentiles_ms
+from totalorder.bench.harness.outcome import Table, cell, markdown
+from totalorder.bench.job.command import KINDS
+from totalorder.bench.partitions.memory import SessionMemory
+from totalorder.bench.workload import Floats
 
 _HEAD = """# Partitions
 
@@ -36,8 +38,6 @@ Memory is measured at the end of a trial. All trials share one JVM, so its resid
 measured after a full collection. Pages that Python processes share are counted once.
 """
 
-KINDS = {"copy": "baseline", "tuned": "tuned baseline", "job": "job"}
-"""The JSON key and the label of each query that is measured."""
 _MEMORIES = ("Java", "heap", "Python")
 _PARTS = {"p50_ms": "median", "p99_ms": "99th percentile"}
 _MEDIANS = {
@@ -63,23 +63,23 @@ class Phase:
         """Return a one-line summary."""
         if self.missing:
             return f"behind, {len(self.delays)} of {len(self.delays) + self.missing} arrived"
-        p50, p99 = np.percentile(self.delays, (50, 99)) * 1_000
+        p50, p99 = percentiles_ms(self.delays)
         return f"p50 {p50:,.0f} ms, p99 {p99:,.0f} ms, acknowledged after {self.acknowledged_s * 1_000:,.0f} ms"
 
 
 @dataclass
-class Measured:
+class QueryResult:
     """The results of one query on one layout. `phases` is keyed by event rate."""
 
     phases: dict[int, Phase] = field(default_factory=dict)
-    memory: Memory | None = None
+    memory: SessionMemory | None = None
     failure: str | None = None
 
 
 # --- JSON -------------------------------------------------------------------------------------------------------------
 
 
-def summary(rates: Sequence[int], found: Mapping[str, Mapping[str, Measured]]) -> dict[str, Any]:
+def summary(rates: Sequence[int], found: Mapping[str, Mapping[str, QueryResult]]) -> dict[str, Any]:
     """Return the JSON summary by layout and rate. A ratio of job to baseline is null if either fell behind."""
     return {
         layout: {
@@ -91,7 +91,7 @@ def summary(rates: Sequence[int], found: Mapping[str, Mapping[str, Measured]]) -
     }
 
 
-def _at(rate: int, kinds: Mapping[str, Measured]) -> dict[str, Any]:
+def _at(rate: int, kinds: Mapping[str, QueryResult]) -> dict[str, Any]:
     figures = {kind: _figures(each.phases.get(rate)) for kind, each in kinds.items()}
     ratios = {
         f"{part.removesuffix('_ms')}_to_{kind}": _ratio(figures["job"][part], figures[kind][part])
@@ -115,8 +115,7 @@ def _figures(phase: Phase | None) -> dict[str, Any]:
         "trigger_ms": median(batch.ms[WHOLE] for batch in batches) if batches else None,
     }
     if len(delays) and not missing:
-        p50, p99 = np.percentile(delays, (50, 99)) * 1_000
-        figures |= {"p50_ms": float(p50), "p99_ms": float(p99)}
+        figures["p50_ms"], figures["p99_ms"] = percentiles_ms(delays)
     return figures
 
 
@@ -145,7 +144,7 @@ def _delays(data: Mapping[str, Any], part: str, title: str) -> Table:
         title=f"Latency, ms: {title}",
         columns=("partitions", "events/s", *KINDS.values(), "job : baseline", "job : tuned"),
         rows=[
-            (*load, *(_delay(at[kind], part) for kind in KINDS), *(_number(at[name], 2) for name in ratios))
+            (*load, *(_delay(at[kind], part) for kind in KINDS), *(cell(at[name], 2) for name in ratios))
             for load, at in _loads(data)
         ],
     )
@@ -155,7 +154,7 @@ def _medians(data: Mapping[str, Any], part: str, title: str) -> Table:
     return Table(
         title=f"{title}, ms: median",
         columns=("partitions", "events/s", *KINDS.values()),
-        rows=[(*load, *(_number(at[kind][part], 0) for kind in KINDS)) for load, at in _loads(data)],
+        rows=[(*load, *(cell(at[kind][part], 0) for kind in KINDS)) for load, at in _loads(data)],
     )
 
 
@@ -169,16 +168,16 @@ def _loads(data: Mapping[str, Any]) -> Iterator[tuple[tuple[str, str], Mapping[s
 def _delay(figures: Mapping[str, Any], part: str) -> str:
     if figures[part] is None and figures["events"]:
         return f"behind: {figures['came'] / figures['events']:.0%}"
-    return _number(figures[part], 0)
+    return cell(figures[part], 0)
 
 
 def _memory(data: Mapping[str, Any]) -> Table:
-    kinds = [(kind, name) for kind in KINDS for name in Memory.__dataclass_fields__]
+    kinds = [(kind, name) for kind in KINDS for name in SessionMemory.__dataclass_fields__]
     return Table(
         title="MB",
         columns=("partitions", *(f"{called}: {what}" for called in KINDS.values() for what in _MEMORIES)),
         rows=[
-            (called, *(_number((layout["memory"][kind] or {}).get(name), 0) for kind, name in kinds))
+            (called, *(cell((layout["memory"][kind] or {}).get(name), 0) for kind, name in kinds))
             for called, layout in data.items()
         ],
     )
@@ -192,7 +191,3 @@ def _failures(data: Mapping[str, Any]) -> str:
         if what
     ]
     return "".join(lines)
-
-
-def _number(value: float | None, digits: int) -> str:
-    return "-" if value is None else f"{value:,.{digits}f}"

@@ -6,11 +6,11 @@ The method and results are in docs/performance/peers.md.
 from collections.abc import Mapping
 from importlib import import_module
 
-from totalorder.bench.outcome import Outcome, Request, Table
+from totalorder.bench.harness.nats_server import nats_server_program
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
 from totalorder.bench.peers.judge import Figures
 from totalorder.bench.peers.load import CLOCKS_MS, PAYLOAD_BYTES, STALL_EVERY_S, STALL_S, TOPICS
-from totalorder.bench.peers.nats import nats_server_program
-from totalorder.bench.peers.turn import Measured, Peer, Plan, measure
+from totalorder.bench.peers.trial import Peer, PeerResult, PeersPlan, measure
 from totalorder.local.broker import LocalBroker
 
 PEERS = (
@@ -24,6 +24,13 @@ PEERS = (
 )
 
 
+PLANS = {
+    Size.SMOKE: PeersPlan(backlog=100, rate=50, warm_s=0, live_s=1, subsets=1),
+    Size.QUICK: PeersPlan(backlog=4_000, rate=500, warm_s=2, live_s=6, subsets=4),
+    Size.FULL: PeersPlan(backlog=20_000, rate=500, warm_s=10, live_s=20, subsets=4),
+}
+
+
 def run(request: Request) -> Outcome:
     """Runs each peer in turn, on one Kafka broker or on nats-server.
 
@@ -33,20 +40,16 @@ def run(request: Request) -> Outcome:
     """
     nats_server_program()
     import_module("nats")
-    plan = request.size.pick(
-        smoke=Plan(backlog=100, rate=50, warm_s=0, live_s=1, subsets=1),
-        quick=Plan(backlog=4_000, rate=500, warm_s=2, live_s=6, subsets=4),
-        full=Plan(backlog=20_000, rate=500, warm_s=10, live_s=20, subsets=4),
-    )
+    plan = PLANS[request.size]
     # The smoke run skips the second merge, which runs the same code with a longer wait.
     peers = request.size.pick(smoke=PEERS[:3] + PEERS[4:], quick=PEERS, full=PEERS)
-    request.on_progress("Starting a Kafka broker")
+    progress("Starting a Kafka broker")
     with LocalBroker() as broker:
-        found = {peer: measure(peer, plan, broker.bootstrap_servers, request.on_progress) for peer in peers}
+        found = {peer: measure(peer, plan, broker.bootstrap_servers) for peer in peers}
     return Outcome(data=_data(plan, found), tables=_tables(plan, found))
 
 
-def _data(plan: Plan, found: Mapping[Peer, Measured]) -> dict[str, object]:
+def _data(plan: PeersPlan, found: Mapping[Peer, PeerResult]) -> dict[str, object]:
     changed = {peer: {"producers_changed": peer.producers_changed or False} for peer in found}
     return {
         "live": {peer.name: {**each.live.as_json(with_delay=True), **changed[peer]} for peer, each in found.items()},
@@ -65,7 +68,7 @@ def _data(plan: Plan, found: Mapping[Peer, Measured]) -> dict[str, object]:
     }
 
 
-def _tables(plan: Plan, found: Mapping[Peer, Measured]) -> list[Table]:
+def _tables(plan: PeersPlan, found: Mapping[Peer, PeerResult]) -> list[Table]:
     live = [
         (peer.label, *_delays(each.live), *_cells(each.live), peer.producers_changed or "no")
         for peer, each in found.items()

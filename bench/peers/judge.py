@@ -5,12 +5,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
 from totalorder.bench.peers.load import PAYLOAD_BYTES
+from totalorder.bench.workload import Ints
 from totalorder.demo.compare import account, all_agreements
 
-Ints = npt.NDArray[np.int64]
 EVENT, SENT_US, AT_US = range(3)
 """The columns of a delivery log, which has one row per delivery, in delivery order."""
 

@@ -2,23 +2,19 @@
 
 import time
 from collections.abc import Iterator, Mapping
-from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 from kafka import TopicPartition
 
 from totalorder.bench.peers.load import TOPICS, topic_name
 from totalorder.bench.peers.merge import Key, MergeBuffer
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
 SINGLE = "everything"
 _LINGER_MS = 5
 _FLUSH_TIMEOUT_S = 60.0
 _GRANT_TIMEOUT_S = 120.0
 _MAX_POLL_RECORDS = 1_000
-_STAMPS_POLL_MS = 50
 
 
 def domain_of(prefix: str) -> str:
@@ -61,7 +57,7 @@ class KafkaPublisher:
         self._client.close()
 
 
-class PlainSource:
+class PlainSubscriber:
     """A plain consumer that does not reorder events. With `only`, it keeps only the records with those keys."""
 
     dropped = 0
@@ -97,7 +93,7 @@ class PlainSource:
             yield from records
 
 
-class MergeSource(PlainSource):
+class MergeSubscriber(PlainSubscriber):
     """A plain consumer whose records go through a MergeBuffer."""
 
     def __init__(self, servers: str, kafka_topics: list[str], *, wait_ms: int) -> None:
@@ -129,7 +125,7 @@ class MergeSource(PlainSource):
         return found
 
 
-class TotalorderSource:
+class OrderedSubscriber:
     """A Subscriber with default settings, except that it saves only once per second, as no other peer saves."""
 
     dropped = 0
@@ -170,37 +166,3 @@ class TotalorderSource:
     def close(self) -> None:
         """Closes the subscriber gracefully."""
         self._subscriber.close()
-
-
-class StampCount:
-    """Counts the domain's stamps, to detect when the sequencer has stamped all published events."""
-
-    def __init__(self, servers: str, domain: str) -> None:
-        self._domain, self._topic = domain, DomainTopics(domain=domain).stamps
-        self._consumer = kafka_clients.consumer(servers, auto_offset_reset="earliest")
-        self._assemblers: dict[int, StampsAssembler] = {}
-        self._counts: dict[tuple[int, int], int] = {}
-
-    def __enter__(self) -> Self:
-        partitions = [TopicPartition(self._topic, each) for each in self._consumer.partitions_for_topic(self._topic)]
-        self._consumer.assign(partitions)
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._consumer.close()
-
-    def count(self) -> int:
-        """Returns the number of stamps so far. A batch that was written twice counts once."""
-        for records in self._consumer.poll(timeout_ms=_STAMPS_POLL_MS).values():
-            for record in records:
-                self._add(record)
-        return sum(self._counts.values())
-
-    def _add(self, record: Any) -> None:
-        at = record.partition
-        assembler = self._assemblers.setdefault(at, StampsAssembler(domain=self._domain, partition=at))
-        batch = assembler.add(record.value, dict(record.headers))
-        if batch is not None:
-            self._counts[at, batch.batch] = len(batch.rows)

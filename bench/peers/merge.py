@@ -28,7 +28,7 @@ class MergeBuffer:
         self.dropped = 0
         self._wait_ms = wait_ms
         self._held: list[tuple[Key, bytes]] = []
-        self._came: deque[tuple[float, Key]] = deque()
+        self._arrived: deque[tuple[float, Key]] = deque()
         self._due = self._released = _FIRST
 
     def add(self, key: Key, value: bytes, now_ms: float) -> None:
@@ -37,7 +37,7 @@ class MergeBuffer:
             self.dropped += 1
             return
         heapq.heappush(self._held, (key, value))
-        self._came.append((now_ms, key))
+        self._arrived.append((now_ms, key))
 
     def release(self, now_ms: float, *, lagging_ms: float = float("inf")) -> list[bytes]:
         """Returns the events that can be delivered now.
@@ -45,8 +45,8 @@ class MergeBuffer:
         `lagging_ms` is the lowest timestamp reached by any partition that has unread records. Such a partition can
         still supply earlier events, so only events more than `wait_ms` older than that are released.
         """
-        while self._came and self._came[0][0] + self._wait_ms <= now_ms:
-            self._due = max(self._due, self._came.popleft()[1])
+        while self._arrived and self._arrived[0][0] + self._wait_ms <= now_ms:
+            self._due = max(self._due, self._arrived.popleft()[1])
         found = []
         limit_ms = lagging_ms - self._wait_ms
         while self._held and self._held[0][0] <= self._due and self._held[0][0].timestamp_ms < limit_ms:
@@ -56,6 +56,6 @@ class MergeBuffer:
 
     def wait_s(self, now_ms: float, at_most_s: float) -> float:
         """Returns the seconds until the next event is due, up to `at_most_s`."""
-        if not self._came:
+        if not self._arrived:
             return at_most_s
-        return min(at_most_s, max(0.0, (self._came[0][0] + self._wait_ms - now_ms) / 1000))
+        return min(at_most_s, max(0.0, (self._arrived[0][0] + self._wait_ms - now_ms) / 1000))

@@ -1,4 +1,4 @@
-"""The benchmark's worker processes, which `turn` starts as `python -m totalorder.bench.peers.worker ROLE`.
+"""The benchmark's worker processes, which `trial` starts as `python -m totalorder.bench.peers.worker ROLE`.
 
 Like the demo's workers, they exchange JSON lines with their parent on standard input and output.
 """
@@ -14,21 +14,21 @@ import numpy as np
 
 from totalorder.bench.peers.kafka import (
     KafkaPublisher,
-    MergeSource,
-    PlainSource,
-    TotalorderSource,
+    MergeSubscriber,
+    OrderedSubscriber,
+    PlainSubscriber,
     domain_of,
     kafka_topics,
 )
 from totalorder.bench.peers.load import CLOCKS_MS, Load, Made, parse_payload, payload, topic_name
-from totalorder.bench.peers.nats import NatsPublisher, NatsSource
+from totalorder.bench.peers.nats import NatsPublisher, NatsSubscriber
 from totalorder.demo.worker import sequence
 from totalorder.local.link import Link
 
 _POLL_S = 0.1
 
 
-class Source(Protocol):
+class PeerSubscriber(Protocol):
     """A subscriber of one of the peers."""
 
     @property
@@ -88,44 +88,44 @@ class Publisher(Protocol):
 def subscribe(link: Link) -> None:
     """Receives each scenario's events until the parent's next command, then saves the delivery log."""
     socket.socket = CountingSocket  # type: ignore[misc]
-    source = _source(link.spec)
-    source.prepare()
+    subscriber = _subscriber(link.spec)
+    subscriber.prepare()
     link.report(ready=True)
     order = link.await_order()
     received = CountingSocket.received
-    source.open()
-    with closing(source):
+    subscriber.open()
+    with closing(subscriber):
         while "scene" in order:
-            order, received = _scene(link, source, order, received)
+            order, received = _scene(link, subscriber, order, received)
         link.await_order()
 
 
-def _scene(link: Link, source: Source, order: dict[str, Any], received: int) -> tuple[dict[str, Any], int]:
-    scene, dropped = order["scene"], source.dropped
+def _scene(link: Link, subscriber: PeerSubscriber, order: dict[str, Any], received: int) -> tuple[dict[str, Any], int]:
+    scene, dropped = order["scene"], subscriber.dropped
     rows: list[tuple[int, int, int]] = []
     while not (following := link.order()):
-        for value in source.poll(_POLL_S):
+        for value in subscriber.poll(_POLL_S):
             rows.append((*parse_payload(value), time.time_ns() // 1_000))  # noqa: PERF401  (times each delivery)
-        link.report_throttled(lambda: {scene: len(rows) + source.dropped - dropped})
+        link.report_throttled(lambda: {scene: len(rows) + subscriber.dropped - dropped})
     np.save(order["path"], np.array(rows, dtype=np.int64).reshape(-1, 3))
     link.report(**{f"{scene}-received": CountingSocket.received - received})
     return following, CountingSocket.received
 
 
-def _source(spec: dict[str, Any]) -> Source:
+def _subscriber(spec: dict[str, Any]) -> PeerSubscriber:
     address, prefix, topics = spec["address"], spec["prefix"], [topic_name(each) for each in spec["topics"]]
     own = [prefix + topic for topic in topics]
     match spec["kind"]:
         case "single":
-            return PlainSource(address, kafka_topics(prefix, single=True), only=frozenset(topics))
+            return PlainSubscriber(address, kafka_topics(prefix, single=True), only=frozenset(topics))
         case "plain":
-            return PlainSource(address, own)
+            return PlainSubscriber(address, own)
         case "merge":
-            return MergeSource(address, own, wait_ms=spec["wait_ms"])
+            return MergeSubscriber(address, own, wait_ms=spec["wait_ms"])
         case "nats":
-            return NatsSource(address, topics)
+            return NatsSubscriber(address, topics)
         case _:
-            return TotalorderSource(address, own, id=spec["id"], domain=domain_of(prefix), live=spec["live"])
+            return OrderedSubscriber(address, own, id=spec["id"], domain=domain_of(prefix), live=spec["live"])
 
 
 def publish(link: Link) -> None:

@@ -9,16 +9,17 @@ from typing import Any
 
 import numpy as np
 import psutil
-from kafka import TopicPartition
-from kafka.admin import OffsetSpec
 
-from totalorder.bench.outcome import ProgressCallback
-from totalorder.bench.rates.deployment import Deployment
-from totalorder.bench.rates.plan import SPARSE_PARTITIONS, Plan
-from totalorder.bench.rates.producer import VALUE, JavaProducer
-from totalorder.bench.rates.readers import SUBSCRIBING, Cost, Reading, read_backlog
-from totalorder.bench.usage import cpu_seconds, peak_mb
-from totalorder.bench.worker import Worker
+from totalorder.bench.harness.deployment import Deployment
+from totalorder.bench.harness.java_producer import VALUE
+from totalorder.bench.harness.lifecycle import StallTimer
+from totalorder.bench.harness.outcome import progress
+from totalorder.bench.harness.readers import SUBSCRIBING, Reading
+from totalorder.bench.harness.topics import records_in
+from totalorder.bench.harness.usage import cpu_seconds, peak_mb
+from totalorder.bench.harness.worker import Worker
+from totalorder.bench.rates.cost import Cost, read_backlog
+from totalorder.bench.rates.plan import SPARSE_PARTITIONS, RatesPlan
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python.clients import admin, producer as producer_of
 
@@ -27,45 +28,40 @@ LARGE_PARTITIONS, _LARGE_BYTES = 8, 150_000
 _LARGE_WAYS = ("plain", "stamps-subscriber", "subscriber", "export")
 
 
-def measure(
-    deployment: Deployment, plan: Plan, compression: str, on_progress: ProgressCallback
-) -> list[dict[str, Any]]:
+def measure(deployment: Deployment, plan: RatesPlan, compression: str) -> list[dict[str, Any]]:
     """Publishes a backlog to empty topics while the job runs, and returns the figures of each way."""
     partitions = len(deployment.topics) * deployment.each
     events, rate = plan.backlog(partitions)
     baselines = dict.fromkeys(map(_baseline, plan.ways))
     readings = {way: deployment.reading(way, plan.client, events) for way in (*baselines, *plan.ways)}
     _subscribe(deployment, readings)
-    on_progress(f"Publishing a backlog of {events:,} events")
-    with JavaProducer(deployment.servers, compression, batched=partitions < SPARSE_PARTITIONS) as producer:
-        producer.start(deployment.topics, deployment.each, rate, events)
-        producer.finish(deployment.processes.check)
+    progress(f"Publishing a backlog of {events:,} events")
+    deployment.publish(events, rate, compression, batched=partitions < SPARSE_PARTITIONS)
     deployment.wait_until_stamped()
     costs = {}
     for way, reading in readings.items():
-        trial = _export if way == "export" else _read
         repeats = plan.baseline_trials if way in baselines else 1
-        trials = sorted((trial(deployment, reading) for _ in range(repeats)), key=lambda cost: cost.cpu_s)
+        trials = sorted((_trial(deployment, reading) for _ in range(repeats)), key=lambda cost: cost.cpu_s)
         costs[way] = trials[repeats // 2]
-        on_progress(f"{way}: {costs[way].cpu_s / events * 1e6:.2f} µs per event, {costs[way].peak_mb:.0f} MB")
+        progress(f"{way}: {costs[way].cpu_s / events * 1e6:.2f} µs per event, {costs[way].peak_mb:.0f} MB")
     return figures(costs, events)
 
 
-def measure_large(deployment: Deployment, plan: Plan, on_progress: ProgressCallback) -> list[dict[str, Any]]:
+def measure_large(deployment: Deployment, plan: RatesPlan) -> list[dict[str, Any]]:
     """Does the same for large events that fill one partition after another."""
     events, costs = plan.large_events, {}
     readings = {way: replace(deployment.reading(way, plan.client, events), is_large=True) for way in _LARGE_WAYS}
     _subscribe(deployment, readings)
-    on_progress(f"Publishing {events:,} large events")
-    places, noise = list(product(deployment.topics, range(deployment.each))), os.urandom(_LARGE_BYTES - VALUE.itemsize)
+    progress(f"Publishing {events:,} large events")
+    targets, noise = list(product(deployment.topics, range(deployment.each))), os.urandom(_LARGE_BYTES - VALUE.itemsize)
     with producer_of(deployment.servers) as producer:
         for number in range(events):
-            topic, partition = places[number * len(places) // events]
+            topic, partition = targets[number * len(targets) // events]
             producer.send(topic, np.array((0, number), VALUE).tobytes() + noise, partition=partition).get(_STALL_S)
     deployment.wait_until_stamped()
     for way, reading in readings.items():
-        costs[way] = (_export if way == "export" else _read)(deployment, reading)
-        on_progress(f"{way}: {costs[way].peak_mb:.0f} MB")
+        costs[way] = _trial(deployment, reading)
+        progress(f"{way}: {costs[way].peak_mb:.0f} MB")
     return figures(costs, events)
 
 
@@ -83,12 +79,16 @@ def _baseline(way: str) -> str:
     return "poll" if way in ("iterator", "poll") else "plain"
 
 
-def _read(deployment: Deployment, reading: Reading) -> Cost:
+def _trial(deployment: Deployment, reading: Reading) -> Cost:
+    if reading.way == "export":
+        return _export(deployment, reading)
     with Worker(read_backlog, reading) as worker:
         heard: int | Cost = 0
         while not isinstance(heard, Cost):
             try:
-                heard = worker.receive(f"{reading.id} has read {heard:,} of {reading.backlog:,} events", _STALL_S)
+                heard = worker.receive(
+                    f"{reading.id}: reading on after {heard:,} of {reading.backlog:,} events", _STALL_S
+                )
             finally:
                 deployment.processes.check()
     if not heard.is_complete:
@@ -102,19 +102,15 @@ def _export(deployment: Deployment, reading: Reading) -> Cost:
         started, cpu_s = time.monotonic(), cpu_seconds(usage)
         _wait_until_written(deployment, target)
         cpu_s, seconds = cpu_seconds(usage) - cpu_s, time.monotonic() - started
-        return replace(_read(deployment, target), cpu_s=cpu_s, seconds=seconds, peak_mb=peak_mb(process.pid))
+        return replace(_trial(deployment, target), cpu_s=cpu_s, seconds=seconds, peak_mb=peak_mb(process.pid))
 
 
 def _wait_until_written(deployment: Deployment, target: Reading) -> None:
-    """Follows a topic's end offsets. They include a few transaction markers, which are negligible."""
-    places = {TopicPartition(target.topics[0], at): OffsetSpec.LATEST for at in range(target.each)}
-    before, deadline = -1, 0.0
+    timer = StallTimer(_STALL_S)
     with admin(target.servers) as client:
-        while (written := sum(end.offset for end in client.list_partition_offsets(places).values())) < target.backlog:
+        while (written := records_in(client, target.topics, target.each)) < target.backlog:
             deployment.processes.check()
-            if written > before:
-                before, deadline = written, time.monotonic() + _STALL_S
-            elif time.monotonic() > deadline:
+            if timer.has_stalled(written):
                 raise Error(f"The export has stalled after {written:,} of {target.backlog:,} events")
             time.sleep(_CHECK_S)
 

@@ -4,14 +4,13 @@ from collections.abc import Mapping, Sequence
 from itertools import product
 from typing import Any
 
-from totalorder.bench.outcome import Outcome, Request, Size, Table
+from totalorder.bench.harness.deployment import SHORT_JOB, deployed
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
 from totalorder.bench.rates import backlog, ramp
-from totalorder.bench.rates.deployment import deployed
-from totalorder.bench.rates.plan import PARTS, Plan
-from totalorder.local.java import SHORT_RUN
+from totalorder.bench.rates.plan import PARTS, PLANS
 
 Columns = Sequence[tuple[str, str, int]]
-"""The heading, JSON key and decimal places of each column."""
+"""The heading, JSON key and decimals of each column."""
 _BACKLOG: Columns = (
     ("events/s", "events_per_s", 0),
     ("CPU µs", "cpu_us_per_event", 2),
@@ -35,30 +34,26 @@ _HIGHEST: Columns = (
 
 def run(request: Request) -> Outcome:
     """Measures each number of partitions and each compression with a new broker and job."""
-    plan = Plan.of(request.size, request.flags)
+    plan = PLANS[request.size].narrowed(request.flags)
     flags = [] if plan.trigger_ms is None else ["--trigger-ms", str(plan.trigger_ms)]
     if request.size is Size.SMOKE:
-        flags += ["--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}"]
+        flags += SHORT_JOB
     data: dict[str, Any] = {"client": plan.client, "trigger_ms": plan.trigger_ms} | {part: [] for part in PARTS}
     for partitions, compression in () if plan.parts == ("large",) else product(plan.partitions, plan.compression):
-        request.on_progress(f"Starting a broker and the job: {partitions:,} partitions, compression {compression}")
+        progress(f"Starting a broker and the job: {partitions:,} partitions, compression {compression}")
         case = {"partitions": partitions, "compression": compression}
         with deployed(partitions) as deployment:
             deployment.start_job(*flags)
             if "backlog" in plan.parts:
-                data["backlog"] += [
-                    case | row for row in backlog.measure(deployment, plan, compression, request.on_progress)
-                ]
+                data["backlog"] += [case | row for row in backlog.measure(deployment, plan, compression)]
             if "latency" in plan.parts:
-                data["latency"] += [
-                    case | row for row in ramp.measure(deployment, plan, compression, request.on_progress)
-                ]
+                data["latency"] += [case | row for row in ramp.measure(deployment, plan, compression)]
     if "large" in plan.parts:
-        request.on_progress("Starting a broker and the job for large events")
+        progress("Starting a broker and the job for large events")
         case = {"partitions": backlog.LARGE_PARTITIONS, "compression": "none"}
         with deployed(backlog.LARGE_PARTITIONS) as deployment:
             deployment.start_job(*flags)
-            data["large"] = [case | row for row in backlog.measure_large(deployment, plan, request.on_progress)]
+            data["large"] = [case | row for row in backlog.measure_large(deployment, plan)]
     return Outcome(data=data, tables=tables(data))
 
 
@@ -78,11 +73,7 @@ def _table(title: str, columns: Columns, rows: Sequence[Mapping[str, Any]]) -> T
         title=title,
         columns=("partitions, way", *(heading for heading, _, _ in columns)),
         rows=[
-            ("{partitions} {compression} {way}".format_map(row), *(_cell(row[key], at) for _, key, at in columns))
+            ("{partitions} {compression} {way}".format_map(row), *(cell(row[key], at) for _, key, at in columns))
             for row in rows
         ],
     )
-
-
-def _cell(value: float | str | None, places: int) -> str:
-    return "-" if value is None else value if isinstance(value, str) else f"{value:,.{places}f}"

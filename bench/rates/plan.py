@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Self
 
-from totalorder.bench.outcome import Size
+from totalorder.bench.harness.outcome import Size
 from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS
 
@@ -22,7 +22,7 @@ _ONLY_FOR = {"rates": "latency", "seconds": "latency", "events": "backlog", "bac
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class RatesPlan:
     """The size of a run. The fields after the first four are the command's flags."""
 
     warm_up_s: float
@@ -42,18 +42,9 @@ class Plan:
     client: str | None = None
     trigger_ms: int | None = None
 
-    @classmethod
-    def of(cls, size: Size, flags: Mapping[str, Any]) -> "Plan":
+    def narrowed(self, flags: Mapping[str, Any]) -> Self:
         """Applies the flags that were given. Raises SettingsError for an invalid one, or one without an effect."""
-        small = cls(warm_up_s=10, backlog_s=10, seconds=5, parts=PARTS[:2], partitions=(4,), compression=("lz4",))
-        plan = size.pick(
-            smoke=replace(
-                small, warm_up_s=0.5, backlog_s=0.1, baseline_trials=1, large_events=80, seconds=1, rates=(200,)
-            ),
-            quick=replace(small, ways=("stamps", "live"), rates=(200, 5_000, 20_000, 50_000)),
-            full=cls(warm_up_s=60, backlog_s=40, seconds=10),
-        )
-        plan = replace(plan, **{name: _parsed(name, value) for name, value in flags.items()})
+        plan = replace(self, **{name: _parsed(name, value) for name, value in flags.items()})
         for name, part in _ONLY_FOR.items():
             if name in flags and part not in plan.parts:
                 raise SettingsError(f"--{name.replace('_', '-')} needs the part {part}", remedy="Add it to --parts")
@@ -65,6 +56,16 @@ class Plan:
         """Returns the number of events in a backlog, and the rate at which they are published."""
         rate = _BACKLOG_RATE // (_SPARSE_SHARE if partitions >= SPARSE_PARTITIONS else 1)
         return self.events or round(rate * self.backlog_s), self.backlog_rate or rate
+
+
+_SMALL = RatesPlan(warm_up_s=10, backlog_s=10, seconds=5, parts=PARTS[:2], partitions=(4,), compression=("lz4",))
+PLANS = {
+    Size.SMOKE: replace(
+        _SMALL, warm_up_s=0.5, backlog_s=0.1, baseline_trials=1, large_events=80, seconds=1, rates=(200,)
+    ),
+    Size.QUICK: replace(_SMALL, ways=("stamps", "live"), rates=(200, 5_000, 20_000, 50_000)),
+    Size.FULL: RatesPlan(warm_up_s=60, backlog_s=40, seconds=10),
+}
 
 
 def _parsed(name: str, value: Any) -> Any:

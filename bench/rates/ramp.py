@@ -4,17 +4,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-import numpy as np
+from totalorder.bench.harness.deployment import Deployment
+from totalorder.bench.harness.java_producer import JavaProducer, Published
+from totalorder.bench.harness.latency import Receiver, arrivals, delays_of, percentiles_ms
+from totalorder.bench.harness.outcome import progress
+from totalorder.bench.harness.readers import BY_STAMPS, receive
+from totalorder.bench.rates.plan import RatesPlan
+from totalorder.bench.workload import Floats
 
-from totalorder.bench.live.load import Floats, Receiver
-from totalorder.bench.outcome import ProgressCallback
-from totalorder.bench.rates.deployment import Deployment
-from totalorder.bench.rates.plan import Plan
-from totalorder.bench.rates.producer import JavaProducer, Published
-from totalorder.bench.rates.readers import BY_STAMPS, receive
-from totalorder.errors import Error
-
-_STALL_S = 120.0
 _BEHIND_S, _BEHIND_STAMPS_S = 1.0, 5.0
 """A reader is behind if the last quarter of a step has a higher median latency."""
 _REACHED_SHARE = 0.9
@@ -22,17 +19,15 @@ _BOUND_FACTOR, _BOUND_MS = 2, 25
 _WARM_UP_RATE = 1_000
 
 
-def measure(
-    deployment: Deployment, plan: Plan, compression: str, on_progress: ProgressCallback
-) -> Iterator[dict[str, Any]]:
+def measure(deployment: Deployment, plan: RatesPlan, compression: str) -> Iterator[dict[str, Any]]:
     """Yields the steps and the highest rates of each way."""
     with JavaProducer(deployment.servers, compression) as producer:
-        on_progress("Warming up")
+        progress("Warming up")
         producer.prime(deployment.topics, deployment.each)
         _publish(deployment, producer, _WARM_UP_RATE, plan.warm_up_s)
         for way in plan.ways:
             deployment.wait_until_stamped()  # A new Reader starts after the last stamp.
-            steps = _steps(deployment, producer, plan, way, on_progress)
+            steps = _steps(deployment, producer, plan, way)
             yield {"way": way, "steps": steps, **highest(steps)}
 
 
@@ -41,9 +36,7 @@ def _publish(deployment: Deployment, producer: JavaProducer, rate: int, seconds:
     return producer.finish(deployment.processes.check)
 
 
-def _steps(
-    deployment: Deployment, producer: JavaProducer, plan: Plan, way: str, on_progress: ProgressCallback
-) -> list[dict[str, Any]]:
+def _steps(deployment: Deployment, producer: JavaProducer, plan: RatesPlan, way: str) -> list[dict[str, Any]]:
     behind_s = _BEHIND_STAMPS_S + (plan.trigger_ms or 0) / 1_000 if way in BY_STAMPS else _BEHIND_S
     readings = {name: deployment.reading(name, plan.client) for name in ("plain", way)}
     with ExitStack() as stack:
@@ -58,34 +51,10 @@ def _steps(
             rows = arrivals(receivers, sent + published.events)
             steps.append(found := step(rate, published, rows[way][sent:], rows["plain"][sent:], behind_s))
             sent += published.events
-            on_progress(
-                f"{way}, {rate:,} events/s: p50 {found['p50_ms']:,.1f} ms, plain {found['plain_p50_ms']:,.1f} ms"
-            )
+            progress(f"{way}, {rate:,} events/s: p50 {found['p50_ms']:,.1f} ms, plain {found['plain_p50_ms']:,.1f} ms")
             if found["behind"]:
                 break
     return steps
-
-
-def arrivals(receivers: Mapping[str, Receiver], events: int) -> dict[str, Floats]:
-    """Returns each receiver's (sent, received) rows, and waits for them as long as it makes progress.
-
-    Raises Error unless all have received the same `events` events, once each.
-    """
-    found, expected = {}, None
-    for name, receiver in receivers.items():
-        before = -1
-        while before < len(rows := receiver.all_of(events, _STALL_S)) < events:
-            before = len(rows)
-        distinct = np.unique(rows[:, 0])
-        expected = distinct if expected is None else expected
-        if not len(rows) == len(distinct) == events or not np.array_equal(distinct, expected):
-            raise Error(
-                f"Events missing or repeated: {name} has {np.isin(distinct, expected).sum():,} of {events:,}, "
-                f"in {len(rows):,} deliveries",
-                remedy="Please report this as a bug",
-            )
-        found[name] = rows
-    return found
 
 
 def step(rate: int, published: Published, rows: Floats, plain_rows: Floats, behind_s: float) -> dict[str, Any]:
@@ -113,9 +82,8 @@ def step(rate: int, published: Published, rows: Floats, plain_rows: Floats, behi
 
 def _latencies_ms(rows: Floats) -> tuple[float, float, float]:
     """Returns the median, the 99th percentile, and the median of the last quarter."""
-    latencies = (rows[:, 1] - rows[:, 0]) * 1_000
-    p50, p99 = np.percentile(latencies, (50, 99))
-    return float(p50), float(p99), float(np.median(latencies[len(rows) * 3 // 4 :]))
+    delays = delays_of(rows)
+    return *percentiles_ms(delays), percentiles_ms(delays[len(rows) * 3 // 4 :])[0]
 
 
 def highest(steps: Sequence[Mapping[str, Any]]) -> dict[str, int | None]:

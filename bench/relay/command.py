@@ -7,7 +7,7 @@ from typing import Any
 
 import uvloop
 
-from totalorder.bench.outcome import Outcome, Request, Size, Table
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
 from totalorder.bench.relay import failover, fanout, latency
 from totalorder.bench.relay.fanout import Server, Trial
 from totalorder.bench.relay.feed import TOPIC
@@ -41,7 +41,7 @@ def measure_fanout(request: Request, clients: int) -> _Part:
     for events in batch_sizes:
         for _ in range(size.pick(smoke=1, quick=1, full=3) if events == _USUAL_BATCH else 1):
             for server in Server:
-                request.on_progress(f"Fan-out in batches of {events}: {server}")
+                progress(f"Fan-out in batches of {events}: {server}")
                 batches = size.pick(smoke=2, quick=20, full=50 if events <= _USUAL_BATCH else 10)
                 trial = fanout.measure(server, audience_size=clients, events_per_batch=events, batches=batches)
                 trials.setdefault((server, events), []).append(uvloop.run(trial))
@@ -78,9 +78,9 @@ def measure_failover(request: Request, clients: int) -> _Part:
     faults = [(role, number) for number in (signal.SIGKILL, signal.SIGSTOP) for role in ("forwarder", "root")]
     resumes, repairs = [], []
     for _ in range(rounds):
-        request.on_progress(f"Killing the relay of {clients:,} clients")
+        progress(f"Killing the relay of {clients:,} clients")
         resumes.append(uvloop.run(failover.resume(clients)))
-        request.on_progress(f"Repairing a tree of {relays} relays")
+        progress(f"Repairing a tree of {relays} relays")
         repairs += uvloop.run(failover.repair(relays, faults[1:2] if size is Size.SMOKE else faults))
     rows = [("relay with clients is killed", f"{clients:,} clients", *_spread([each.seconds for each in resumes]))]
     for fault in dict.fromkeys(each.fault for each in repairs):
@@ -99,9 +99,9 @@ def measure_failover(request: Request, clients: int) -> _Part:
 
 def measure_latency(request: Request, clients: int) -> _Part:
     """Start a broker and the sequencer job, and compare a relay's clients with a Reader: by stamps, then live."""
-    from totalorder.bench.live.cluster import Cluster
+    from totalorder.bench.harness.cluster import Cluster
 
-    request.on_progress("Latency on Kafka and Spark")
+    progress("Latency on Kafka and Spark")
     warm_up_s, seconds = request.size.pick(smoke=(0, 1), quick=(15, 10), full=(40, 30))
     figures, tables = [], []
     with Cluster([TOPIC]) as cluster, cluster.sequencing(cluster.settings(latency.DOMAIN)):

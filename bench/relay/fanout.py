@@ -8,9 +8,15 @@ from typing import NamedTuple
 
 import numpy as np
 
+from totalorder.bench.harness.latency import percentiles_ms
+from totalorder.bench.harness.nats_server import NatsServer
+from totalorder.bench.harness.usage import status_bytes
 from totalorder.bench.relay import clients, servers
 from totalorder.bench.relay.feed import Schedule, SyntheticFeed
-from totalorder.bench.relay.processes import Child, cpu_seconds, heap_bytes
+from totalorder.bench.relay.processes import Child, scheduled_s
+
+_HEAP = "RssAnon"
+"""Resident memory that is not backed by files. Socket buffers are not part of it."""
 
 
 class Server(StrEnum):
@@ -55,16 +61,16 @@ async def measure(server: Server, *, audience_size: int, events_per_batch: int, 
         # The first clients make the server allocate things that all clients share.
         first = audience_size // 10
         await audience.add(first)
-        heap = heap_bytes(pid)
+        heap = status_bytes(pid, _HEAP)
         await audience.add(audience_size - first)
         await asyncio.sleep(0.1)
-        heap = heap_bytes(pid) - heap
+        heap = status_bytes(pid, _HEAP) - heap
         schedule.start()
-        cpu_s = cpu_seconds(pid)
+        cpu_s = scheduled_s(pid)
         await audience.received(events)
-        cpu_s = cpu_seconds(pid) - cpu_s
+        cpu_s = scheduled_s(pid) - cpu_s
         due = np.repeat([schedule.due_at(batch + 1) for batch in range(batches)], events_per_batch)
-        median, p99 = 1_000 * np.percentile(audience.arrivals(events) - due, [50, 99])
+        median, p99 = percentiles_ms(audience.arrivals(events) - due)
     return Trial(
         audience_size * events / cpu_s, audience.frames() / batches, heap / 1024 / (audience_size - first), median, p99
     )
@@ -72,7 +78,7 @@ async def measure(server: Server, *, audience_size: int, events_per_batch: int, 
 
 async def _start(stack: AsyncExitStack, server: Server, schedule: Schedule) -> tuple[int, str]:
     if server in (Server.NATS, Server.NATS_PACKED):
-        nats = await stack.enter_async_context(servers.nats_server())
+        nats = stack.enter_context(NatsServer(websocket=True))
         await stack.enter_context(
             Child(servers.publish_to_nats, nats.url, schedule, server is not Server.NATS)
         ).result()

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from totalorder.bench.harness.latency import percentiles_ms
 from totalorder.bench.relay import clients
 from totalorder.bench.relay.feed import TOPIC, VALUE
 from totalorder.bench.relay.processes import Child, Report
@@ -43,9 +44,7 @@ async def measure(servers: str, *, audience_size: int, warm_up_s: int, seconds: 
         await audience.received(events)
         sent, read = [np.array(await each.result())[skipped:] for each in (producer, reader)]
         received = audience.arrivals(events)[:, skipped:]
-    return Latency(
-        *(tuple(1_000 * np.percentile(x, [50, 99])) for x in (read - sent, received - sent, received - read))
-    )
+    return Latency(*map(percentiles_ms, (read - sent, received - sent, received - read)))
 
 
 async def _produce(report: Report, servers: str, events: int) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 import uvloop
 
-from totalorder.bench.worker import Worker
+from totalorder.bench.harness.worker import Worker
 from totalorder.errors import EnvironmentProblem, Error
 
 TIMEOUT_S = 120.0
@@ -70,15 +70,10 @@ def allow_many_files() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (_OPEN_FILES, hard))
 
 
-def cpu_seconds(pid: int) -> float:
+def scheduled_s(pid: int) -> float:
     """Return the CPU time of a process's threads, including their time in the kernel."""
     nanoseconds = 0
     for path in Path(f"/proc/{pid}/task").glob("*/schedstat"):
         with suppress(FileNotFoundError, ProcessLookupError):
             nanoseconds += int(path.read_text().split()[0])
     return nanoseconds / 1e9
-
-
-def heap_bytes(pid: int) -> int:
-    """Return the resident memory of a process that is not backed by files. Socket buffers are not part of it."""
-    return 1024 * int(Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0])

@@ -1,23 +1,14 @@
 """The servers that are compared. All listen on loopback, without TLS or compression."""
 
 import asyncio
-import json
 import logging
-import os
-import subprocess
-import sys
-import tempfile
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
-from pathlib import Path
-from typing import NamedTuple
+from collections.abc import Sequence
 
 from aiohttp import WSMsgType, web
 
-from totalorder.bench.peers.nats import nats_server_program
+from totalorder.bench.harness.nats_server import connect
 from totalorder.bench.relay.feed import TOPIC, VALUE, Schedule
-from totalorder.bench.relay.processes import Report, until
-from totalorder.local import _reaper
+from totalorder.bench.relay.processes import Report
 from totalorder.relay.mesh.settings import MeshSettings
 from totalorder.relay.mesh.source import MeshSource
 from totalorder.relay.server.feed import Feed
@@ -69,46 +60,9 @@ async def serve_bare(report: Report, schedule: Schedule) -> None:
     await asyncio.Event().wait()
 
 
-class Nats(NamedTuple):
-    """A running nats-server."""
-
-    pid: int
-    url: str
-    websocket_url: str
-
-
-@asynccontextmanager
-async def nats_server() -> AsyncIterator[Nats]:
-    """Run core NATS, which stores nothing, with a WebSocket listener."""
-    program, folder = nats_server_program(), Path(tempfile.mkdtemp(prefix="totalorder-nats-"))
-    config = folder / "nats.conf"
-    config.write_text(
-        f'host: "{HOST}", port: -1, ping_interval: "1h", ports_file_dir: "{folder}"\n'
-        f'websocket {{ host: "{HOST}", port: -1, no_tls: true, compression: false }}\n'
-    )
-    reaper = [sys.executable, "-I", "-S", _reaper.__file__, str(os.getpid()), "2", str(folder), str(folder / "log")]
-    found: list[Nats] = []
-
-    def has_started() -> bool:
-        for path in folder.glob("*.ports"):  # nats-server_PID.ports
-            with suppress(json.JSONDecodeError):
-                ports = json.loads(path.read_text())
-                found.append(Nats(int(path.stem.rpartition("_")[2]), ports["nats"][0], ports["websocket"][0]))
-        return bool(found)
-
-    # The reaper stops the server and removes the folder when its standard input closes.
-    with subprocess.Popen(
-        [*reaper, program, "-c", str(config)], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True
-    ):
-        await until(has_started, "nats-server")
-        yield found[0]
-
-
 async def publish_to_nats(report: Report, url: str, schedule: Schedule, packed: bool) -> None:
     """Publish each batch in one write, as one message if `packed` and otherwise as a message for each event."""
-    import nats
-
-    connection = await nats.connect(url, allow_reconnect=False)
+    connection = await connect(url)
     report(None)
     values = [VALUE] * schedule.events_per_batch
     async for _ in schedule.ticks():

@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from math import isnan
 from pathlib import Path
 
-from totalorder.bench.outcome import Outcome, Request, Table, write_json
-from totalorder.bench.replication import experiments, published
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress, write_json
+from totalorder.bench.replication import experiments, plots, published
 from totalorder.bench.replication.experiments import FREE_INDEX, INCREMENTAL, PRODUCT, mean
 from totalorder.bench.replication.metrics import Metrics
 
@@ -14,9 +14,9 @@ _MEANS = ("lost", "dropped", "resumption_ms", "ordering_degree", "last_pending_m
 
 def run(request: Request) -> Outcome:
     """Simulate all protocols. The results depend only on the size, not on the machine."""
-    request.on_progress("Table 1")
+    progress("Table 1")
     table = experiments.table_1(request.size.pick(smoke=3, quick=20, full=100))
-    found = experiments.sweeps(request.size, request.on_progress)
+    found = experiments.sweeps(request.size)
     comparisons = {
         costly.what: {"published": costly.published, "simulated": costly.ours, "free indexing": free.ours}
         for costly, free in zip(*(experiments.compare(table, found, x) for x in (INCREMENTAL, FREE_INDEX)), strict=True)
@@ -31,8 +31,6 @@ def run(request: Request) -> Outcome:
     }
 
     def write() -> list[Path]:
-        from totalorder.bench.replication import plots
-
         return [
             write_json(request.out / "replication.json", data),
             plots.failover(request.out / "replication-failover.png", found),

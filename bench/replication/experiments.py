@@ -1,15 +1,15 @@
 """Table 1, the sweeps of the paper's Figures 7 to 11, and their comparison with the published values."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import NamedTuple
 
-from totalorder.bench.outcome import Size
+from totalorder.bench.harness.outcome import Size, progress
 from totalorder.bench.replication import product, published
 from totalorder.bench.replication.metrics import Metrics, evaluate
 from totalorder.bench.replication.protocols import PROTOCOLS, Mode, Protocol, Replication, simulate
-from totalorder.bench.replication.workload import Scenario, Workload, generate
+from totalorder.bench.replication.workload import FailoverScenario, FailoverWorkload, generate
 
 PRODUCT = "totalorder"
 BASIC, SYNCHRONOUS, INCREMENTAL = FAILOVER = tuple(str(each) for each in PROTOCOLS if each.mode is Mode.FAILOVER)
@@ -17,12 +17,12 @@ BALANCING = tuple(str(each) for each in PROTOCOLS if each.mode is not Mode.FAILO
 FREE_INDEX = f"{INCREMENTAL}, free indexing"
 """The incremental protocol if indexing costs nothing. Its times depend strongly on that unpublished cost."""
 UNBALANCED = str(Protocol(Replication.NONE, Mode.SCHEDULING))
-TABLE_SCENARIO = Scenario(subscriptions=200, neighbours=4, publishers=2, live=100)
+TABLE_SCENARIO = FailoverScenario(subscriptions=200, neighbours=4, publishers=2, live=100)
 
 _BY_NAME = {str(each): each for each in (*PROTOCOLS, Protocol(Replication.NONE, Mode.SCHEDULING))}
 
 
-def run(name: str, workloads: Sequence[Workload]) -> list[Metrics]:
+def run(name: str, workloads: Sequence[FailoverWorkload]) -> list[Metrics]:
     """Run one protocol on each workload."""
     if name == FREE_INDEX:
         return run(INCREMENTAL, [replace(each, scenario=replace(each.scenario, index_ms=0.0)) for each in workloads])
@@ -56,14 +56,14 @@ class Sweep:
         return [float("nan") if (value := mean(runs, metric)) is None else value for runs in self.runs[name]]
 
 
-def sweeps(size: Size, on_progress: Callable[[str], None]) -> dict[str, Sweep]:
+def sweeps(size: Size) -> dict[str, Sweep]:
     """Run the experiments of Figures 7 to 11. A smoke run has a tenth of the subscriptions and publications."""
     seeds = size.pick(smoke=1, quick=2, full=5)
     shrink = size.pick(smoke=10, quick=1, full=1)
-    base = Scenario(subscriptions=1_000 // shrink, pending=100 // shrink, live=50 // shrink)
+    base = FailoverScenario(subscriptions=1_000 // shrink, pending=100 // shrink, live=50 // shrink)
 
-    def sweep(title: str, names: Sequence[str], points: Sequence[tuple[float | None, Scenario]]) -> Sweep:
-        on_progress(f"Varying {title}")
+    def sweep(title: str, names: Sequence[str], points: Sequence[tuple[float | None, FailoverScenario]]) -> Sweep:
+        progress(f"Varying {title}")
         if size is Size.SMOKE:
             points = [points[0], points[-1]]
         loads = [[generate(scenario, seed) for seed in range(seeds)] for _, scenario in points]

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from totalorder.bench.replication.workload import Publication, Workload
+from totalorder.bench.replication.workload import FailoverWorkload, Publication
 
 
 class Delivery(NamedTuple):
@@ -52,7 +52,7 @@ def ordering_degree(sequence: Sequence[int]) -> float:
     """Return the sum of (S - D) f(D) over S squared, where f(D) of the S messages are displaced by D places."""
     size = len(sequence)
     by_rank = sorted(range(size), key=sequence.__getitem__)
-    return sum(size - abs(rank - place) for rank, place in enumerate(by_rank)) / size**2
+    return sum(size - abs(rank - position) for rank, position in enumerate(by_rank)) / size**2
 
 
 class _Mean:
@@ -67,7 +67,7 @@ class _Mean:
         return self._sum / self._weight if self._weight else None
 
 
-def evaluate(workload: Workload, trace: Trace) -> Metrics:
+def evaluate(workload: FailoverWorkload, trace: Trace) -> Metrics:
     """Compare what each subscription received with what was published.
 
     Complete delivery means that each matching publication arrived exactly once. The paper's Property 1 compares two

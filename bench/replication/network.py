@@ -1,40 +1,15 @@
 """A discrete-event network of brokers. Each has one input queue, one engine and one output queue per neighbour."""
 
-import heapq
 from collections import deque
-from collections.abc import Callable
 from functools import partial
-from itertools import count
 from math import inf
+
+from totalorder.bench.simulation import Clock
 
 ENGINE_MS = 1.0
 """The time that an engine spends on one message."""
 LINK_MS = 1.0
 """The time that a link spends on one message. Links work in parallel with each other and with the engine."""
-
-
-class Clock:
-    """Runs actions in order of their virtual time, and in order of scheduling within one instant."""
-
-    def __init__(self, now: float = 0.0) -> None:
-        self.now = now
-        self._actions: list[tuple[float, int, Callable[[], None]]] = []
-        self._numbers = count()
-
-    def at(self, time_ms: float, action: Callable[[], None]) -> None:
-        """Schedule an action."""
-        heapq.heappush(self._actions, (time_ms, next(self._numbers), action))
-
-    def every(self, period_ms: float, action: Callable[[], None]) -> None:
-        """Run an action now and then periodically."""
-        action()
-        self.at(self.now + period_ms, partial(self.every, period_ms, action))
-
-    def run(self, until: Callable[[], bool] = lambda: False) -> None:
-        """Run until nothing is scheduled or the condition holds."""
-        while self._actions and not until():
-            self.now, _, action = heapq.heappop(self._actions)
-            action()
 
 
 class OutputQueue:

@@ -4,8 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from matplotlib.figure import Figure
-
+from totalorder.bench.harness.plots import drawing
 from totalorder.bench.replication import published
 from totalorder.bench.replication.experiments import FREE_INDEX, INCREMENTAL, PRODUCT, UNBALANCED, Sweep
 
@@ -27,53 +26,59 @@ _STYLES: dict[str, dict[str, Any]] = {
 
 def failover(path: Path, found: Mapping[str, Sweep]) -> Path:
     """Plot the counterparts of Figures 7, 8 and 9, one in each row."""
-    figure = Figure(figsize=(11, 8.5), layout="constrained")
-    grid = figure.subplots(3, 3)
-    rows = {"subscriptions": "subscriptions", "fanout": "mean fan-out", "pending": "pending publications"}
-    for row, (sweep, label) in zip(grid, rows.items(), strict=True):
-        for axes, metric in zip(row, ("resumption_ms", "ordering_degree", "replication_ms"), strict=True):
-            for name in found[sweep].runs:
-                _line(axes, found[sweep], name, metric)
-            _label(axes, label, metric, log_x=sweep == "subscriptions", log_y=True)
-    incremental = published.INCREMENTAL_RESUMPTION_MS
-    grid[0][0].plot(10_000, incremental, "k*", markersize=9)
-    _point(grid[0][0], 10_000, incremental / published.RESUMPTION_BY_SUBSCRIPTIONS, "Synch and Increm")
-    grid[0][0].set_ylim(top=60_000)
-    _level(grid[0][1], published.ORDERING, "Increm")
-    _level(grid[1][1], published.LOWEST_ORDERING_BY_FANOUT, "Increm, lowest")
-    _level(grid[2][1], published.ORDERING, "Increm")
-    figure.legend(*grid[0][0].get_legend_handles_labels(), loc="outside upper center", ncols=5)
-    figure.savefig(path, dpi=90)
+    with drawing(path, 3, 3, inches=(11, 8.5), dpi=90) as (figure, grid):
+        rows = {"subscriptions": "subscriptions", "fanout": "mean fan-out", "pending": "pending publications"}
+        for row, (sweep, label) in zip(grid, rows.items(), strict=True):
+            for axes, metric in zip(row, ("resumption_ms", "ordering_degree", "replication_ms"), strict=True):
+                for name in found[sweep].runs:
+                    _line(axes, found[sweep], name, metric)
+                _label(axes, label, metric, log_x=sweep == "subscriptions", log_y=True)
+        incremental = published.INCREMENTAL_RESUMPTION_MS
+        grid[0][0].plot(10_000, incremental, "k*", markersize=9)
+        _point(grid[0][0], 10_000, incremental / published.RESUMPTION_BY_SUBSCRIPTIONS, "Synch and Increm")
+        grid[0][0].set_ylim(top=60_000)
+        _level(grid[0][1], published.ORDERING, "Increm")
+        _level(grid[1][1], published.LOWEST_ORDERING_BY_FANOUT, "Increm, lowest")
+        _level(grid[2][1], published.ORDERING, "Increm")
+        figure.legend(*grid[0][0].get_legend_handles_labels(), loc="outside upper center", ncols=5)
     return path
 
 
 def balancing(path: Path, found: Mapping[str, Sweep]) -> Path:
     """Plot the counterparts of Figure 10 in the first row, and of Figure 11 in the second."""
-    figure = Figure(figsize=(11, 6.5), layout="constrained")
-    neighbours, congestion = figure.subplots(2, 3)
-    panels = (
-        ("neighbours", "resumption_ms", "1,000 subscriptions in all", published.RESUMPTION_WITH_20_NEIGHBOURS),
-        ("full_neighbours", "resumption_ms", "500 subscriptions each", published.RESUMPTION_WITH_20_FULL_NEIGHBOURS),
-        ("full_neighbours", "replication_ms", "500 subscriptions each", published.REPLICATION_WITH_20_FULL_NEIGHBOURS),
-    )
-    for axes, (sweep, metric, label, growth) in zip(neighbours, panels, strict=True):
-        for name, style in ((INCREMENTAL, "-"), (FREE_INDEX, ":")):
-            line = found[sweep].line(name, metric)
-            axes.plot(found[sweep].x, [y / line[0] for y in line], linestyle=style, label=name, **_STYLES["Increm"])
-        _point(axes, 20, growth, "Increm")
-        axes.set(xlabel=f"neighbours, {label}", ylabel=f"{_LABELS[metric].removesuffix(' (ms)')}, relative")
-        axes.set(xticks=(1, 5, 10, 15, 20), ylim=(0, None))
-        axes.grid(alpha=0.3)
-    neighbours[1].legend(fontsize="small")
-    for axes, metric in zip(congestion, ("ordering_degree", "last_pending_ms", "finished_ms"), strict=True):
-        for name in found["congestion"].runs:
-            if name != UNBALANCED or metric == "finished_ms":
-                _line(axes, found["congestion"], name, metric)
-        _label(axes, "slowdown of the faulty broker", metric, log_x=False, log_y=False)
-    _level(congestion[0], published.LOWEST_ORDERING_BASIC_MS, "Basic-MS, lowest")
-    _level(congestion[0], published.LOWEST_ORDERING_INCREMENTAL_MS, "Increm-MS, lowest")
-    figure.legend(*congestion[2].get_legend_handles_labels(), loc="outside lower center", ncols=7)
-    figure.savefig(path, dpi=90)
+    with drawing(path, 2, 3, inches=(11, 6.5), dpi=90) as (figure, (neighbours, congestion)):
+        panels = (
+            ("neighbours", "resumption_ms", "1,000 subscriptions in all", published.RESUMPTION_WITH_20_NEIGHBOURS),
+            (
+                "full_neighbours",
+                "resumption_ms",
+                "500 subscriptions each",
+                published.RESUMPTION_WITH_20_FULL_NEIGHBOURS,
+            ),
+            (
+                "full_neighbours",
+                "replication_ms",
+                "500 subscriptions each",
+                published.REPLICATION_WITH_20_FULL_NEIGHBOURS,
+            ),
+        )
+        for axes, (sweep, metric, label, growth) in zip(neighbours, panels, strict=True):
+            for name, style in ((INCREMENTAL, "-"), (FREE_INDEX, ":")):
+                line = found[sweep].line(name, metric)
+                axes.plot(found[sweep].x, [y / line[0] for y in line], linestyle=style, label=name, **_STYLES["Increm"])
+            _point(axes, 20, growth, "Increm")
+            axes.set(xlabel=f"neighbours, {label}", ylabel=f"{_LABELS[metric].removesuffix(' (ms)')}, relative")
+            axes.set(xticks=(1, 5, 10, 15, 20), ylim=(0, None))
+            axes.grid(alpha=0.3)
+        neighbours[1].legend(fontsize="small")
+        for axes, metric in zip(congestion, ("ordering_degree", "last_pending_ms", "finished_ms"), strict=True):
+            for name in found["congestion"].runs:
+                if name != UNBALANCED or metric == "finished_ms":
+                    _line(axes, found["congestion"], name, metric)
+            _label(axes, "slowdown of the faulty broker", metric, log_x=False, log_y=False)
+        _level(congestion[0], published.LOWEST_ORDERING_BASIC_MS, "Basic-MS, lowest")
+        _level(congestion[0], published.LOWEST_ORDERING_INCREMENTAL_MS, "Increm-MS, lowest")
+        figure.legend(*congestion[2].get_legend_handles_labels(), loc="outside lower center", ncols=7)
     return path
 
 

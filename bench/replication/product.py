@@ -9,12 +9,11 @@ from collections.abc import Sequence
 from functools import partial
 
 from totalorder.bench.replication.metrics import Delivery, Trace
-from totalorder.bench.replication.network import Broker, Clock, Link
+from totalorder.bench.replication.network import Broker, Link
 from totalorder.bench.replication.protocols import FAULTY, PUBLISHING, REPLICA
-from totalorder.bench.replication.workload import Publication, Workload
-from totalorder.errors import Error
-from totalorder.relay.core.rings import Outcome, RingStore
-from totalorder.relay.core.spans import WHOLE_DOMAIN, EventEntry, LiveSpan, Span
+from totalorder.bench.replication.workload import FailoverWorkload, Publication
+from totalorder.bench.simulation import Clock, NodeAdapter
+from totalorder.relay.core.spans import WHOLE_DOMAIN, EventEntry, Span
 from totalorder.relay.core.views import View
 from totalorder.relay.overlay.ids import ID_SPACE, format_id
 from totalorder.relay.overlay.messages import Message, Peer, Want
@@ -30,12 +29,13 @@ _TIMEOUT_MS = 60_000.0
 
 
 class SimulatedRelay(Broker):
-    """The host and the store of one `OverlayNode`. A relay with subscribers records what its view yields."""
+    """A broker that runs one `OverlayNode`. A relay with subscribers records what its view yields."""
 
     def __init__(self, name: str, clock: Clock, trace: Trace, *, distance: int, seeds: Sequence[str]) -> None:
         """`distance` is how far the relay's id is from the key of the tree."""
         super().__init__(name, clock)
-        self.rings = RingStore(1 << 30)
+        adapter = NodeAdapter(self._send, history_bytes=1 << 30)
+        self.rings = adapter.rings
         self.dead = False
         self.cursor = 0
         self._trace = trace
@@ -43,7 +43,7 @@ class SimulatedRelay(Broker):
         node_id = (tree_key(_ORDER, WHOLE_DOMAIN) + distance) % ID_SPACE
         self.peer = Peer(format_id(node_id), name, incarnation=int(name == REPLICA))
         self.node = OverlayNode(
-            self.peer, order=_ORDER, seeds=seeds, store=self, host=_Host(self), now=self.now_s, tuning=_TUNING
+            self.peer, order=_ORDER, seeds=seeds, store=adapter, host=adapter, now=self.now_s, tuning=_TUNING
         )
 
     @property
@@ -81,44 +81,12 @@ class SimulatedRelay(Broker):
                 publication = Publication(entry.g - 1, int(entry.topic), entry.value[0])
                 self._trace.deliveries[self.name].append(Delivery(self.now, publication, sender == REPLICA))
 
-    def deliver(self, span: Span, *, oldest: bool = False) -> Outcome:
-        """Add a span to the rings."""
-        return self.rings.add(span, oldest=oldest)
-
-    def deliver_live(self, span: LiveSpan) -> Outcome:
-        """Add a live span to the tails."""
-        return self.rings.add_live(span)
-
-    def beat(self, tree: str, *, current: bool = True) -> None:
-        """Ignore heartbeats, which only matter to new clients."""
-
-    def fail(self, tree: str, error: Error) -> None:  # noqa: ARG002
-        """Raise the error, because nothing in this simulation should cause one."""
-        raise error
+    def _send(self, address: str, message: Message) -> None:
+        if address in self.links:
+            self.send(address, (self.peer, message))
 
 
-class _Host:
-    def __init__(self, relay: SimulatedRelay) -> None:
-        self._relay = relay
-
-    def send(self, address: str, message: Message) -> None:
-        if address in self._relay.links:
-            self._relay.send(address, (self._relay.peer, message))
-
-    def has_room(self, address: str) -> bool:  # noqa: ARG002
-        return True
-
-    def start_reading(self, tree: str, after: int | None) -> None:
-        pass
-
-    def stop_reading(self, tree: str) -> None:
-        pass
-
-    def report(self, event: str, **fields: object) -> None:
-        pass
-
-
-def simulate(workload: Workload) -> Trace:
+def simulate(workload: FailoverWorkload) -> Trace:
     """Run until every relay has all publications, or for a minute."""
     failure_ms = min(0.0, workload.published_at(workload.publications[0]) - 1)
     clock, trace = Clock(failure_ms - _WARM_UP_MS), Trace()

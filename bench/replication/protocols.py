@@ -12,9 +12,10 @@ from functools import partial
 from typing import NamedTuple
 
 from totalorder.bench.replication.metrics import Delivery, Trace
-from totalorder.bench.replication.network import Broker, Clock, Link
+from totalorder.bench.replication.network import Broker, Link
 from totalorder.bench.replication.queues import ReorderBuffer, Tagged, WaitReadyQueue
-from totalorder.bench.replication.workload import Advertisement, Publication, Subscription, Workload
+from totalorder.bench.replication.workload import Advertisement, FailoverWorkload, Publication, Subscription
+from totalorder.bench.simulation import Clock
 
 PUBLISHING, FAULTY, REPLICA, CLIENT = "A", "F", "R", "client"
 
@@ -99,7 +100,14 @@ class ContentBroker(Broker):
     """A broker in normal operation, which is all that F is: it forwards publications by its routing table."""
 
     def __init__(
-        self, name: str, clock: Clock, protocol: Protocol, workload: Workload, trace: Trace, *, slowdown: float = 1.0
+        self,
+        name: str,
+        clock: Clock,
+        protocol: Protocol,
+        workload: FailoverWorkload,
+        trace: Trace,
+        *,
+        slowdown: float = 1.0,
     ) -> None:
         super().__init__(name, clock, slowdown=slowdown)
         self.protocol, self.workload, self.trace = protocol, workload, trace
@@ -180,7 +188,7 @@ class Replica(ContentBroker):
 class Neighbour(ContentBroker):
     """Algorithm 2 (basic), Algorithm 3 (synchronous), the wait-ready queue (incremental), and load balancing."""
 
-    def __init__(self, name: str, clock: Clock, protocol: Protocol, workload: Workload, trace: Trace) -> None:
+    def __init__(self, name: str, clock: Clock, protocol: Protocol, workload: FailoverWorkload, trace: Trace) -> None:
         super().__init__(name, clock, protocol, workload, trace)
         self._forwarded: set[Subscription] = set()
         self._wait_ready: WaitReadyQueue | None = None
@@ -281,7 +289,7 @@ class Neighbour(ContentBroker):
         ]
 
 
-def simulate(protocol: Protocol, workload: Workload) -> Trace:
+def simulate(protocol: Protocol, workload: FailoverWorkload) -> Trace:
     """Run one protocol from the start of the replica until no message is left."""
     clock, trace, scenario = Clock(), Trace(), workload.scenario
     shared = (clock, protocol, workload, trace)

@@ -36,7 +36,7 @@ class Publication(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Scenario:
+class FailoverScenario:
     """The parameters of one simulation run. Times are in milliseconds."""
 
     subscriptions: int = 1_000
@@ -58,10 +58,10 @@ class Scenario:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Workload:
+class FailoverWorkload:
     """Everything random about a run, so that all protocols get the same input."""
 
-    scenario: Scenario
+    scenario: FailoverScenario
     advertisements: list[Advertisement]
     subscriptions: list[Subscription]
     publications: list[Publication]
@@ -82,14 +82,14 @@ class Workload:
         return matches / len(self.publications)
 
 
-def generate(scenario: Scenario, seed: int) -> Workload:
+def generate(scenario: FailoverScenario, seed: int) -> FailoverWorkload:
     """Generate the workload of a scenario. The subscriptions are in random order, as in the paper's routing tables."""
     rng = random.Random(seed)
     weights = [rank**-scenario.zipf for rank in VALUES]
     thresholds = rng.choices(VALUES[::-1] if scenario.popular is False else VALUES, weights, k=scenario.subscriptions)
     values = rng.choices(VALUES[::-1] if scenario.popular else VALUES, weights, k=scenario.pending + scenario.live)
     homes = [f"B{number}" for number in range(scenario.neighbours)]
-    return Workload(
+    return FailoverWorkload(
         scenario=scenario,
         advertisements=[Advertisement(attribute) for attribute in range(scenario.publishers)],
         subscriptions=[

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import numpy as np
 
-from totalorder.bench.outcome import Outcome, Request, Table, write_json
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress, write_json
 from totalorder.bench.scribe import published
 from totalorder.bench.scribe.joins import JoinedNetwork
 from totalorder.bench.scribe.overlay import Overlay
+from totalorder.bench.scribe.plots import plot
 from totalorder.bench.scribe.topology import Shape, Topology
-from totalorder.bench.scribe.trees import Costs, Lookups, look_up, measure, random_trees
+from totalorder.bench.scribe.trees import Lookups, TreeCosts, look_up, measure, random_trees
 
 _LABELS = {
     "hops_mean": "hops of a route, mean",
@@ -43,18 +44,18 @@ def run(request: Request) -> Outcome:
     topology = Topology(shape, np.random.default_rng(0))
     lookups = {}
     for nodes in sizes:
-        request.on_progress(f"Routing among {nodes:,} nodes")
+        progress(f"Routing among {nodes:,} nodes")
         rng = np.random.default_rng(nodes)
         overlay = Overlay(topology, nodes, rng)
         overlay.fill_tables()
         lookups[nodes] = look_up(overlay, count, rng)
-    request.on_progress("Building trees")
+    progress("Building trees")
     costs = measure(overlay, random_trees(overlay, rng))
     largest = _summary(lookups[sizes[-1]], costs)
     del overlay
 
     joining, repeats = size.pick(smoke=24, quick=200, full=500), size.pick(smoke=1, quick=10, full=10)
-    request.on_progress(f"Joining {joining:,} nodes by messages")
+    progress(f"Joining {joining:,} nodes by messages")
     small, failures = {}, broken(lookups)
     for method in ("filled", "joined"):
         overlay = Overlay(topology, joining, np.random.default_rng(1))
@@ -81,8 +82,6 @@ def run(request: Request) -> Outcome:
     }
 
     def write() -> list[Path]:
-        from totalorder.bench.scribe.plots import plot
-
         return [write_json(request.out / "scribe.json", data), plot(request.out / "scribe.png", lookups, costs)]
 
     trees_table = Table(
@@ -110,7 +109,7 @@ def broken(lookups: Mapping[int, Lookups]) -> list[str]:
     return failures
 
 
-def _summary(lookups: Lookups, costs: Costs) -> dict[str, float]:
+def _summary(lookups: Lookups, costs: TreeCosts) -> dict[str, float]:
     summary = {
         "hops_mean": float(lookups.hops.mean()),
         "stress_ratio": float(costs.stress.sum() / costs.ip_stress.sum()),

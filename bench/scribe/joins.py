@@ -4,11 +4,8 @@ from functools import partial
 
 import numpy as np
 
-from totalorder.bench.replication.network import Clock
 from totalorder.bench.scribe.overlay import Overlay
-from totalorder.errors import Error
-from totalorder.relay.core.rings import Outcome, RingStore
-from totalorder.relay.core.spans import LiveSpan, Span
+from totalorder.bench.simulation import Clock, NodeAdapter
 from totalorder.relay.overlay.ids import format_id
 from totalorder.relay.overlay.messages import Message, Peer
 from totalorder.relay.overlay.node import OverlayNode
@@ -36,7 +33,7 @@ class JoinedNetwork:
                 Peer(format_id(self._overlay.ids[number]), str(number)),
                 order=ORDER,
                 seeds=[str(order[rng.integers(count)])] if count else [],
-                store=(adapter := _Adapter(self, number)),
+                store=(adapter := NodeAdapter(partial(self.send, number), history_bytes=0)),
                 host=adapter,
                 now=self.clock.now / 1_000,
             )
@@ -51,8 +48,9 @@ class JoinedNetwork:
         self.clock.at(end_ms, lambda: None)
         self.clock.run(until=lambda: self.clock.now >= end_ms)
 
-    def send(self, source: int, target: int, message: Message) -> None:
+    def send(self, source: int, address: str, message: Message) -> None:
         """Deliver a message after the delay between the two nodes."""
+        target = int(address)
         self.clock.at(self.clock.now + self._delay_ms[source][target], partial(self._arrive, source, target, message))
 
     def _arrive(self, source: int, target: int, message: Message) -> None:
@@ -60,38 +58,3 @@ class JoinedNetwork:
 
     def _tick(self, node: OverlayNode) -> None:
         node.tick(self.clock.now / 1_000)
-
-
-class _Adapter:
-    """The host and the store of a node in a network that carries no events."""
-
-    def __init__(self, network: JoinedNetwork, number: int) -> None:
-        self.rings = RingStore(0)
-        self._network, self._number = network, number
-
-    def send(self, address: str, message: Message) -> None:
-        self._network.send(self._number, int(address), message)
-
-    def has_room(self, address: str) -> bool:  # noqa: ARG002
-        return True
-
-    def start_reading(self, tree: str, after: int | None) -> None:
-        pass
-
-    def stop_reading(self, tree: str) -> None:
-        pass
-
-    def report(self, event: str, **fields: object) -> None:
-        pass
-
-    def deliver(self, span: Span, *, oldest: bool = False) -> Outcome:
-        return self.rings.add(span, oldest=oldest)
-
-    def deliver_live(self, span: LiveSpan) -> Outcome:
-        return self.rings.add_live(span)
-
-    def beat(self, tree: str, *, current: bool = True) -> None:
-        pass
-
-    def fail(self, tree: str, error: Error) -> None:  # noqa: ARG002
-        raise error

@@ -4,7 +4,8 @@ from itertools import groupby
 
 import numpy as np
 
-from totalorder.bench.scribe.topology import Floats, Ints, Topology
+from totalorder.bench.scribe.topology import Topology
+from totalorder.bench.workload import Floats, Ints
 from totalorder.relay.overlay.ids import ID_BITS
 from totalorder.relay.overlay.routing import RoutingState
 

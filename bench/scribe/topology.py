@@ -3,10 +3,8 @@
 from dataclasses import dataclass
 
 import numpy as np
-import numpy.typing as npt
 
-Floats = npt.NDArray[np.float64]
-Ints = npt.NDArray[np.int64]
+from totalorder.bench.workload import Floats, Ints
 
 # Routers lie on a plane, and the delay of a link is its length. Each value is the side of a square, in milliseconds.
 _WORLD_MS, _TRANSIT_DOMAIN_MS, _STUB_OFFSET_MS, _STUB_DOMAIN_MS = 100.0, 20.0, 20.0, 10.0
@@ -40,7 +38,7 @@ class Topology:
         transit = shape.transit_domains * shape.transit_routers
         self.routers = transit * (1 + shape.stub_domains * shape.stub_routers)
         self.links: dict[tuple[int, int], float] = {}
-        self._places = np.zeros((self.routers, 2))
+        self._coordinates = np.zeros((self.routers, 2))
         domains = np.arange(transit).reshape(shape.transit_domains, -1)
         for domain in domains:
             self._add_domain(domain, self._scatter(_WORLD_MS), _TRANSIT_DOMAIN_MS)
@@ -49,7 +47,7 @@ class Topology:
         stubs = np.arange(transit, self.routers).reshape(-1, shape.stub_routers)
         parents = np.arange(len(stubs)) // shape.stub_domains
         for stub, parent in zip(stubs, parents.tolist(), strict=True):
-            self._add_domain(stub, self._places[parent] + self._scatter(_STUB_OFFSET_MS), _STUB_DOMAIN_MS)
+            self._add_domain(stub, self._coordinates[parent] + self._scatter(_STUB_OFFSET_MS), _STUB_DOMAIN_MS)
             self._add_link(int(stub[0]), parent)
         self._find_paths(transit, stubs, parents)
 
@@ -67,7 +65,7 @@ class Topology:
         return self._rng.uniform(-side / 2, side / 2, size=2)
 
     def _add_domain(self, routers: Ints, centre: Floats, side: float) -> None:
-        self._places[routers] = [centre + self._scatter(side) for _ in routers]
+        self._coordinates[routers] = [centre + self._scatter(side) for _ in routers]
         for first, second in self._connected_graph(len(routers)):
             self._add_link(int(routers[first]), int(routers[second]))
 
@@ -82,7 +80,7 @@ class Topology:
         return edges
 
     def _add_link(self, first: int, second: int) -> None:
-        length = float(np.linalg.norm(self._places[first] - self._places[second]))
+        length = float(np.linalg.norm(self._coordinates[first] - self._coordinates[second]))
         self.links[first, second] = self.links[second, first] = length
 
     def _find_paths(self, transit: int, stubs: Ints, parents: Ints) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from totalorder.bench.scribe.overlay import Overlay, random_id
-from totalorder.bench.scribe.topology import Floats, Ints
+from totalorder.bench.workload import Floats, Ints
 from totalorder.relay.overlay.ids import ID_SPACE
 
 _SMALLEST_GROUP = 11
@@ -34,7 +34,7 @@ class Tree:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Costs:
+class TreeCosts:
     """The cost of sending one message from the root of each tree to its members."""
 
     rad: Floats
@@ -97,7 +97,7 @@ def random_trees(overlay: Overlay, rng: np.random.Generator) -> list[Tree]:
     ]
 
 
-def measure(overlay: Overlay, trees: Iterable[Tree]) -> Costs:
+def measure(overlay: Overlay, trees: Iterable[Tree]) -> TreeCosts:
     """Compute the delay and the stress of the trees and of IP multicast from the same roots."""
     rad, rmd = [], []
     tables, entries = np.zeros((2, len(overlay)), dtype=np.int64)
@@ -117,7 +117,7 @@ def measure(overlay: Overlay, trees: Iterable[Tree]) -> Costs:
         entries[forwarders] += counts
         stress.add(parents, children, multicast=False)
         ip_stress.add(roots, members, multicast=True)
-    return Costs(
+    return TreeCosts(
         rad=np.array(rad),
         rmd=np.array(rmd),
         tables=tables,

@@ -9,7 +9,7 @@ from statistics import median
 
 import numpy as np
 
-from totalorder.bench.live.load import BACKLOG_RATE
+from totalorder.bench.harness.load import BACKLOG_RATE
 from totalorder.bench.workload import Ints
 from totalorder.jobs.reading import pool, task
 from totalorder.jobs.reading.chunk import MAX_EVENTS, Chunk, decode, encode
@@ -60,8 +60,8 @@ def _chunk(names: Sequence[str], drawn: Ints, cut: int, number: Ints, kafka_topi
     return Chunk(
         cut=cut,
         topic_order=(),
-        sources=tuple(Source(kafka_topics[place], _ID, 0) for place in used.tolist()),
-        names=tuple(names[place] for place in topics.tolist()),
+        sources=tuple(Source(kafka_topics[index], _ID, 0) for index in used.tolist()),
+        names=tuple(names[index] for index in topics.tolist()),
         source=source,
         offset=number // len(kafka_topics),
         timestamp_ms=number * 1_000 // BACKLOG_RATE,

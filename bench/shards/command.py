@@ -12,20 +12,20 @@ from typing import Any
 
 import numpy as np
 
-from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import fill
-from totalorder.bench.live.progress import WHOLE, BatchTime, BatchTimes, events_per_s, whole_batches
-from totalorder.bench.live.stamps import Stamps, read_stamps
-from totalorder.bench.outcome import Outcome, Request, Size, Table
+from totalorder.bench.harness.batches import WHOLE, BatchTime, BatchTimes, events_per_s, whole_batches
+from totalorder.bench.harness.cluster import Cluster
+from totalorder.bench.harness.load import fill
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.stamps import Stamps, read_stamps
+from totalorder.bench.harness.topics import TOPICS
 from totalorder.bench.shards.alone import TOPIC_BY, chunks, reading_s, stamping_s, subscribed
 from totalorder.bench.shards.model import Costs, carried, fitted
 from totalorder.bench.shards.stages import Stages, stage_times
-from totalorder.bench.workload import SHAPES, Ints, Workload
+from totalorder.bench.workload import SHAPES, Ints, Workload, topic_name
 from totalorder.config import Settings
 from totalorder.errors import Error
 from totalorder.sequencer.state import State
 
-KAFKA_TOPICS = ("a", "b", "c", "d")
 SHARDS = (1, 2, 4)
 CORES = 100
 _NOTHING_OWN = 256
@@ -37,7 +37,7 @@ _LOCAL = "127.0.0.1"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class ShardsPlan:
     """The size of a run: `turns` trials, each with a backlog of `events` events."""
 
     events: int
@@ -45,14 +45,6 @@ class Plan:
     batch: int
     topics: int
     subscribers: int
-
-    @classmethod
-    def of(cls, size: Size) -> "Plan":
-        return size.pick(
-            smoke=cls(events=3_000, turns=1, batch=1_000, topics=20, subscribers=5),
-            quick=cls(events=150_000, turns=2, batch=50_000, topics=200, subscribers=100),
-            full=cls(events=500_000, turns=3, batch=100_000, topics=1_000, subscribers=500),
-        )
 
     @property
     def workload(self) -> Workload:
@@ -71,6 +63,13 @@ class Plan:
     def drawn(self) -> list[Ints]:
         """Returns the topics of each trial's events."""
         return list(np.split(self.workload.events(self.events * self.turns), self.turns))
+
+
+PLANS = {
+    Size.SMOKE: ShardsPlan(events=3_000, turns=1, batch=1_000, topics=20, subscribers=5),
+    Size.QUICK: ShardsPlan(events=150_000, turns=2, batch=50_000, topics=200, subscribers=100),
+    Size.FULL: ShardsPlan(events=500_000, turns=3, batch=100_000, topics=1_000, subscribers=500),
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,38 +109,33 @@ class Alone:
     intake_s: float
 
 
-def topic_name(topic: int) -> str:
-    """Returns the name of a pub/sub topic, which is the key of its events."""
-    return f"t{topic:04}"
-
-
 def run(request: Request) -> Outcome:
     """Subscribes in one domain per shard count, then runs every domain over each backlog."""
-    plan = Plan.of(request.size)
+    plan = PLANS[request.size]
     drawn = plan.drawn()
-    request.on_progress(f"Starting a broker and Spark with two executors ({_MASTER})")
-    with Cluster(KAFKA_TOPICS, **_cluster_settings(plan)) as cluster:
+    progress(f"Starting a broker and Spark with two executors ({_MASTER})")
+    with Cluster(TOPICS, **_cluster_settings(plan)) as cluster:
         domains = {shards: cluster.settings(f"shards-{shards}", shards=shards) for shards in SHARDS}
         for shards, settings in domains.items():
-            request.on_progress(f"Subscribing, {shards} shards")
+            progress(f"Subscribing, {shards} shards")
             cluster.subscribe(settings, plan.subscriptions())
             with cluster.sequencing(settings) as query:
                 BatchTimes(query).until_read(plan.subscribers, _TIMEOUT_S)
-        turns: dict[int, list[Turn]] = {shards: [] for shards in SHARDS}
-        for turn, topics in enumerate(drawn, 1):
-            request.on_progress(f"Publishing a backlog of {plan.events} events ({turn} of {plan.turns})")
-            fill(cluster.servers, KAFKA_TOPICS, [plan.names[topic] for topic in topics.tolist()])
+        trials: dict[int, list[BacklogTrial]] = {shards: [] for shards in SHARDS}
+        for trial, topics in enumerate(drawn, 1):
+            progress(f"Publishing a backlog of {plan.events} events ({trial} of {plan.turns})")
+            fill(cluster.servers, TOPICS, [plan.names[topic] for topic in topics.tolist()])
             for shards, settings in domains.items():
-                turns[shards].append(_turn(cluster, settings, plan))
-                request.on_progress(f"{shards} shards: {events_per_s(turns[shards][-1].whole):,.0f} events/s")
-        request.on_progress("Measuring reading and stamping in isolation")
+                trials[shards].append(_trial(cluster, settings, plan))
+                progress(f"{shards} shards: {events_per_s(trials[shards][-1].whole):,.0f} events/s")
+        progress("Measuring reading and stamping in isolation")
         alone = _alone(cluster.servers, plan, drawn[0])
-        runs = {shards: _run(turns[shards], settings, plan, drawn[0]) for shards, settings in domains.items()}
+        runs = {shards: _run(trials[shards], settings, plan, drawn[0]) for shards, settings in domains.items()}
     data = summary(runs, alone)
     return Outcome(data=data, tables=tables(data))
 
 
-def _cluster_settings(plan: Plan) -> dict[str, Any]:
+def _cluster_settings(plan: ShardsPlan) -> dict[str, Any]:
     return {
         "master": _MASTER,
         "topic_by": TOPIC_BY,
@@ -154,7 +148,7 @@ def _cluster_settings(plan: Plan) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Turn:
+class BacklogTrial:
     """The batches of one backlog, with the tasks of each."""
 
     batches: Sequence[BatchTime]
@@ -172,41 +166,41 @@ class Turn:
         return [each for each in zip(self.batches, self.stages, strict=True) if id(each[0]) in whole]
 
 
-def _turn(cluster: Cluster, settings: Settings, plan: Plan) -> Turn:
+def _trial(cluster: Cluster, settings: Settings, plan: ShardsPlan) -> BacklogTrial:
     with cluster.sequencing(settings) as query:
         batches = BatchTimes(query).until_read(plan.events, _TIMEOUT_S)
-        return Turn(batches=batches, stages=stage_times(cluster.spark, query))
+        return BacklogTrial(batches=batches, stages=stage_times(cluster.spark, query))
 
 
-def _run(turns: Sequence[Turn], settings: Settings, plan: Plan, drawn: Ints) -> ShardRun:
-    packed = list(chunks(plan.names, drawn, plan.batch, KAFKA_TOPICS))
+def _run(trials: Sequence[BacklogTrial], settings: Settings, plan: ShardsPlan, drawn: Ints) -> ShardRun:
+    packed = list(chunks(plan.names, drawn, plan.batch, TOPICS))
     stamping = [
         stamping_s(_state(plan, settings.shards, shard, settings.stamps_partitions), packed)
         for shard in range(settings.shards)
     ]
     return ShardRun(
-        events_per_s=events_per_s([batch for turn in turns for batch in turn.whole]),
-        tasks=task_costs(turns),
+        events_per_s=events_per_s([batch for trial in trials for batch in trial.whole]),
+        tasks=task_costs(trials),
         stamping_s=max(stamping),
         stamps=read_stamps(settings),
     )
 
 
-def _alone(servers: str, plan: Plan, drawn: Ints) -> Alone:
+def _alone(servers: str, plan: ShardsPlan, drawn: Ints) -> Alone:
     state = _state(plan, _NOTHING_OWN, 0, _NOTHING_OWN)
     return Alone(
-        reading_s=reading_s(servers, KAFKA_TOPICS, events=plan.events, size=plan.batch),
-        intake_s=stamping_s(state, list(chunks(plan.names, drawn, plan.batch, KAFKA_TOPICS))),
+        reading_s=reading_s(servers, TOPICS, events=plan.events, size=plan.batch),
+        intake_s=stamping_s(state, list(chunks(plan.names, drawn, plan.batch, TOPICS))),
     )
 
 
-def _state(plan: Plan, shards: int, shard: int, stamps_partitions: int) -> State:
+def _state(plan: ShardsPlan, shards: int, shard: int, stamps_partitions: int) -> State:
     return subscribed(plan.subscriptions(), shards=shards, shard=shard, stamps_partitions=stamps_partitions)
 
 
-def task_costs(turns: Sequence[Turn]) -> TaskCosts:
+def task_costs(trials: Sequence[BacklogTrial]) -> TaskCosts:
     """Computes the task costs. In a batch with a single stage, the stateful task also reads."""
-    found = [each for turn in turns for each in turn.whole_with_stages]
+    found = [each for trial in trials for each in trial.whole_with_stages]
     rows = sum(batch.rows for batch, _ in found)
     reading = [task for _, stages in found if len(stages) > 1 for task in stages[0]]
     return TaskCosts(

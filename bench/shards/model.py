@@ -38,6 +38,6 @@ def carried(cores: int, reading: Costs, stamping: Costs) -> tuple[int, float]:
         stamped = 1 / (stamping.each + stamping.share / shards)
         return min(stamped, (cores - shards) / (reading.each + reading.share * shards))
 
-    most = max(map(limit, range(1, cores)))
-    best = next(shards for shards in range(1, cores) if limit(shards) >= _NEARLY * most)
+    highest = max(map(limit, range(1, cores)))
+    best = next(shards for shards in range(1, cores) if limit(shards) >= _NEARLY * highest)
     return best, limit(best)

@@ -4,12 +4,12 @@ from functools import cache
 
 import numpy as np
 
-from totalorder.bench.figures.size import co_subscriptions, sequencing_groups
-from totalorder.bench.sites.deployment import SERVERS, TOPICS, Deployment, Result, Stop, delays, result_of, simulate
+from totalorder.bench.sites.deployment import SERVERS, TOPICS, Means, Population, Stop, delays, result_of, simulate
+from totalorder.bench.workload import co_subscriptions, sequencing_groups
 
 
 @cache
-def routes_of(deployment: Deployment) -> tuple[list[list[Stop]], list[int]]:
+def routes_of(deployment: Population) -> tuple[list[list[Stop]], list[int]]:
     """Returns the route and the timestamp size of each topic."""
     groups = sequencing_groups(co_subscriptions(deployment.subscriptions, TOPICS), 2)
     managers = (groups & np.tri(TOPICS, dtype=bool)).reshape(TOPICS, SERVERS, -1).sum(axis=2).tolist()
@@ -17,7 +17,7 @@ def routes_of(deployment: Deployment) -> tuple[list[list[Stop]], list[int]]:
     return routes, groups.sum(axis=1).tolist()
 
 
-def run_chain(deployment: Deployment, rate: float, seconds: float) -> Result:
+def run_chain(deployment: Population, rate: float, seconds: float) -> Means:
     """Simulates the chain. The publisher then sends the event to its topic's server, which sends it to a subscriber.
 
     Those two steps cost only their links, and no event waits for an earlier one, so delivery is a lower bound.

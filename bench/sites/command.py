@@ -4,9 +4,9 @@ from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
-from totalorder.bench.outcome import Outcome, Request, Table, write_json
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress, write_json
 from totalorder.bench.sites.chain import run_chain
-from totalorder.bench.sites.deployment import Deployment, Result
+from totalorder.bench.sites.deployment import Means, Population
 from totalorder.bench.sites.merge import run_merge
 from totalorder.bench.sites.plots import Curves, draw
 from totalorder.bench.workload import SHAPES
@@ -21,11 +21,11 @@ def run(request: Request) -> Outcome:
     few = (1_000, _RATE, 10_000)
     rates = request.size.pick(smoke=few, quick=few, full=(1_000, 2_000, 3_000, 4_000, _RATE, 7_500, 10_000))
     sizes = request.size.pick(smoke=(_SIZE, 20), quick=(_SIZE, 50, 100), full=(_SIZE, 20, 35, 50, 75, 100))
-    deployment = cache(lambda shape, size: Deployment(shape=shape, size=size))
+    deployment = cache(lambda shape, size: Population(shape=shape, size=size))
 
     @cache
-    def measure(protocol: str, shape: float, size: int, rate: int) -> Result:
-        request.on_progress(f"{protocol}, shape {shape}, {size} topics a client, {rate:,} events/s")
+    def measure(protocol: str, shape: float, size: int, rate: int) -> Means:
+        progress(f"{protocol}, shape {shape}, {size} topics a client, {rate:,} events/s")
         return _PROTOCOLS[protocol](deployment(shape, size), rate, seconds)
 
     keys = [(protocol, shape) for protocol in _PROTOCOLS for shape in SHAPES[::-1]]
@@ -47,7 +47,7 @@ def run(request: Request) -> Outcome:
     return Outcome(data=data, tables=[_comparison(by_rate, by_size, sizes[-1])], write=write)
 
 
-def _comparison(by_rate: Curves, by_size: Curves, most: int) -> Table:
+def _comparison(by_rate: Curves, by_size: Curves, largest: int) -> Table:
     def row(name: str, paper: str, cell: Callable[[tuple[str, float]], str]) -> list[str]:
         return [name, paper, *map(cell, by_rate)]
 
@@ -55,7 +55,7 @@ def _comparison(by_rate: Curves, by_size: Curves, most: int) -> Table:
         return f"{by_rate[key][rate].request_ms:.0f}" if key[0] == "chain" else "none needed"
 
     def growth(key: tuple[str, float], field: str) -> str:
-        return f"{getattr(by_size[key][most], field) / getattr(by_size[key][_SIZE], field):.2f}"
+        return f"{getattr(by_size[key][largest], field) / getattr(by_size[key][_SIZE], field):.2f}"
 
     rows = [
         row("9: timestamp at 1,000/s (ms)", "small for 0.901", lambda key: timestamp(key, 1_000)),
@@ -73,8 +73,8 @@ def _comparison(by_rate: Curves, by_size: Curves, most: int) -> Table:
             "0.901: only 4 and 5; 0.349: all but 1",
             lambda key: " ".join(f"{share:.0f}" for share in by_rate[key][_RATE].forwarded),
         ),
-        row(f"13: delivery, {most} / 10 topics", "grows only for 0.349", lambda key: growth(key, "delivery_ms")),
-        row(f"14: throughput, {most} / 10 topics", "falls only for 0.349", lambda key: growth(key, "per_s")),
+        row(f"13: delivery, {largest} / 10 topics", "grows only for 0.349", lambda key: growth(key, "delivery_ms")),
+        row(f"14: throughput, {largest} / 10 topics", "falls only for 0.349", lambda key: growth(key, "per_s")),
     ]
     columns = ["Figure", "Paper", *(f"{protocol.title()} {shape}" for protocol, shape in by_rate)]
     return Table(title="Comparison with the paper", columns=columns, rows=rows)

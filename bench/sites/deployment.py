@@ -10,9 +10,8 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.bench.workload import Ints, Workload
+from totalorder.bench.workload import Floats, Ints, Workload
 
-Floats = npt.NDArray[np.float64]
 SERVERS, TOPICS, CLIENTS = 5, 1_000, 1_000
 NEAR_MS, FAR_MS = (10.0, 2.0), (100.0, 10.0)
 """The mean and standard deviation of a link's delay."""
@@ -26,7 +25,7 @@ def server_of(topic: int) -> int:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Deployment:
+class Population:
     """1,000 clients, a fifth at each site, that subscribe to `size` topics each and publish by the same power law.
 
     The paper does not say how popularity differs between sites. Here a site's most popular topics are its own server's,
@@ -91,7 +90,7 @@ class Requests(NamedTuple):
     per_s: float
 
 
-def simulate(deployment: Deployment, routes: Sequence[Sequence[Stop]], rate: float, seconds: float) -> Requests:
+def simulate(deployment: Population, routes: Sequence[Sequence[Stop]], rate: float, seconds: float) -> Requests:
     """Sends requests along the route of their topic. Each server handles one at a time, in order of arrival.
 
     The clients offer `rate` requests a second in total. Each waits for its response before it sends its next request,
@@ -132,7 +131,7 @@ def simulate(deployment: Deployment, routes: Sequence[Sequence[Stop]], rate: flo
     return Requests(columns[0].astype(np.int64), columns[1].astype(np.int64), *columns[2:], per_s=len(done) / seconds)  # type: ignore[misc]
 
 
-class Result(NamedTuple):
+class Means(NamedTuple):
     """The means of one run. `local_ms` is the delivery latency of subscribers with topics only at their own site."""
 
     request_ms: float
@@ -144,13 +143,13 @@ class Result(NamedTuple):
 
 
 def result_of(
-    deployment: Deployment, requests: Requests, audience: Ints, delivered: Floats, forwarded: list[float]
-) -> Result:
+    deployment: Population, requests: Requests, audience: Ints, delivered: Floats, forwarded: list[float]
+) -> Means:
     """Summarizes a run in which `audience` received the events at the times `delivered`."""
     is_local = (deployment.subscriptions * SERVERS // TOPICS == deployment.sites[:, np.newaxis]).all(axis=1)
     latency, counts = delivered - requests.sent, audience >= 0
     local = latency[counts & is_local[audience]]
-    return Result(
+    return Means(
         request_ms=float((requests.answered - requests.sent).mean()),
         delivery_ms=float(latency[counts].mean()),
         local_ms=float(local.mean()) if len(local) else None,

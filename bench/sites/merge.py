@@ -8,15 +8,15 @@ import numpy as np
 from totalorder.bench.sites.deployment import (
     SERVERS,
     TOPICS,
-    Deployment,
-    Floats,
-    Result,
+    Means,
+    Population,
     Stop,
     delays,
     result_of,
     server_of,
     simulate,
 )
+from totalorder.bench.workload import Floats
 
 SAMPLE_MS, HEARTBEAT_MS = 5.0, 200.0
 """The defaults of the job."""
@@ -35,10 +35,10 @@ def delivery_times(times: Floats, slices: Sequence[Floats], arrivals: Sequence[F
     `slices` has the slice times of each site that the subscriber reads, and `arrivals` when they reach it. A test
     checks this rule against the product's merge.
     """
-    return np.max([came[np.searchsorted(own, times)] for own, came in zip(slices, arrivals, strict=True)], axis=0)  # type: ignore[no-any-return]
+    return np.max([arrived[np.searchsorted(own, times)] for own, arrived in zip(slices, arrivals, strict=True)], axis=0)  # type: ignore[no-any-return]
 
 
-def run_merge(deployment: Deployment, rate: float, seconds: float) -> Result:
+def run_merge(deployment: Population, rate: float, seconds: float) -> Means:
     """Simulates live delivery. A request is the publication itself, which one server handles and acknowledges."""
     routes = [[Stop(server_of(topic), 1)] for topic in range(TOPICS)]
     requests, rng = simulate(deployment, routes, rate, seconds), np.random.default_rng(1)
@@ -57,7 +57,7 @@ def run_merge(deployment: Deployment, rate: float, seconds: float) -> Result:
     ]
     delivered = np.zeros(len(server))
     for client in np.unique(audience[audience >= 0]).tolist():
-        read, came = np.unique(deployment.subscriptions[client] * SERVERS // TOPICS), arrivals[client % SERVERS]
+        read, arrived = np.unique(deployment.subscriptions[client] * SERVERS // TOPICS), arrivals[client % SERVERS]
         mine = audience == client
-        delivered[mine] = delivery_times(times[mine], [slices[site] for site in read], [came[site] for site in read])
+        delivered[mine] = delivery_times(times[mine], [slices[site] for site in read], [arrived[site] for site in read])
     return result_of(deployment, requests, audience, delivered, [0.0] * SERVERS)

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from totalorder.bench.soak.growth import plot, series_of, trends
-from totalorder.bench.soak.run import Load, Soak
+from totalorder.bench.soak.run import Soak, SoakPlan
 from totalorder.errors import Error
 
 
@@ -24,7 +24,7 @@ def main(
 ) -> None:
     """Run the whole system under a steady load, and report what grows."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    load = Load(
+    load = SoakPlan(
         minutes=minutes, rate=rate, trigger_ms=trigger_ms, look_ms=look_ms, lineage_interval_s=lineage_interval_s
     )
     try:

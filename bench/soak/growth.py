@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from totalorder.bench.harness.plots import drawing
+
 Series = dict[tuple[str, str], list[tuple[float, float]]]
 """The minutes and values of each quantity of each subject."""
 SHARE = 0.1
@@ -87,23 +89,16 @@ def trends(series: Series) -> list[Trend]:
 
 def plot(series: Series, path: Path) -> None:
     """Draws one panel per quantity."""
-    import matplotlib as mpl
-
-    mpl.use("Agg")
-    from matplotlib import pyplot
-
-    figure, grid = pyplot.subplots(3, 4, figsize=(17, 9), layout="constrained")
-    subjects = sorted({subject for subject, _ in series if not subject.startswith("history")})
-    colours = dict(zip(subjects, [f"C{number}" for number in range(10)] + ["black"] * len(subjects), strict=False))
-    for axes in grid.flat[len(_PANELS) :]:
-        axes.remove()
-    for axes, (quantity, title) in zip(grid.flat, _PANELS.items(), strict=False):
-        for subject in subjects:
-            if points := series.get((subject, quantity)):
-                axes.plot(*zip(*points, strict=True), label=subject, color=colours[subject], linewidth=1.2)
-        axes.set(title=title, xlabel="Minutes", ylim=(0, None))
-        axes.grid(visible=True, alpha=0.3)
-        if axes.lines:
-            axes.legend(fontsize="x-small", ncols=2)
-    figure.savefig(path, dpi=80)
-    pyplot.close(figure)
+    with drawing(path, 3, 4, inches=(17, 9), dpi=80) as (_, grid):
+        subjects = sorted({subject for subject, _ in series if not subject.startswith("history")})
+        colours = dict(zip(subjects, [f"C{number}" for number in range(10)] + ["black"] * len(subjects), strict=False))
+        for axes in grid.flat[len(_PANELS) :]:
+            axes.remove()
+        for axes, (quantity, title) in zip(grid.flat, _PANELS.items(), strict=False):
+            for subject in subjects:
+                if points := series.get((subject, quantity)):
+                    axes.plot(*zip(*points, strict=True), label=subject, color=colours[subject], linewidth=1.2)
+            axes.set(title=title, xlabel="Minutes", ylim=(0, None))
+            axes.grid(visible=True, alpha=0.3)
+            if axes.lines:
+                axes.legend(fontsize="x-small", ncols=2)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from totalorder.bench.harness.topics import create_topics
 from totalorder.bench.soak.usage import live_heap_mb, size_of, usage_of
 from totalorder.kafka.kafka_python import clients
 from totalorder.local.broker import HOST, LocalBroker, free_port
@@ -30,7 +31,7 @@ _REPORTED = ("median_s", "p99_s", "allocated_mb", "objects")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Load:
+class SoakPlan:
     """The duration and the load of a run."""
 
     minutes: float
@@ -48,7 +49,7 @@ class Load:
 class Soak:
     """One run. It writes `samples.jsonl`, the last metrics and the logs to `out`."""
 
-    def __init__(self, load: Load, out: Path, on_progress: Callable[[str], None]) -> None:
+    def __init__(self, load: SoakPlan, out: Path, on_progress: Callable[[str], None]) -> None:
         self._load, self._out, self._on_progress = load, out, on_progress
         self._ports: dict[str, int] = {}
         self._readers: dict[Process, tuple[str, ...]] = {}
@@ -73,9 +74,7 @@ class Soak:
 
     def _start(self) -> None:
         load, folder, servers = self._load, self._processes.folder, self._broker.bootstrap_servers
-        with clients.admin(servers) as admin:
-            admin.create_topics({name: {"num_partitions": _PARTITIONS} for name in TOPICS})
-            admin.wait_for_topics(list(TOPICS))
+        create_topics(servers, TOPICS, _PARTITIONS)
         self._on_progress("Starting the sequencer …")
         pace = [
             f"--trigger-ms={load.trigger_ms}",

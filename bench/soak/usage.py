@@ -12,20 +12,15 @@ from pathlib import Path
 
 import psutil
 
-from totalorder.bench.usage import cpu_seconds
+from totalorder.bench.harness.usage import cpu_seconds, descendants
 
 MB = 1e6
-
-
-def _tree(pid: int) -> list[psutil.Process]:
-    root = psutil.Process(pid)
-    return [root, *root.children(recursive=True)]
 
 
 def usage_of(pid: int) -> dict[str, float]:
     """Returns the totals of a process and its descendants. Pages that Python processes share count once."""
     found: defaultdict[str, float] = defaultdict(int)
-    for process in _tree(pid):
+    for process in (psutil.Process(pid), *descendants(pid)):
         with suppress(psutil.Error), process.oneshot():
             if process.name() == "java":
                 found["java_mb"] += process.memory_info().rss
@@ -65,7 +60,7 @@ def own_allocations() -> dict[str, float]:
 def live_heap_mb(pid: int) -> float | None:
     """Returns the heap of the tree's JVM after a full collection, or None if there is no JVM or no `jcmd`."""
     with suppress(psutil.Error, OSError, subprocess.SubprocessError, StopIteration):
-        java = next(process for process in _tree(pid) if process.name() == "java")
+        java = next(process for process in descendants(pid) if process.name() == "java")
         command = [str(Path(java.exe()).with_name("jcmd")), str(java.pid), "GC.class_histogram"]
         text = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
         if total := re.search(r"^Total +\d+ +(\d+)$", text, re.MULTILINE):

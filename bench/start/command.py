@@ -13,20 +13,24 @@ from typing import Any
 
 import numpy as np
 
-from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import Floats, Receiver, publish_paced, receive_ordered, receive_plain
-from totalorder.bench.outcome import Outcome, Request, Size, Table
-from totalorder.bench.worker import Worker
+from totalorder.bench.harness.cluster import Cluster
+from totalorder.bench.harness.latency import Receiver, delays_of
+from totalorder.bench.harness.load import publish_paced, publish_phase
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.readers import SHORT_FETCH
+from totalorder.bench.harness.topics import TOPICS
+from totalorder.bench.harness.worker import Task
+from totalorder.bench.workload import Floats
 from totalorder.errors import Error
+from totalorder.kafka.factory import CLIENTS
 
-TOPICS = ("a", "b", "c", "d")
-CLIENTS = ("kafka-python", "confluent")
 PLAIN = "plain consumer"
+_WAY = "stamps-subscriber"
 _BOUND_S = 60.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class StartPlan:
     """The size of a run, with `turns` trials per client.
 
     `until_s` has the end of each reporting interval, in seconds since the first event. A trial publishes `rate` events
@@ -39,17 +43,16 @@ class Plan:
     rate: int
     until_s: tuple[int, ...]
 
-    @classmethod
-    def of(cls, size: Size) -> "Plan":
-        return size.pick(
-            smoke=cls(clients=CLIENTS[-1:], turns=1, kills=1, rate=50, until_s=(1, 2)),
-            quick=cls(turns=1, kills=10, rate=200, until_s=(1, 2, 5, 10, 20, 40)),
-            full=cls(turns=3, kills=10, rate=200, until_s=(1, 2, 5, 10, 20, 40, 60, 120)),
-        )
+
+PLANS = {
+    Size.SMOKE: StartPlan(clients=CLIENTS[-1:], turns=1, kills=1, rate=50, until_s=(1, 2)),
+    Size.QUICK: StartPlan(turns=1, kills=10, rate=200, until_s=(1, 2, 5, 10, 20, 40)),
+    Size.FULL: StartPlan(turns=3, kills=10, rate=200, until_s=(1, 2, 5, 10, 20, 40, 60, 120)),
+}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Turn:
+class StartTrial:
     """The results of one trial. All times are in seconds.
 
     Attributes:
@@ -71,53 +74,51 @@ class Turn:
 
 def run(request: Request) -> Outcome:
     """Runs alternating trials of all clients."""
-    plan = Plan.of(request.size)
-    turns: dict[str, list[Turn]] = {client: [] for client in plan.clients}
+    plan = PLANS[request.size]
+    trials: dict[str, list[StartTrial]] = {client: [] for client in plan.clients}
     for number in range(plan.turns):
         for client in plan.clients:
-            request.on_progress(f"Trial {number + 1}, {client}: starting a broker, Spark, the job and a subscriber")
-            turns[client].append(_turn(plan, client))
-    data = summary(plan.until_s, turns)
+            progress(f"Trial {number + 1}, {client}: starting a broker, Spark, the job and a subscriber")
+            trials[client].append(_trial(plan, client))
+    data = summary(plan.until_s, trials)
     return Outcome(data=data, tables=tables(data))
 
 
-def _turn(plan: Plan, client: str) -> Turn:
+def _trial(plan: StartPlan, client: str) -> StartTrial:
     seconds = plan.until_s[-1]
     with Cluster(TOPICS) as cluster, ExitStack() as stack:
         settings = cluster.settings("start")
         began = time.monotonic()
         stack.enter_context(cluster.sequencing(settings))
         ready = time.monotonic()
-        ordered = stack.enter_context(Receiver(receive_ordered, cluster.servers, TOPICS, settings.domain, client))
+        ordered = stack.enter_context(cluster.receiver(_WAY, settings.domain, client=client))
         granted = time.monotonic()
-        plain = stack.enter_context(Receiver(receive_plain, cluster.servers, TOPICS))
-        publisher = stack.enter_context(Worker(publish_paced, cluster.servers, TOPICS, plan.rate, seconds))
-        if not publisher.ended(3 * seconds + _BOUND_S):
-            raise Error("Publisher cannot keep up with the rate", remedy="Try again on an idle machine")
+        plain = stack.enter_context(cluster.receiver("plain", kafka=SHORT_FETCH))
+        publish_phase(cluster.servers, TOPICS, plan.rate, seconds)
         rows = [receiver.all_of(plan.rate * seconds, _BOUND_S) for receiver in (ordered, plain)]
         if any(len(each) != plan.rate * seconds for each in rows):
             raise Error(f"Events missing: not all arrived within {_BOUND_S:g} s", remedy="Try again on an idle machine")
-        return Turn(
+        return StartTrial(
             session_s=cluster.session_s,
             job_s=ready - began,
             grant_s=granted - ready,
             ordered=rows[0],
             plain=rows[1],
-            again_s=_kills(plan, ordered, cluster.servers, settings.domain, client),
+            again_s=_kills(plan, ordered, cluster, settings.domain, client),
         )
 
 
-def _kills(plan: Plan, running: Receiver, servers: str, domain: str, client: str) -> Floats:
+def _kills(plan: StartPlan, running: Receiver, cluster: Cluster, domain: str, client: str) -> Floats:
     """Returns a row per kill, with the seconds until the next process's grant and until its first event."""
     found: list[tuple[float, float]] = []
     with ExitStack() as stack:
-        stack.enter_context(Worker(publish_paced, servers, TOPICS, plan.rate, plan.kills * 2 * _BOUND_S))
+        stack.enter_context(Task(publish_paced, cluster.servers, TOPICS, plan.rate, plan.kills * 2 * _BOUND_S))
         for number in range(plan.kills):
             seen = 0 if number else plan.rate * plan.until_s[-1]
             running.all_of(seen + plan.rate, _BOUND_S)  # Waits until events are flowing.
             killed = time.time()
             running.kill()
-            running = stack.enter_context(Receiver(receive_ordered, servers, TOPICS, domain, client))
+            running = stack.enter_context(cluster.receiver(_WAY, domain, client=client))
             granted = time.time()
             rows = running.all_of(1, _BOUND_S)
             if not len(rows):
@@ -133,33 +134,33 @@ def parts_of(rows: Floats, until_s: tuple[int, ...]) -> list[Floats]:
     """Groups the latencies (ms) of the (sent, received) rows into intervals of send time since the first event."""
     since_s = rows[:, 0] - rows[:, 0].min()
     part = np.searchsorted(np.array(until_s[:-1]), since_s, side="right")
-    delays_ms = (rows[:, 1] - rows[:, 0]) * 1_000
+    delays_ms = delays_of(rows) * 1_000
     return [delays_ms[part == number] for number in range(len(until_s))]
 
 
-def summary(until_s: tuple[int, ...], turns: Mapping[str, list[Turn]]) -> dict[str, Any]:
+def summary(until_s: tuple[int, ...], trials: Mapping[str, list[StartTrial]]) -> dict[str, Any]:
     """Returns the JSON output, with each interval's median and maximum over all trials."""
-    rows = {client: [turn.ordered for turn in found] for client, found in turns.items()}
-    rows[PLAIN] = [turn.plain for found in turns.values() for turn in found]
+    rows = {client: [trial.ordered for trial in found] for client, found in trials.items()}
+    rows[PLAIN] = [trial.plain for found in trials.values() for trial in found]
     parts = {kind: [parts_of(each, until_s) for each in found] for kind, found in rows.items()}
     together = {kind: [np.concatenate(part) for part in zip(*found, strict=True)] for kind, found in parts.items()}
     return {
         "until_s": list(until_s),
         "starts_s": {
             client: {
-                name: float(np.median([getattr(turn, name) for turn in found]))
+                name: float(np.median([getattr(trial, name) for trial in found]))
                 for name in ("session_s", "job_s", "grant_s")
             }
-            for client, found in turns.items()
+            for client, found in trials.items()
         },
         "again_s": {
             client: {
                 name: {"median": float(np.median(column)), "largest": float(column.max())}
                 for name, column in zip(
-                    ("grant", "event"), np.concatenate([turn.again_s for turn in found]).T, strict=True
+                    ("grant", "event"), np.concatenate([trial.again_s for trial in found]).T, strict=True
                 )
             }
-            for client, found in turns.items()
+            for client, found in trials.items()
         },
         "delays_ms": {
             kind: [{"median": float(np.median(part)), "largest": float(part.max())} for part in found]

@@ -9,21 +9,22 @@ from dataclasses import asdict, dataclass
 from statistics import median
 from typing import Any
 
-from totalorder.bench.live.cluster import Cluster
-from totalorder.bench.live.load import READY_TIMEOUT_S, fill
-from totalorder.bench.live.progress import BatchTimes
-from totalorder.bench.outcome import Outcome, ProgressCallback, Request, Size, Table
+from totalorder.bench.harness.batches import BatchTimes
+from totalorder.bench.harness.cluster import Cluster
+from totalorder.bench.harness.latency import READY_TIMEOUT_S
+from totalorder.bench.harness.load import fill
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.worker import Task
 from totalorder.bench.subscriber.readers import (
     COMMITTING,
     OWN_LOOPS,
     READERS,
     SAVING_EACH,
     Reader,
-    Reading,
+    ReadResult,
     read,
     subscribe,
 )
-from totalorder.bench.worker import Worker
 from totalorder.errors import Error
 
 LAYOUTS = {"even": ("a", "b", "c", "d"), "skewed": ("e", "f", "g", "h"), "faces": ("i", "j", "k", "l")}
@@ -44,7 +45,7 @@ _BEST = {"kafka-python": "poll", "confluent": "poll"}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class SubscriberPlan:
     """The size of a run: `events` per layout, `rounds` trials per reader, and `idle_s` of idle time after each trial.
 
     `faces` lists the readers of the layout with that name.
@@ -56,16 +57,6 @@ class Plan:
     idle_s: float
     faces: tuple[Reader, ...] = (*READERS, *OWN_LOOPS, *COMMITTING, *SAVING_EACH)
 
-    @classmethod
-    def of(cls, size: Size) -> "Plan":
-        # Each reader takes seconds to start, so the smoke run skips those whose code the SAVING_EACH readers also run.
-        fewer = (*(reader for reader in READERS if not reader.is_ordered), *OWN_LOOPS, *SAVING_EACH)
-        return size.pick(
-            smoke=cls(layouts=("faces",), events=20_000, rounds=1, idle_s=0.1, faces=fewer),
-            quick=cls(layouts=tuple(LAYOUTS), events=150_000, rounds=1, idle_s=5),
-            full=cls(layouts=tuple(LAYOUTS), events=1_000_000, rounds=2, idle_s=6),
-        )
-
     def events_of(self, layout: str) -> int:
         """Returns the number of events in the layout's backlog."""
         return self.events // _SHORTER if layout == "faces" else self.events
@@ -75,51 +66,60 @@ class Plan:
         return self.faces if layout == "faces" else READERS
 
 
-Found = Mapping[str, Mapping[Reader, Sequence[Reading]]]
+# Each reader takes seconds to start, so the smoke run skips those whose code the SAVING_EACH readers also run.
+_FEWER = (*(reader for reader in READERS if not reader.is_ordered), *OWN_LOOPS, *SAVING_EACH)
+PLANS = {
+    Size.SMOKE: SubscriberPlan(layouts=("faces",), events=20_000, rounds=1, idle_s=0.1, faces=_FEWER),
+    Size.QUICK: SubscriberPlan(layouts=tuple(LAYOUTS), events=150_000, rounds=1, idle_s=5),
+    Size.FULL: SubscriberPlan(layouts=tuple(LAYOUTS), events=1_000_000, rounds=2, idle_s=6),
+}
+
+
+Found = Mapping[str, Mapping[Reader, Sequence[ReadResult]]]
 """Readings by layout."""
 
 
 def run(request: Request) -> Outcome:
     """Runs alternating trials of all readers on the same backlogs."""
-    plan = Plan.of(request.size)
-    request.on_progress("Starting a broker and Spark")
+    plan = PLANS[request.size]
+    progress("Starting a broker and Spark")
     with Cluster([topic for topics in LAYOUTS.values() for topic in topics]) as cluster:
-        found = _measured(cluster, plan, request.on_progress)
+        found = _measured(cluster, plan)
     return Outcome(data=summary(found), tables=tables(found))
 
 
-def _measured(cluster: Cluster, plan: Plan, on_progress: ProgressCallback) -> Found:
+def _measured(cluster: Cluster, plan: SubscriberPlan) -> Found:
     with cluster.sequencing(cluster.settings(_DOMAIN)) as query:
         for layout in plan.layouts:
             topics = LAYOUTS[layout]
             ordered = [reader for reader in plan.readers_of(layout) if reader.is_ordered]
-            ids = [_id(layout, reader, turn) for reader in ordered for turn in range(plan.rounds)]
-            with Worker(subscribe, cluster.servers, topics, _DOMAIN, ids) as subscriber:
-                subscriber.receive("subscribe", READY_TIMEOUT_S)
-            on_progress(f"Publishing {plan.events_of(layout):,} events, {layout}")
+            ids = [_id(layout, reader, trial) for reader in ordered for trial in range(plan.rounds)]
+            with Task(subscribe, cluster.servers, topics, _DOMAIN, ids) as subscriber:
+                subscriber.receive("Subscribing", READY_TIMEOUT_S)
+            progress(f"Publishing {plan.events_of(layout):,} events, {layout}")
             fill(cluster.servers, _skewed(topics) if layout == "skewed" else topics, [None] * plan.events_of(layout))
         BatchTimes(query).until_read(sum(map(plan.events_of, plan.layouts)), _STAMPS_TIMEOUT_S)
-        return {layout: _by_turns(cluster, layout, plan, on_progress) for layout in plan.layouts}
+        return {layout: _trials(cluster, layout, plan) for layout in plan.layouts}
 
 
-def _by_turns(cluster: Cluster, layout: str, plan: Plan, on_progress: ProgressCallback) -> dict[Reader, list[Reading]]:
-    found: dict[Reader, list[Reading]] = {reader: [] for reader in plan.readers_of(layout)}
+def _trials(cluster: Cluster, layout: str, plan: SubscriberPlan) -> dict[Reader, list[ReadResult]]:
+    found: dict[Reader, list[ReadResult]] = {reader: [] for reader in plan.readers_of(layout)}
     expected = plan.events_of(layout)
-    for turn in range(plan.rounds):
+    for trial in range(plan.rounds):
         for reader in found:
-            id_ = _id(layout, reader, turn)
-            arguments = (reader, cluster.servers, LAYOUTS[layout], _DOMAIN, id_, (expected, plan.idle_s))
-            with Worker(read, *arguments) as worker:
-                events, reading = worker.receive("read", _READ_TIMEOUT_S)
+            id_ = _id(layout, reader, trial)
+            arguments = (reader, cluster.servers, LAYOUTS[layout], _DOMAIN, id_, expected, plan.idle_s)
+            with Task(read, *arguments) as worker:
+                events, reading = worker.receive("Reading the backlog", _READ_TIMEOUT_S)
             if events != expected:
                 raise Error(f"Wrong event count: {reader.label} received {events} of {expected} ({layout})")
-            on_progress(f"{layout}, {reader.label}: {_rate(reading):,.0f} events per CPU second")
+            progress(f"{layout}, {reader.label}: {_rate(reading):,.0f} events per CPU second")
             found[reader].append(reading)
     return found
 
 
-def _id(layout: str, reader: Reader, turn: int) -> str:
-    return f"{layout}-{reader.client}-{reader.way}-{turn}".replace(" ", "-")
+def _id(layout: str, reader: Reader, trial: int) -> str:
+    return f"{layout}-{reader.client}-{reader.way}-{trial}".replace(" ", "-")
 
 
 def _skewed(topics: Sequence[str]) -> list[str]:
@@ -131,7 +131,7 @@ def _skewed(topics: Sequence[str]) -> list[str]:
 # --- results ----------------------------------------------------------------------------------------------------------
 
 
-def _rate(reading: Reading) -> float:
+def _rate(reading: ReadResult) -> float:
     return reading.events / reading.cpu_s
 
 
@@ -146,7 +146,9 @@ def summary(found: Found) -> dict[str, Any]:
     }
 
 
-def _summed(readings: Sequence[Reading], reader: Reader, beside: Mapping[Reader, Sequence[Reading]]) -> dict[str, Any]:
+def _summed(
+    readings: Sequence[ReadResult], reader: Reader, beside: Mapping[Reader, Sequence[ReadResult]]
+) -> dict[str, Any]:
     figures = {name: median(asdict(each)[name] for each in readings) for name in asdict(readings[0])}
     figures |= {
         "per_cpu_s": median(map(_rate, readings)),

@@ -9,10 +9,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any
 
+from totalorder.bench.harness.usage import peak_mb
 from totalorder.kafka.factory import CLIENTS, Client
 
 AT_ONCE = 1_000
@@ -77,11 +76,11 @@ COMMITTING = tuple(Reader(client=client, face="commit", is_ordered=False) for cl
 
 
 @dataclass(frozen=True, kw_only=True)
-class Reading:
+class ReadResult:
     """The results of reading a backlog. The first events are not timed, because the client is still connecting.
 
-    `first_s` is the time from the reader's start to its first delivery. `most_mb` is the peak resident size, including
-    the benchmark's imports. `idle` is the fraction of a core that the reader uses when no events arrive.
+    `first_s` is the time from the reader's start to its first delivery. `most_mb` is the peak resident size in MiB,
+    including the benchmark's imports. `idle` is the fraction of a core that it uses when no events arrive.
     """
 
     events: int
@@ -92,26 +91,18 @@ class Reading:
     idle: float
 
 
-def subscribe(pipe: Connection, servers: str, topics: Sequence[str], domain: str, ids: Sequence[str]) -> None:
+def subscribe(servers: str, topics: Sequence[str], domain: str, ids: Sequence[str]) -> None:
     """Subscribes each id in advance, because events published before a subscription are not delivered."""
     from totalorder.subscriber import Subscriber
 
     for id_ in ids:
         Subscriber(topics, **_settings(servers, domain, id_, "kafka-python", saves_each=False)).close()
-    pipe.send("subscribed")
 
 
 def read(
-    pipe: Connection,
-    reader: Reader,
-    servers: str,
-    topics: Sequence[str],
-    domain: str,
-    id_: str,
-    load: tuple[int, float],
-) -> None:
-    """Reads events and then idles, as given by `load` (count, seconds). Sends the count and a Reading over the pipe."""
-    expected, idle_s = load
+    reader: Reader, servers: str, topics: Sequence[str], domain: str, id_: str, expected: int, idle_s: float
+) -> tuple[int, ReadResult]:
+    """Reads `expected` events and then idles for `idle_s`. Returns the number of events and the measurements."""
     timed, began = reader.timed_of(expected), time.monotonic()
     with _opened(reader, servers, topics, domain, id_) as (take, take_rest):
         first = _events(take, 1)
@@ -121,11 +112,11 @@ def read(
         events = first + _events(take, timed - first)
         cpu_s, wall_s = time.process_time() - cpu_s, time.monotonic() - wall_s
         rest = _events(take_rest, expected - events) if timed < expected else 0
-        most_mb = _peak_mib()
+        most_mb = peak_mb() * 1e6 / 2**20
         _idle(take, min(idle_s, _SETTLE_S))
         idle = _idle(take, idle_s)
-    reading = Reading(events=events - first, cpu_s=cpu_s, wall_s=wall_s, first_s=first_s, most_mb=most_mb, idle=idle)
-    pipe.send((events + rest, reading))
+    reading = ReadResult(events=events - first, cpu_s=cpu_s, wall_s=wall_s, first_s=first_s, most_mb=most_mb, idle=idle)
+    return events + rest, reading
 
 
 def _events(take: Take, expected: int) -> int:
@@ -142,12 +133,6 @@ def _idle(take: Take, seconds: float) -> float:
     while time.monotonic() < deadline:
         take()
     return (time.process_time() - cpu_s) / seconds
-
-
-def _peak_mib() -> float:
-    """Returns this program's peak resident size. `getrusage` would include the process's memory before `exec`."""
-    lines = Path("/proc/self/status").read_text(encoding="utf-8").splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:")) / 1_024
 
 
 # --- ways to read -----------------------------------------------------------------------------------------------------

@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 from waiting import is_alive
 
-from totalorder.bench.job.beside import Job, Measured, batches_of, run, summary, tables
-from totalorder.bench.live.progress import WHOLE, BatchTime
-from totalorder.bench.outcome import Request, Size
+from totalorder.bench.harness.batches import WHOLE, BatchTime
+from totalorder.bench.harness.outcome import Request, Size
+from totalorder.bench.job.beside import Job, batches_of, run, summary, tables
+from totalorder.bench.job.command import Measured
 from totalorder.cli.app import main
 from totalorder.errors import Error, SettingsError
 
@@ -68,22 +69,23 @@ ended.wait(60)
 print("good bye", file=sys.stderr)
 """
     with _job(tmp_path, code) as job:
-        job.raise_if_ended()
-        assert job.batches() == []
+        job.check()
+        assert job.poll() == []
         pid = job._process.pid
     assert not is_alive(pid)
     assert (tmp_path / "log").read_text().splitlines()[-1] == "good bye"
 
 
-def test_a_python_without_totalorder_is_refused_before_anything_starts(tmp_path: Path) -> None:
+def test_a_python_without_totalorder_is_refused_before_anything_starts(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     bare = tmp_path / "python"
     bare.write_text("#!/bin/sh\necho no such module >&2\nexit 1\n")
     bare.chmod(0o755)
-    said: list[str] = []
     for python in (bare, tmp_path / "missing"):
         with pytest.raises(SettingsError, match=f"--beside: {python} cannot load"):
-            run(Request(size=Size.SMOKE, on_progress=said.append, out=tmp_path, beside=python))
-    assert said == []
+            run(Request(size=Size.SMOKE, out=tmp_path, beside=python))
+    assert capsys.readouterr().err == ""
 
 
 def test_the_command_takes_the_other_python(

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from totalorder.bench.bytes.command import Plan, encoded, measure
+from totalorder.bench.bytes.command import BytesPlan, encoded, measure
 from totalorder.bench.bytes.cuts_log import SAMPLE_MS, CutsLog
 from totalorder.bench.bytes.delivery import delivery_cost
 from totalorder.bench.bytes.scalar import without_entries
@@ -93,7 +93,7 @@ def test_the_size_of_the_log_is_what_lies_in_the_brokers_files(broker: LocalBrok
 
 @pytest.mark.broker
 def test_sizes_are_measured_separately_for_each_encoding_and_batch_size(broker: LocalBroker) -> None:
-    plan = Plan(subscribers=200, settle=500, batches={100: 2, 2_500: 1})
+    plan = BytesPlan(subscribers=200, settle=500, batches={100: 2, 2_500: 1})
     measured = measure(Workload(topics=100, shape=0.349), 2, plan, broker.bootstrap_servers)
     few, many = measured.by_batch[100], measured.by_batch[2_500]
     assert few.full_vector > few.vector > few.scalar > few.envelope > 0

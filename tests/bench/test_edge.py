@@ -7,7 +7,7 @@ import pytest
 
 from totalorder.bench.edge import command, nats_client
 from totalorder.bench.edge.trials import longest_gap_ms
-from totalorder.bench.outcome import Request, Size
+from totalorder.bench.harness.outcome import Request, Size
 from totalorder.edge.demo.history import Entry
 
 
@@ -32,7 +32,7 @@ def test_counting_tcp_bytes_leaks_no_descriptors():
 
 @pytest.mark.slow
 def test_the_command_measures_an_edge_group_and_nats(tmp_path):
-    outcome = command.run(Request(size=Size.SMOKE, on_progress=lambda line: None, out=tmp_path))
+    outcome = command.run(Request(size=Size.SMOKE, out=tmp_path))
     assert not outcome.broken
     steady = outcome.data["steady"]
     assert [(row["system"], row["deliveries"], row["missing"]) for row in steady] == [

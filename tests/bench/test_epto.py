@@ -14,7 +14,7 @@ from totalorder.bench.epto.processes import Process
 from totalorder.bench.epto.scenario import Algorithm, Network, Scenario, any_hole_bound, hole_bound, paper_ttl
 from totalorder.bench.epto.simulator import Simulation
 from totalorder.bench.epto.views import CYCLON_VIEW, CyclonViews
-from totalorder.bench.outcome import Request, Size
+from totalorder.bench.harness.outcome import Request, Size
 
 
 class Transcription(Process):
@@ -123,7 +123,7 @@ def test_cyclon_purges_dead_processes_and_spreads_newcomers():
 
 @pytest.mark.slow
 def test_the_command_writes_plots_and_data(tmp_path):
-    outcome = command.run(Request(size=Size.SMOKE, on_progress=lambda line: None, out=tmp_path))
+    outcome = command.run(Request(size=Size.SMOKE, out=tmp_path))
     *plots, data = outcome.write()
     assert [path.read_bytes()[:4] for path in plots] == [b"\x89PNG"] * 4
     assert set(json.loads(data.read_text())) == {"3", "6", "7a", "7b", "8", "9", "10", "hold"}

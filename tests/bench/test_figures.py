@@ -9,21 +9,16 @@ import pytest
 from models.paper import PaperModel
 
 from totalorder.bench.domain import Domain
-from totalorder.bench.figures.command import Found, Plan, summary as data_of, tables
-from totalorder.bench.figures.live import KAFKA_TOPICS, Published, Seen, stamp_times, summary, times_of
-from totalorder.bench.figures.load import Arrival
+from totalorder.bench.figures.command import PLANS, FiguresPlan, Found, summary as data_of, tables
+from totalorder.bench.figures.live import Seen, SendTimes, stamp_times, summary, times_of
 from totalorder.bench.figures.page import page
 from totalorder.bench.figures.panels import draw_all
 from totalorder.bench.figures.paper import SERVERS, Forwarded, forwarded, forwarded_by_site
-from totalorder.bench.figures.size import (
-    TimestampSize,
-    co_subscriptions,
-    delta_entries,
-    sequencing_groups,
-    timestamp_sizes,
-)
-from totalorder.bench.outcome import Size
-from totalorder.bench.workload import SHAPES, Ints, Workload
+from totalorder.bench.figures.size import TimestampSize, delta_entries, timestamp_sizes
+from totalorder.bench.harness.outcome import Size
+from totalorder.bench.harness.stamps import Arrival
+from totalorder.bench.harness.topics import TOPICS
+from totalorder.bench.workload import SHAPES, Ints, Workload, co_subscriptions, sequencing_groups
 from totalorder.errors import Error
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
 
@@ -110,10 +105,10 @@ def test_the_steeper_shape_keeps_timestamps_at_their_sites() -> None:
 
 
 def test_an_event_is_found_at_the_offset_that_its_place_among_those_sent_gives_it() -> None:
-    published = Published()
+    published = SendTimes()
     published.add(["a", "b", "a"], np.array([1.0, 2.0, 3.0]))
     second = published.add(["b", "b", "a"], np.array([4.0, 5.0, 6.0]))
-    assert [second[topic] for topic in KAFKA_TOPICS] == [range(2, 3), range(1, 3), range(0), range(0)]
+    assert [second[topic] for topic in TOPICS] == [range(2, 3), range(1, 3), range(0), range(0)]
     assert published.times_of(second).tolist() == [6.0, 4.0, 5.0]
     stamps = {("b", 1): 10.0, ("b", 2): 11.0, ("a", 2): 12.0}
     assert times_of(second, stamps).tolist() == [12.0, 10.0, 11.0]
@@ -143,7 +138,7 @@ def test_speed_counts_up_to_the_last_stamp_and_bytes_are_an_event() -> None:
     assert (seen.event_bytes, seen.stamp_bytes, seen.stamps_share) == (250, 62.5, 0.2)
 
 
-def found_for(plan: Plan) -> Found:
+def found_for(plan: FiguresPlan) -> Found:
     size = TimestampSize(mean=46.0, std=100.0, delta_entries=18.0)
     seen = Seen(
         events=1, mean_ms=1.0, p50_ms=1.0, p99_ms=2.0, stamps_per_s=4_000.0, event_bytes=200.0, stamp_bytes=50.0
@@ -158,7 +153,7 @@ def found_for(plan: Plan) -> Found:
 
 @pytest.mark.parametrize("size", Size)
 def test_results_appear_in_the_data_and_the_tables(size: Size) -> None:
-    plan = Plan.of(size)
+    plan = PLANS[size]
     data = json.loads(json.dumps(data_of(plan, found_for(plan))))
     assert data["size"]["0.349"][0] == {
         "subscriptions": plan.clients * plan.sizes[0],
@@ -176,7 +171,7 @@ def test_results_appear_in_the_data_and_the_tables(size: Size) -> None:
 
 @pytest.mark.slow
 def test_every_picture_is_on_the_page(tmp_path: Path) -> None:
-    plan = Plan.of(Size.FULL)
+    plan = PLANS[Size.FULL]
     data = data_of(plan, found_for(plan))
     text = page(tables(data))
     for path in draw_all(tmp_path / "new", data):

@@ -8,7 +8,7 @@ import pytest
 
 from totalorder.bench.growth import command as growth
 from totalorder.bench.growth.command import CLAIMS, Scale, exceeded, measure, slope, slopes_of
-from totalorder.bench.outcome import Request, Size
+from totalorder.bench.harness.outcome import Request, Size
 
 AXES = ("topics", "topic_subscriptions")
 
@@ -46,9 +46,9 @@ def test_machine_independent_exponents_stay_within_their_claims(monkeypatch: pyt
     for axis in AXES:
         slopes = slopes_of([measure(scale) for scale in scales[axis]], axis)
         for name in ("cold_bytes", "entries_per_event"):
-            most = CLAIMS[name]
-            assert most is not None
-            assert slopes[name] <= most, (axis, name)
+            limit = CLAIMS[name]
+            assert limit is not None
+            assert slopes[name] <= limit, (axis, name)
 
 
 def test_a_claim_that_is_exceeded_is_named_with_its_line() -> None:
@@ -66,15 +66,14 @@ def test_only_the_smallest_sizes_may_exceed_a_claim(
     for sizes in ("_QUICK", "_FULL"):
         monkeypatch.setattr(growth, sizes, growth._SMOKE)
     monkeypatch.setattr(growth, "CLAIMS", {**CLAIMS, "cold_bytes": -1.0})
-    outcome = growth.run(Request(size=size, on_progress=lambda _: None, out=tmp_path))
+    outcome = growth.run(Request(size=size, out=tmp_path))
     assert outcome.data["claims_held"] is False
     assert any("cold bytes" in line for line in outcome.broken) == fails
 
 
 @pytest.mark.slow
-def test_run_returns_and_writes_points_and_exponents(tmp_path: Path) -> None:
-    said: list[str] = []
-    outcome = growth.run(Request(size=Size.SMOKE, on_progress=said.append, out=tmp_path / "new"))
+def test_run_returns_and_writes_points_and_exponents(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    outcome = growth.run(Request(size=Size.SMOKE, out=tmp_path / "new"))
     data = json.loads(json.dumps(outcome.data))
     assert data.keys() == {*AXES, "claims_held"}
     for axis in AXES:
@@ -86,7 +85,7 @@ def test_run_returns_and_writes_points_and_exponents(tmp_path: Path) -> None:
     assert not (tmp_path / "new").exists()
     files = outcome.write()
     with (tmp_path / "new" / "growth.csv").open() as file:
-        assert len(list(csv.DictReader(file))) == len(said)
+        assert len(list(csv.DictReader(file))) == len(capsys.readouterr().err.splitlines())
     assert {path.name for path in files} == {path.name for path in (tmp_path / "new").iterdir()}
     assert all(path.read_bytes()[:4] == b"\x89PNG" for path in files if path.suffix == ".png")
     assert all(len(row) == len(table.columns) for table in outcome.tables for row in table.rows)

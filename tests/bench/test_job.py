@@ -8,8 +8,7 @@ import numpy as np
 import pytest
 from pyspark.sql import Row
 
-from totalorder.bench.job.command import SLOWEST, Measured, delays_between, percentiles_ms, summary, tables
-from totalorder.bench.live.progress import (
+from totalorder.bench.harness.batches import (
     PARTS,
     BatchTime,
     events_per_s,
@@ -18,6 +17,8 @@ from totalorder.bench.live.progress import (
     state_bytes,
     whole_batches,
 )
+from totalorder.bench.harness.latency import delays_of, percentiles_ms
+from totalorder.bench.job.command import SLOWEST, Measured, summary, tables
 
 
 def batch(rows: int, whole_ms: int, **parts_ms: int) -> BatchTime:
@@ -48,11 +49,11 @@ def test_phase_times_are_medians_and_rest_is_the_unattributed_time() -> None:
 
 def test_a_delay_belongs_to_the_phase_in_which_its_event_was_sent() -> None:
     rows = np.array([[1.0, 1.5], [2.0, 9.0], [3.0, 3.25]])
-    assert delays_between(rows, 1.0, 3.0).tolist() == [0.5, 7.0]
+    assert delays_of(rows, 1.0, 3.0).tolist() == [0.5, 7.0]
 
 
 def test_percentiles_are_of_all_rounds_together() -> None:
-    p50, p99 = percentiles_ms([np.full(60, 0.010), np.full(39, 0.020), np.full(1, 5.0)])
+    p50, p99 = percentiles_ms(np.full(60, 0.010), np.full(39, 0.020), np.full(1, 5.0))
     assert p50 == pytest.approx(10)
     assert 20 <= p99 < 5_000
 

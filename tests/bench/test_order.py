@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 from kafka import TopicPartition
 
-from totalorder.bench.live.stamps import Stamps
-from totalorder.bench.order.command import GAPS_MS, TOPIC_ORDER, Plan, cases_of, drawn
-from totalorder.bench.order.load import CLOCKS_MS, COPIED, Case, Pair, Place, are_children_first, publish_pairs
+from totalorder.bench.harness.outcome import Size
+from totalorder.bench.harness.stamps import Stamps
+from totalorder.bench.harness.worker import Task
+from totalorder.bench.order.command import GAPS_MS, PLANS, TOPIC_ORDER, cases_of, drawn
+from totalorder.bench.order.load import CLOCKS_MS, COPIED, Case, Location, Pair, are_children_first, publish_pairs
 from totalorder.bench.order.page import Judged, Variant, page, summary, tables
-from totalorder.bench.outcome import Size
-from totalorder.bench.worker import Worker
 from totalorder.config import Settings
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python import clients as kafka_clients
@@ -43,7 +43,7 @@ def test_cases_are_all_gaps_by_all_clocks_by_both_orders_of_names() -> None:
 
 @pytest.mark.parametrize("size", Size)
 def test_topic_order_is_measured_where_there_is_such_a_setting(size: Size) -> None:
-    kinds = {variant.kind for variant in Plan.of(size).variants()}
+    kinds = {variant.kind for variant in PLANS[size].variants()}
     assert kinds == {"plain", "log-append"} | ({TOPIC_ORDER} & Settings.model_fields.keys())
 
 
@@ -56,7 +56,7 @@ def test_pairs_are_shuffled_but_grouped_by_clock_and_name_order() -> None:
     assert len({each.gap_ms for each in cases[:20]}) > 3
 
 
-def _records(broker: LocalBroker, topics: Sequence[str]) -> dict[Place, tuple[int, int, bool]]:
+def _records(broker: LocalBroker, topics: Sequence[str]) -> dict[Location, tuple[int, int, bool]]:
     """Returns (timestamp, pair, is_child) for each record in two topics of two partitions."""
     consumer = kafka_clients.consumer(broker.bootstrap_servers)
     sources = [TopicPartition(topic, partition) for topic in topics for partition in range(2)]
@@ -67,7 +67,7 @@ def _records(broker: LocalBroker, topics: Sequence[str]) -> dict[Place, tuple[in
         for source, records in consumer.poll(timeout_ms=200).items():
             for record in records:
                 pair, is_child = struct.unpack_from("<q?", record.value)
-                found[Place(source.topic, source.partition, record.offset)] = (record.timestamp, pair, is_child)
+                found[Location(source.topic, source.partition, record.offset)] = (record.timestamp, pair, is_child)
     consumer.close()
     return found
 
@@ -80,7 +80,7 @@ def test_published_pairs_match_their_cases(broker: LocalBroker, new_topic: Calla
         for clock in CLOCKS_MS
         for first in (True, False)
     ]
-    with Worker(publish_pairs, broker.bootstrap_servers, topics, 2, cases, 200) as publisher:
+    with Task(publish_pairs, broker.bootstrap_servers, topics, 2, cases, 200) as publisher:
         pairs: list[Pair] = publisher.receive("publish pairs", _BOUND_S)
     records = _records(broker, topics)
     assert [pair.case for pair in pairs] == cases
@@ -102,9 +102,9 @@ def test_published_pairs_match_their_cases(broker: LocalBroker, new_topic: Calla
 # --- evaluation -------------------------------------------------------------------------------------------------------
 
 
-def _stamps(order: Sequence[Place]) -> Stamps:
+def _stamps(order: Sequence[Location]) -> Stamps:
     """Returns stamps that put the events in this order."""
-    sources = tuple(sorted({(place.topic, place.partition) for place in order}))
+    sources = tuple(sorted({(location.topic, location.partition) for location in order}))
     none = np.zeros(0, dtype=np.int64)
     return Stamps(
         topics=(),
@@ -112,8 +112,8 @@ def _stamps(order: Sequence[Place]) -> Stamps:
         g=np.arange(1, len(order) + 1) * 3,
         n=none,
         topic=none,
-        source=np.array([sources.index((place.topic, place.partition)) for place in order], dtype=np.int64),
-        offset=np.array([place.offset for place in order], dtype=np.int64),
+        source=np.array([sources.index((location.topic, location.partition)) for location in order], dtype=np.int64),
+        offset=np.array([location.offset for location in order], dtype=np.int64),
         entry_g=none,
         entry_topic=none,
         entry_n=none,
@@ -121,7 +121,7 @@ def _stamps(order: Sequence[Place]) -> Stamps:
 
 
 def test_a_child_is_first_where_its_place_in_the_order_is_the_lower() -> None:
-    parent, child, other = Place("a", 0, 7), Place("b", 1, 7), Place("b", 0, 7)
+    parent, child, other = Location("a", 0, 7), Location("b", 1, 7), Location("b", 0, 7)
     pairs = [
         Pair(case(), parent, child, 0.0, 0.0),
         Pair(case(), parent, other, 0.0, 0.0),
@@ -131,8 +131,8 @@ def test_a_child_is_first_where_its_place_in_the_order_is_the_lower() -> None:
 
 
 def test_an_event_without_a_stamp_is_an_error() -> None:
-    parent, child = Place("a", 0, 7), Place("b", 1, 7)
-    for order in ([parent], [parent, Place("b", 1, 8)], [parent, Place("b", 0, 7)]):
+    parent, child = Location("a", 0, 7), Location("b", 1, 7)
+    for order in ([parent], [parent, Location("b", 1, 8)], [parent, Location("b", 0, 7)]):
         with pytest.raises(Error, match="No stamp arrived for the event at"):
             are_children_first([Pair(case(), parent, child, 0.0, 0.0)], _stamps(order))
 

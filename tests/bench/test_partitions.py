@@ -2,7 +2,6 @@
 
 import json
 import multiprocessing
-import os
 import struct
 import threading
 
@@ -10,19 +9,20 @@ import numpy as np
 import pytest
 from waiting import wait_until
 
-from totalorder.bench.live.load import note_arrivals
-from totalorder.bench.live.memory import Memory, descendants
-from totalorder.bench.live.progress import WHOLE, BatchTime
-from totalorder.bench.outcome import Size
-from totalorder.bench.partitions.command import Layout, Plan
-from totalorder.bench.partitions.page import KINDS, Measured, Phase, page, summary, tables
+from totalorder.bench.harness.batches import WHOLE, BatchTime
+from totalorder.bench.harness.latency import note_arrivals
+from totalorder.bench.harness.outcome import Size
+from totalorder.bench.job.command import KINDS
+from totalorder.bench.partitions.command import PLANS, Layout
+from totalorder.bench.partitions.memory import SessionMemory
+from totalorder.bench.partitions.page import Phase, QueryResult, page, summary, tables
 
 _BOUND_S = 30.0
 
 
 @pytest.mark.parametrize("size", Size)
 def test_a_layout_has_its_partitions_in_few_topics_of_equal_size(size: Size) -> None:
-    layouts = Plan.of(size).layouts
+    layouts = PLANS[size].layouts
     for layout in layouts:
         assert len(layout.topics) * layout.each == layout.partitions
         assert layout.each <= 64
@@ -34,7 +34,7 @@ def test_a_layout_has_its_partitions_in_few_topics_of_equal_size(size: Size) -> 
 
 @pytest.mark.parametrize("size", Size)
 def test_the_last_layout_is_the_largest_with_idle_partitions(size: Size) -> None:
-    *_, full, part = Plan.of(size).layouts
+    *_, full, part = PLANS[size].layouts
     assert full.load == (full.topics, full.each)
     topics, written = part.load
     assert part.partitions == full.partitions
@@ -44,25 +44,20 @@ def test_the_last_layout_is_the_largest_with_idle_partitions(size: Size) -> None
     assert Layout.of(1_000, 4).name == "1,000 (4 written to)"
 
 
-def test_processes_below_another_are_found_at_any_depth() -> None:
-    assert descendants(10, {10: 1, 11: 10, 12: 11, 13: 12, 20: 1, 21: 20}) == {11, 12, 13}
-    assert descendants(os.getpid(), {}) == set()
-
-
-def phase(delay_s: float, *, came: int = 100, missing: int = 0, trigger_ms: int = 40) -> Phase:
+def phase(delay_s: float, *, arrived: int = 100, missing: int = 0, trigger_ms: int = 40) -> Phase:
     batch = BatchTime(rows=1, ms={WHOLE: trigger_ms})
-    return Phase(delays=np.full(came, delay_s), missing=missing, acknowledged_s=delay_s / 4, batches=(batch,) * 3)
+    return Phase(delays=np.full(arrived, delay_s), missing=missing, acknowledged_s=delay_s / 4, batches=(batch,) * 3)
 
 
-MEMORY = Memory(java_mb=900.0, heap_mb=80.0, python_mb=300.0)
+MEMORY = SessionMemory(java_mb=900.0, heap_mb=80.0, python_mb=300.0)
 RATES = (200, 3_000, 10_000)
 
 
-def found() -> dict[str, dict[str, Measured]]:
-    copy = Measured(phases={200: phase(0.2), 3_000: phase(0.1)}, memory=MEMORY)
-    behind = phase(0.2, came=50, missing=150, trigger_ms=9_000)
-    tuned = Measured(phases={200: phase(0.05), 3_000: behind}, memory=MEMORY)
-    job = Measured(phases={200: phase(0.4), 3_000: phase(0.2)}, memory=MEMORY, failure="it ended")
+def found() -> dict[str, dict[str, QueryResult]]:
+    copy = QueryResult(phases={200: phase(0.2), 3_000: phase(0.1)}, memory=MEMORY)
+    behind = phase(0.2, arrived=50, missing=150, trigger_ms=9_000)
+    tuned = QueryResult(phases={200: phase(0.05), 3_000: behind}, memory=MEMORY)
+    job = QueryResult(phases={200: phase(0.4), 3_000: phase(0.2)}, memory=MEMORY, failure="it ended")
     return {"64": {"copy": copy, "tuned": tuned, "job": job}}
 
 
@@ -106,11 +101,11 @@ def test_the_tables_and_the_page_show_lagging_and_skipped_cases() -> None:
     text = page(data)
     assert "| 64 | 3,000 | 100 | behind: 25% |" in text
     assert "- 64 partitions, job: it ended\n" in text
-    assert phase(0.1, came=54, missing=146).describe() == "behind, 54 of 200 arrived"
+    assert phase(0.1, arrived=54, missing=146).describe() == "behind, 54 of 200 arrived"
 
 
 def test_a_layout_of_which_nothing_was_seen_has_a_row_of_dashes() -> None:
-    data = summary((200,), {"4": {kind: Measured(failure="no answer") for kind in KINDS}})
+    data = summary((200,), {"4": {kind: QueryResult(failure="no answer") for kind in KINDS}})
     assert all(set(row[2:]) == {"-"} for table in tables(data)[:4] for row in table.rows)
 
 

@@ -10,8 +10,9 @@ import pytest
 from kafka import KafkaAdminClient, TopicPartition
 from waiting import is_alive, wait_until
 
-from totalorder.bench.peers.judge import Heard, Ints, bytes_ratio, delays_ms, judge, speed
-from totalorder.bench.peers.kafka import KafkaPublisher, MergeSource, PlainSource, kafka_topics
+from totalorder.bench.harness.nats_server import NatsServer
+from totalorder.bench.peers.judge import Heard, bytes_ratio, delays_ms, judge, speed
+from totalorder.bench.peers.kafka import KafkaPublisher, MergeSubscriber, PlainSubscriber, kafka_topics
 from totalorder.bench.peers.load import (
     CLOCKS_MS,
     PAYLOAD_BYTES,
@@ -25,8 +26,9 @@ from totalorder.bench.peers.load import (
     topic_name,
 )
 from totalorder.bench.peers.merge import Key, MergeBuffer
-from totalorder.bench.peers.nats import NatsPublisher, NatsServer, NatsSource
-from totalorder.bench.peers.worker import CountingSocket, Source
+from totalorder.bench.peers.nats import NatsPublisher, NatsSubscriber
+from totalorder.bench.peers.worker import CountingSocket, PeerSubscriber
+from totalorder.bench.workload import Ints
 from totalorder.errors import EnvironmentProblem, Error
 from totalorder.local.broker import LocalBroker
 
@@ -237,11 +239,11 @@ class _Scripted:
 def test_a_partition_that_has_more_to_read_holds_the_others_back(monkeypatch: pytest.MonkeyPatch) -> None:
     consumer = _Scripted([("a", 0, 10)], [("a", 1, 20), ("b", 0, 15)], [("b", 1, 30)], ends={"a": 2, "b": 2})
     monkeypatch.setattr("totalorder.kafka.kafka_python.clients.consumer", lambda *_, **__: consumer)
-    source = MergeSource("", ["a", "b"], wait_ms=0)
-    source.open()
-    assert list(source.poll(0)) == [], "b has not been fetched yet"
-    assert list(source.poll(0)) == [b"10"], "b has unread records"
-    assert list(source.poll(0)) == [b"15", b"20", b"30"]
+    subscriber = MergeSubscriber("", ["a", "b"], wait_ms=0)
+    subscriber.open()
+    assert list(subscriber.poll(0)) == [], "b has not been fetched yet"
+    assert list(subscriber.poll(0)) == [b"10"], "b has unread records"
+    assert list(subscriber.poll(0)) == [b"15", b"20", b"30"]
 
 
 # --- NATS -------------------------------------------------------------------------------------------------------------
@@ -253,11 +255,11 @@ def nats() -> Iterator[NatsServer]:
         yield server
 
 
-def _take(source: Source, count: int) -> list[int]:
+def _take(subscriber: PeerSubscriber, count: int) -> list[int]:
     found: list[int] = []
 
     def complete() -> bool:
-        found.extend(parse_payload(value)[0] for value in source.poll(0.05))
+        found.extend(parse_payload(value)[0] for value in subscriber.poll(0.05))
         return len(found) >= count
 
     wait_until(complete, f"{count} events")
@@ -269,18 +271,18 @@ def test_nats_subscribers_get_their_topics_in_the_one_order_of_the_stream(nats: 
     for event in range(60):
         publisher.send(event % 4, payload(event, 0), timestamp_ms=0)
     publisher.flush()
-    sources = [NatsSource(nats.url, [topic_name(topic) for topic in topics]) for topics in ((0, 2), (0, 1, 2))]
-    for source in sources:
-        source.prepare()
-        source.open()
+    subscribers = [NatsSubscriber(nats.url, [topic_name(topic) for topic in topics]) for topics in ((0, 2), (0, 1, 2))]
+    for subscriber in subscribers:
+        subscriber.prepare()
+        subscriber.open()
     for event in range(60, 120):  # These are published while the consumers are reading.
         publisher.send(event % 4, payload(event, 0), timestamp_ms=0)
     publisher.flush()
-    assert _take(sources[0], 60) == [event for event in range(120) if event % 4 in (0, 2)]
-    assert _take(sources[1], 90) == [event for event in range(120) if event % 4 != 3]
+    assert _take(subscribers[0], 60) == [event for event in range(120) if event % 4 in (0, 2)]
+    assert _take(subscribers[1], 90) == [event for event in range(120) if event % 4 != 3]
     publisher.close()
-    for source in sources:
-        source.close()
+    for subscriber in subscribers:
+        subscriber.close()
 
 
 def test_all_that_a_client_receives_is_counted(nats: NatsServer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -290,10 +292,10 @@ def test_all_that_a_client_receives_is_counted(nats: NatsServer, monkeypatch: py
         publisher.flush()
     monkeypatch.setattr("socket.socket", CountingSocket)
     before = CountingSocket.received
-    source = NatsSource(nats.url, [topic_name(9)])
-    source.open()
-    with closing(source):
-        assert _take(source, 50) == list(range(50))
+    subscriber = NatsSubscriber(nats.url, [topic_name(9)])
+    subscriber.open()
+    with closing(subscriber):
+        assert _take(subscriber, 50) == list(range(50))
     assert 50 * PAYLOAD_BYTES < CountingSocket.received - before < 100 * PAYLOAD_BYTES
 
 
@@ -344,15 +346,15 @@ def test_kafka_subscribers_get_the_events_of_their_topics(
         publisher.flush()
         publisher.close()
     wanted = [event for event in range(60) if event % 4 in (0, 2)]
-    plain = PlainSource(servers, one, only=frozenset({topic_name(0), topic_name(2)}))
+    plain = PlainSubscriber(servers, one, only=frozenset({topic_name(0), topic_name(2)}))
     assert _taken_from_the_start(plain, 30) == wanted
-    assert sorted(_taken_from_the_start(PlainSource(servers, [many[0], many[2]]), 30)) == wanted
-    merged = MergeSource(servers, [many[0], many[2]], wait_ms=500)
+    assert sorted(_taken_from_the_start(PlainSubscriber(servers, [many[0], many[2]]), 30)) == wanted
+    merged = MergeSubscriber(servers, [many[0], many[2]], wait_ms=500)
     assert _taken_from_the_start(merged, 30) == wanted[::-1]
     assert merged.dropped == 0
 
 
-def _taken_from_the_start(source: PlainSource, count: int) -> list[int]:
-    source.open()
-    with closing(source):
-        return _take(source, count)
+def _taken_from_the_start(subscriber: PlainSubscriber, count: int) -> list[int]:
+    subscriber.open()
+    with closing(subscriber):
+        return _take(subscriber, count)

@@ -12,16 +12,17 @@ import pytest
 from harness.thread_sequencer import ThreadSequencer
 from kafka.record import MemoryRecords
 
-from totalorder.bench.live.load import Receiver
-from totalorder.bench.outcome import Size
+from totalorder.bench.harness.deployment import DOMAIN, deployed
+from totalorder.bench.harness.java_producer import JavaProducer, Published
+from totalorder.bench.harness.latency import Receiver
+from totalorder.bench.harness.outcome import Size
+from totalorder.bench.harness.readers import Reading, receive
+from totalorder.bench.harness.worker import Worker
 from totalorder.bench.rates import backlog, ramp
 from totalorder.bench.rates.backlog import LARGE_PARTITIONS, measure_large
 from totalorder.bench.rates.command import tables
-from totalorder.bench.rates.deployment import DOMAIN, deployed
-from totalorder.bench.rates.plan import WAYS, Plan
-from totalorder.bench.rates.producer import JavaProducer, Published
-from totalorder.bench.rates.readers import Cost, Reading, Tally, read_backlog, receive
-from totalorder.bench.worker import Worker
+from totalorder.bench.rates.cost import Cost, Tally, read_backlog
+from totalorder.bench.rates.plan import PLANS, WAYS
 from totalorder.errors import Error, SettingsError
 
 WRONG = [[0, 1, 2], [0, 1, 2, 2], [0, 0, 3, 3], [0, 1, 2, 3, 0], [0, 1, 2, 9]]
@@ -29,7 +30,7 @@ WRONG = [[0, 1, 2], [0, 1, 2, 2], [0, 0, 3, 3], [0, 1, 2, 3, 0], [0, 1, 2, 9]]
 
 
 def test_flags_narrow_the_plan():
-    plan = Plan.of(Size.FULL, {"rates": "5000, 200", "ways": "live,live", "events": 7})
+    plan = PLANS[Size.FULL].narrowed({"rates": "5000, 200", "ways": "live,live", "events": 7})
     assert (plan.rates, plan.ways, plan.partitions) == ((200, 5_000), ("live",), (4, 300, 1_000))
     assert (plan.backlog(4), plan.backlog(300)) == ((7, 50_000), (7, 10_000))
 
@@ -48,7 +49,7 @@ def test_flags_narrow_the_plan():
 )
 def test_an_invalid_flag_is_named(flags):
     with pytest.raises(SettingsError, match=f"--{next(iter(flags))}"):
-        Plan.of(Size.QUICK, flags)
+        PLANS[Size.QUICK].narrowed(flags)
 
 
 @pytest.mark.parametrize("numbers", [[3, 1, 0, 2], *WRONG])
@@ -128,7 +129,7 @@ def test_a_failed_producer_reports_its_cause(broker):
 @pytest.mark.timeout(900)
 def test_large_events_are_read_and_exported_in_bounded_memory():
     with deployed(LARGE_PARTITIONS) as deployment, ThreadSequencer(deployment.servers, DOMAIN, deployment.topics):
-        rows = measure_large(deployment, Plan.of(Size.FULL, {"parts": "large"}), print)
+        rows = measure_large(deployment, PLANS[Size.FULL].narrowed({"parts": "large"}))
     assert [(row["way"], row["peak_mb"] < 350) for row in rows] == [
         (way, True) for way in ("plain", "stamps-subscriber", "subscriber", "export")
     ]

@@ -10,7 +10,7 @@ from contextlib import aclosing
 
 import pytest
 
-from totalorder.bench.outcome import Request, Size
+from totalorder.bench.harness.outcome import Request, Size
 from totalorder.bench.relay import clients, command, failover
 from totalorder.bench.relay.feed import MARK, TOPIC, VALUE, Schedule, SyntheticFeed
 from totalorder.bench.relay.processes import Child, until
@@ -72,7 +72,7 @@ def test_a_process_that_fails_ends_the_run_with_an_error():
 
 @pytest.mark.slow
 def test_a_smoke_run_measures_every_server_and_both_failovers(tmp_path):
-    data = json.loads(json.dumps(command.run(Request(size=Size.SMOKE, on_progress=print, out=tmp_path)).data))
+    data = json.loads(json.dumps(command.run(Request(size=Size.SMOKE, out=tmp_path)).data))
     assert len(data["fanout"]) == 6
     assert all(each["deliveries_per_cpu_s"] > 0 and each["median_ms"] > 0 for each in data["fanout"])
     assert [(each["seconds"] > 0, each["replays"]) for each in data["resume"]] == [(True, 0)]
@@ -93,8 +93,8 @@ def test_a_stalled_root_delays_the_clients_of_other_relays_until_they_give_up_on
 def test_latency_on_kafka_and_spark():
     # In a process of its own, because it starts and stops a Spark session.
     program = (
-        "import json; from totalorder.bench.outcome import *; from totalorder.bench.relay import command;"
-        "print(json.dumps(command.measure_latency(Request(size=Size.SMOKE, on_progress=len, out=Path()), 5)[0]))"
+        "import json; from totalorder.bench.harness.outcome import *; from totalorder.bench.relay import command;"
+        "print(json.dumps(command.measure_latency(Request(size=Size.SMOKE, out=Path()), 5)[0]))"
     )
     output = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, check=True).stdout
     data = json.loads(output.splitlines()[-1])

@@ -5,20 +5,26 @@ from dataclasses import replace
 
 import pytest
 
-from totalorder.bench.outcome import Request, Size
+from totalorder.bench.harness.outcome import Request, Size
 from totalorder.bench.replication import command, experiments, product, published
 from totalorder.bench.replication.metrics import Delivery, Trace, evaluate, ordering_degree
 from totalorder.bench.replication.protocols import PROTOCOLS, simulate
 from totalorder.bench.replication.queues import ReorderBuffer, Tagged, WaitReadyQueue
-from totalorder.bench.replication.workload import Publication, Scenario, Subscription, Workload, generate
+from totalorder.bench.replication.workload import (
+    FailoverScenario,
+    FailoverWorkload,
+    Publication,
+    Subscription,
+    generate,
+)
 
 P = [Publication(number, 0, value) for number, value in enumerate((5, 15, 5, 15))]
 GENERAL, SPECIFIC = Subscription(0, 0, 1, "B0"), Subscription(1, 0, 10, "B0")
 
 
 def judged(order, *, exempt=()):
-    workload = Workload(
-        scenario=Scenario(pending=3),
+    workload = FailoverWorkload(
+        scenario=FailoverScenario(pending=3),
         advertisements=[],
         subscriptions=[GENERAL, SPECIFIC],
         publications=P,
@@ -95,7 +101,7 @@ def test_a_violated_guarantee_fails_the_command(table):
 
 @pytest.mark.parametrize("protocol", PROTOCOLS, ids=str)
 def test_a_broker_receives_only_what_its_subscribers_match_and_nothing_twice(protocol):
-    workload = generate(Scenario(subscriptions=8, neighbours=4, publishers=2, popular=False), 1)
+    workload = generate(FailoverScenario(subscriptions=8, neighbours=4, publishers=2, popular=False), 1)
     trace = simulate(protocol, workload)
     assert any(trace.deliveries.values())
     for home, deliveries in trace.deliveries.items():
@@ -107,7 +113,7 @@ def test_a_broker_receives_only_what_its_subscribers_match_and_nothing_twice(pro
 
 @pytest.mark.parametrize("pending", [10, 1_000])
 def test_the_relays_replica_delivers_everything_even_after_the_neighbours_timed_out(pending):
-    workload = generate(Scenario(subscriptions=20, neighbours=2, pending=pending), 0)
+    workload = generate(FailoverScenario(subscriptions=20, neighbours=2, pending=pending), 0)
     trace = product.simulate(workload)
     for home in ("B0", "B1"):
         assert [each.publication for each in trace.deliveries[home]] == workload.publications
@@ -116,7 +122,7 @@ def test_the_relays_replica_delivers_everything_even_after_the_neighbours_timed_
 
 @pytest.mark.long
 def test_the_command_writes_its_data_and_plots(tmp_path):
-    outcome = command.run(Request(size=Size.SMOKE, on_progress=print, out=tmp_path))
+    outcome = command.run(Request(size=Size.SMOKE, out=tmp_path))
     data, *plots = outcome.write()
     assert len(json.loads(data.read_text())["table_1"]) == len(outcome.tables[0].rows) == 10
     assert [path.read_bytes()[:4] for path in plots] == [b"\x89PNG"] * 2
@@ -126,7 +132,9 @@ def test_the_command_writes_its_data_and_plots(tmp_path):
 
 def test_indexing_the_pending_publications_delays_only_the_incremental_replica():
     def replication_ms(name, pending):
-        return experiments.run(name, [generate(Scenario(subscriptions=200, pending=pending), 0)])[0].replication_ms
+        return experiments.run(name, [generate(FailoverScenario(subscriptions=200, pending=pending), 0)])[
+            0
+        ].replication_ms
 
     assert replication_ms("Increm-Failover", 1_000) > 2 * replication_ms("Increm-Failover", 100)
     assert replication_ms("Synch-Failover", 1_000) == pytest.approx(replication_ms("Synch-Failover", 100), rel=0.25)

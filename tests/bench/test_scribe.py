@@ -7,7 +7,7 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from totalorder.bench.outcome import Request, Size
+from totalorder.bench.harness.outcome import Request, Size
 from totalorder.bench.scribe import command
 from totalorder.bench.scribe.joins import ORDER, JoinedNetwork
 from totalorder.bench.scribe.overlay import Overlay
@@ -103,7 +103,7 @@ def test_the_union_of_routes_is_the_tree_that_relays_build_by_messages(topology)
 
 @pytest.mark.slow
 def test_the_command_writes_its_data_and_plot(tmp_path):
-    outcome = command.run(Request(size=Size.SMOKE, on_progress=print, out=tmp_path))
+    outcome = command.run(Request(size=Size.SMOKE, out=tmp_path))
     data, plot = outcome.write()
     assert json.loads(data.read_text())["trees"]["rad_median"] > 1
     assert plot.read_bytes()[:4] == b"\x89PNG"

@@ -6,17 +6,17 @@ from dataclasses import replace
 import pytest
 from builders.engine_input import configs, run as run_engine
 
-from totalorder.bench.live.load import fill
-from totalorder.bench.live.progress import WHOLE, BatchTime
-from totalorder.bench.live.stamps import Stamps, combined
+from totalorder.bench.harness.batches import WHOLE, BatchTime
+from totalorder.bench.harness.load import fill
+from totalorder.bench.harness.stamps import Stamps, combined
+from totalorder.bench.harness.topics import TOPICS
 from totalorder.bench.shards.alone import chunks, reading_s, stamping_s, subscribed
 from totalorder.bench.shards.command import (
-    KAFKA_TOPICS,
     Alone,
-    Plan,
+    BacklogTrial,
     ShardRun,
+    ShardsPlan,
     TaskCosts,
-    Turn,
     summary,
     tables,
     task_costs,
@@ -94,7 +94,7 @@ def test_task_times_are_of_whole_batches_alone() -> None:
         [[TaskTime(30, 3), TaskTime(40, 4)], [TaskTime(50, 7), TaskTime(60, 6)]],
         [[TaskTime(700, 700)], [TaskTime(700, 700)]],
     ]
-    turn = Turn(batches=batches, stages=stages)
+    turn = BacklogTrial(batches=batches, stages=stages)
     costs = task_costs([turn, turn])
     assert costs.reading_s == pytest.approx(100 / 2_000 / 1_000)
     assert costs.stateful_s == pytest.approx(100 / 2_000 / 1_000)
@@ -105,21 +105,21 @@ def test_task_times_are_of_whole_batches_alone() -> None:
 
 def test_a_batch_of_one_stage_has_no_task_that_only_reads() -> None:
     batches = [batch_of(1_000, 20), batch_of(1_000, 20)]
-    costs = task_costs([Turn(batches=batches, stages=[[[TaskTime(5, 1)]], [[TaskTime(8, 2)]]])])
+    costs = task_costs([BacklogTrial(batches=batches, stages=[[[TaskTime(5, 1)]], [[TaskTime(8, 2)]]])])
     assert costs.reading_s == costs.java_reading_s == 0
     assert costs.stateful_s == pytest.approx(8e-6)
     assert costs.java_stateful_s == pytest.approx(2e-6)
     assert costs.around_s == pytest.approx(0.012)
 
 
-def packed(plan: Plan) -> list[list[bytes]]:
+def packed(plan: ShardsPlan) -> list[list[bytes]]:
     (drawn,) = plan.drawn()
-    return list(chunks(plan.names, drawn, plan.batch, KAFKA_TOPICS))
+    return list(chunks(plan.names, drawn, plan.batch, TOPICS))
 
 
 @pytest.mark.slow
 def test_chunks_have_every_event_once_as_it_was_published() -> None:
-    plan = Plan(events=2_500, turns=1, batch=1_000, topics=2_000, subscribers=5)
+    plan = ShardsPlan(events=2_500, turns=1, batch=1_000, topics=2_000, subscribers=5)
     (drawn,) = plan.drawn()
     found, sizes = {}, []
     for number, batch in enumerate(packed(plan), 2):
@@ -134,12 +134,12 @@ def test_chunks_have_every_event_once_as_it_was_published() -> None:
                 found[chunk.sources[source][0], offset] = chunk.names[topic]
     assert sizes == [1_000, 1_000, 500]
     assert found == {
-        (KAFKA_TOPICS[number % 4], number // 4): plan.names[topic] for number, topic in enumerate(drawn.tolist())
+        (TOPICS[number % 4], number // 4): plan.names[topic] for number, topic in enumerate(drawn.tolist())
     }
 
 
 def test_a_shard_that_owns_nothing_needs_less_than_one_that_owns_all() -> None:
-    plan = Plan(events=60_000, turns=1, batch=20_000, topics=100, subscribers=50)
+    plan = ShardsPlan(events=60_000, turns=1, batch=20_000, topics=100, subscribers=50)
     batches = packed(plan)
     one = stamping_s(subscribed(plan.subscriptions(), shards=1, shard=0, stamps_partitions=4), batches)
     few = stamping_s(subscribed(plan.subscriptions(), shards=256, shard=0, stamps_partitions=256), batches)
@@ -148,7 +148,7 @@ def test_a_shard_that_owns_nothing_needs_less_than_one_that_owns_all() -> None:
 
 @pytest.mark.broker
 def test_isolated_reading_fails_if_events_are_missing(broker: LocalBroker, new_topic: Callable[..., str]) -> None:
-    topics = [new_topic(name) for name in KAFKA_TOPICS]
+    topics = [new_topic(name) for name in TOPICS]
     fill(broker.bootstrap_servers, topics, [f"t{number % 7}" for number in range(4_000)])
     assert reading_s(broker.bootstrap_servers, topics, events=4_000, size=1_000) > 0
     with pytest.raises(BrokerUnavailable, match="sent no records"):

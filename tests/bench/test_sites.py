@@ -5,7 +5,7 @@ import pytest
 
 from totalorder.bench.federation.merging import merge_rate
 from totalorder.bench.sites.chain import routes_of, run_chain
-from totalorder.bench.sites.deployment import TOPICS, Deployment, server_of
+from totalorder.bench.sites.deployment import TOPICS, Population, server_of
 from totalorder.bench.sites.merge import delivery_times, run_merge, slice_times
 from totalorder.demo.sites.run import AIRPORTS, judge
 from totalorder.sites.core.merge import Item, Merge
@@ -29,7 +29,7 @@ def test_the_delivery_rule_of_the_simulation_is_that_of_the_merge():
 
 
 def test_a_timestamp_starts_at_its_topic_and_only_moves_up():
-    deployment = Deployment(shape=0.901, size=10)
+    deployment = Population(shape=0.901, size=10)
     routes, _ = routes_of(deployment)
     for topic in range(TOPICS):
         servers = [stop.server for stop in routes[topic]]

@@ -4,8 +4,9 @@ import json
 
 import numpy as np
 
-from totalorder.bench.outcome import Size
-from totalorder.bench.start.command import CLIENTS, PLAIN, Plan, Turn, parts_of, summary, tables
+from totalorder.bench.harness.outcome import Size
+from totalorder.bench.start.command import PLAIN, PLANS, StartTrial, parts_of, summary, tables
+from totalorder.kafka.factory import CLIENTS
 
 UNTIL_S = (1, 2, 5)
 
@@ -28,7 +29,7 @@ def test_each_event_counts_for_the_part_in_which_it_was_sent() -> None:
 def test_trials_are_aggregated_and_the_tables_match_the_data() -> None:
     turns = {
         client: [
-            Turn(
+            StartTrial(
                 session_s=number,
                 job_s=2,
                 grant_s=3,
@@ -55,5 +56,5 @@ def test_trials_are_aggregated_and_the_tables_match_the_data() -> None:
 
 def test_every_size_has_parts_in_order() -> None:
     for size in Size:
-        until_s = Plan.of(size).until_s
+        until_s = PLANS[size].until_s
         assert list(until_s) == sorted(set(until_s))

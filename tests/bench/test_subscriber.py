@@ -4,20 +4,20 @@ from collections.abc import Sequence
 
 import pytest
 
-from totalorder.bench.outcome import Size
-from totalorder.bench.subscriber.command import Plan, _id, _skewed, summary, tables
-from totalorder.bench.subscriber.readers import OWN_LOOPS, READERS, SAVING_EACH, Reader, Reading
+from totalorder.bench.harness.outcome import Size
+from totalorder.bench.subscriber.command import PLANS, _id, _skewed, summary, tables
+from totalorder.bench.subscriber.readers import OWN_LOOPS, READERS, SAVING_EACH, Reader, ReadResult
 
 ALONE = Reader(client="kafka-python", face="poll", is_ordered=False)
 BATCHES = Reader(client="kafka-python", face="poll_batch", is_ordered=True)
 
 
-def reading(*, cpu_s: float, wall_s: float = 2.0) -> Reading:
-    return Reading(events=1_000, cpu_s=cpu_s, wall_s=wall_s, first_s=0.5, most_mb=100.0, idle=0.004)
+def reading(*, cpu_s: float, wall_s: float = 2.0) -> ReadResult:
+    return ReadResult(events=1_000, cpu_s=cpu_s, wall_s=wall_s, first_s=0.5, most_mb=100.0, idle=0.004)
 
 
-def found() -> dict[str, dict[Reader, Sequence[Reading]]]:
-    of_all: dict[Reader, Sequence[Reading]] = {reader: [reading(cpu_s=1.0)] for reader in READERS}
+def found() -> dict[str, dict[Reader, Sequence[ReadResult]]]:
+    of_all: dict[Reader, Sequence[ReadResult]] = {reader: [reading(cpu_s=1.0)] for reader in READERS}
     return {"even": of_all | {ALONE: [reading(cpu_s=0.1), reading(cpu_s=0.3), reading(cpu_s=0.2)]}}
 
 
@@ -44,7 +44,7 @@ def test_every_reader_has_its_row_in_each_table() -> None:
 
 
 def test_saving_each_ack_is_measured_only_in_the_api_comparison() -> None:
-    plan = Plan.of(Size.FULL)
+    plan = PLANS[Size.FULL]
     readers = plan.readers_of("faces")
     rates, _ = tables({"faces": {reader: [reading(cpu_s=1.0)] for reader in readers}})
     assert [(row[0], row[2]) for row in rates.rows[-4:]] == [
@@ -56,7 +56,7 @@ def test_saving_each_ack_is_measured_only_in_the_api_comparison() -> None:
     assert len({_id("faces", reader, 0) for reader in ordered}) == len(ordered)
     assert [reader.timed_of(plan.events_of("faces")) for reader in SAVING_EACH] == [1_000, 100_000] * 2
     assert plan.readers_of("even") == plan.readers_of("skewed") == READERS
-    assert len(Plan.of(Size.SMOKE).readers_of("faces")) == len(READERS) + len(OWN_LOOPS), "they add no smoke trials"
+    assert len(PLANS[Size.SMOKE].readers_of("faces")) == len(READERS) + len(OWN_LOOPS), "they add no smoke trials"
 
 
 def test_skewed_load_sends_most_events_to_the_first_topic() -> None:

@@ -20,7 +20,7 @@ from totalorder.errors import Error, SettingsError
 if TYPE_CHECKING:
     from rich.table import Table as Drawn
 
-    from totalorder.bench.outcome import Outcome, Table
+    from totalorder.bench.harness.outcome import Outcome, Table
 
 _BENCHMARKS = {
     "kernel": "Stamps per second of the compiled kernel, compared with a Python version.",
@@ -147,14 +147,12 @@ def _measure(
     require("bench")
     if name in _WRITING:
         _make(out)
-    from totalorder.bench.outcome import Request, Size
+    from totalorder.bench.harness.outcome import Request, Size, progress
 
     size = Size.QUICK if quick else Size.SMOKE if smoke else Size.FULL
     module = import_module(f"totalorder.bench.{'job.beside' if beside is not None else f'{name}.command'}")
     with _ended_by_signals():
-        outcome: Outcome = module.run(
-            Request(size=size, on_progress=_print_progress, out=out, beside=beside, flags=flags)
-        )
+        outcome: Outcome = module.run(Request(size=size, out=out, beside=beside, flags=flags))
     if as_json:
         print(json.dumps(outcome.data), flush=True)
     else:
@@ -164,7 +162,7 @@ def _measure(
         for path in files:
             print(f"Written: {path}")
     if smoke:
-        _print_progress("At the sizes of --smoke these figures mean nothing.")
+        progress("At the sizes of --smoke these figures mean nothing.")
     if outcome.broken:
         raise Error(
             f"bench {name} breaks a claim: {'; '.join(outcome.broken)}",
@@ -210,10 +208,6 @@ def _ended_by_signals() -> Iterator[None]:
         if asked:
             sys.exit(128 + asked)
         raise
-
-
-def _print_progress(line: str) -> None:
-    print(line, file=sys.stderr, flush=True)
 
 
 def _show(outcome: "Outcome") -> None:

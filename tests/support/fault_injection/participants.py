@@ -19,7 +19,7 @@ from confluent_kafka import KafkaException, Producer
 from fault_injection.checker import Delivered
 from harness.spark_process import SequencerProcess
 
-from totalorder.bench.live.memory import processes_below
+from totalorder.bench.harness.usage import descendants
 
 TOPICS = ("a", "b", "c", "d")
 PARTITIONS = 2
@@ -195,7 +195,7 @@ class Command:
 
     def below(self, part: str = "") -> list[int]:
         """Return its descendant processes whose command line contains `part`."""
-        return [pid for pid in processes_below(self.process.pid) if part in _command_of(pid)]
+        return [child.pid for child in descendants(self.process.pid) if part in _command_of(child.pid)]
 
     @property
     def all(self) -> list[int]:

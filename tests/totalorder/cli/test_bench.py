@@ -10,8 +10,8 @@ import pytest
 from waiting import wait_until
 
 from totalorder.bench.figures import command as figures
+from totalorder.bench.harness.outcome import Outcome, Request
 from totalorder.bench.kernel import command as kernel
-from totalorder.bench.outcome import Outcome, Request
 from totalorder.cli.app import main
 
 _START_S = 240.0

@@ -1,7 +1,6 @@
 """Collects batch timings from Spark's query progress reports."""
 
 import json
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +10,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
-from totalorder.errors import Error
+from totalorder.bench.harness.lifecycle import wait_until
 from totalorder.jobs.spark.worker_errors import error_from
 from totalorder.streaming.query.processor import FIGURES
 from totalorder.streaming.query.progress import OBSERVED, Trigger, progress_after
@@ -30,7 +29,25 @@ class BatchTime:
     ms: Mapping[str, int]
 
 
-class BatchTimes:
+class Batches:
+    """The batches of a running query or job."""
+
+    def poll(self) -> list[BatchTime]:
+        """Returns all batches so far, oldest first. Raises Error if the query has failed."""
+        raise NotImplementedError
+
+    def check(self) -> None:
+        """Raises Error if the query has failed."""
+        self.poll()
+
+    def until_read(self, rows: int, timeout_s: float) -> list[BatchTime]:
+        """Waits until the query has read `rows` rows and returns all batches. Raises Error on a timeout."""
+        what = f"Reading {rows:,} events"
+        wait_until(lambda: sum(batch.rows for batch in self.poll()) >= rows, what, timeout_s, every_s=_CHECK_S)
+        return self.poll()
+
+
+class BatchTimes(Batches):
     """Collects a query's non-empty batches. Spark keeps only a few progress reports, so call `poll` often."""
 
     def __init__(self, query: StreamingQuery) -> None:
@@ -39,7 +56,6 @@ class BatchTimes:
         self._found: dict[int, BatchTime] = {}
 
     def poll(self) -> list[BatchTime]:
-        """Returns all batches so far, oldest first. Raises Error if the query has failed."""
         for progress in progress_after(self._query, self._seen):
             self._seen = progress.batchId, progress.timestamp
             if rows := records_of(progress):
@@ -47,17 +63,6 @@ class BatchTimes:
         if not self._query.isActive:
             raise error_from(str(self._query.exception()))
         return [self._found[batch] for batch in sorted(self._found)]
-
-    def until_read(self, rows: int, timeout_s: float) -> list[BatchTime]:
-        """Waits until the query has read `rows` rows and returns all batches. Raises Error on a timeout."""
-        deadline = time.monotonic() + timeout_s
-        found = self.poll()
-        while sum(batch.rows for batch in found) < rows:
-            if time.monotonic() > deadline:
-                raise Error(f"Backlog timed out: {rows} events took over {timeout_s:g} s", remedy="Use a smaller run")
-            time.sleep(_CHECK_S)
-            found = self.poll()
-        return found
 
 
 def records_of(progress: StreamingQueryProgress) -> int:

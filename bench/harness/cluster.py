@@ -6,15 +6,18 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
-from types import TracebackType
-from typing import Self
+from typing import Any
 
 import structlog
 from pyspark.sql import SparkSession, functions as F  # noqa: N812
 from pyspark.sql.streaming.query import StreamingQuery
 
+from totalorder.bench.harness.latency import READY_TIMEOUT_S, Receiver
+from totalorder.bench.harness.lifecycle import Resource, wait_until
+from totalorder.bench.harness.readers import Reading, receive
+from totalorder.bench.harness.topics import create_topics
 from totalorder.config import Settings, make_settings
 from totalorder.jobs.spark import session
 from totalorder.jobs.spark.process_io import configure_logging
@@ -39,16 +42,14 @@ _CONSUMERS = {"spark.kafka.consumer.cache.capacity": "4096"} | {
     for cache in ("cache", "fetchedData.cache")
     for setting, value in (("timeout", "5s"), ("evictorThreadRunInterval", "1s"))
 }
-_TOPICS_MS = 120_000
-"""A broker needs about ten seconds to create a thousand partitions."""
 
 
-def copy_of(topic: str) -> str:
-    """Returns the topic to which a baseline copies `topic`."""
-    return _COPIES + topic
+def copies_of(topics: Sequence[str]) -> tuple[str, ...]:
+    """Returns the topics to which a baseline copies these."""
+    return tuple(_COPIES + topic for topic in topics)
 
 
-class Cluster:
+class Cluster(Resource):
     """A context manager for one broker and one Spark session, which is started with `settings` such as the master.
 
     All queries run in that session, one at a time, so they benefit equally from the code that the JVM has compiled.
@@ -62,36 +63,20 @@ class Cluster:
         self.topics = tuple(topics)
         self._partitions = partitions
         self._given = {"spark": _CONSUMERS, **settings}
-        self._left = ExitStack()
 
-    def __enter__(self) -> Self:
-        with ExitStack() as stack:
-            configure_logging("console")
-            structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
-            self.folder = Path(tempfile.mkdtemp(prefix="totalorder-bench-"))
-            stack.callback(shutil.rmtree, self.folder, ignore_errors=True)
-            # Sets the log directory and listening address of a local cluster's executors.
-            os.environ.update(SPARK_WORKER_DIR=str(self.folder / "work"), SPARK_LOCAL_IP="127.0.0.1")
-            self.servers = stack.enter_context(LocalBroker()).bootstrap_servers
-            self.make_topics([*self.topics, *map(copy_of, self.topics)], self._partitions)
-            began = time.monotonic()
-            self.spark = session.start_session(self.settings("session"))
-            self.session_s = time.monotonic() - began
-            stack.callback(session.stop_session, self.spark)
-            self._left = stack.pop_all()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._left.close()
-
-    def make_topics(self, topics: Sequence[str], partitions: int, **configs: str) -> None:
-        """Creates topics. The names in `configs` use underscores for dots."""
-        given = {name.replace("_", "."): value for name, value in configs.items()}
-        with kafka_clients.admin(self.servers) as admin:
-            admin.create_topics({name: {"num_partitions": partitions, "configs": given} for name in topics})
-            admin.wait_for_topics(topics, timeout_ms=_TOPICS_MS)
+    def _open(self, stack: ExitStack) -> None:
+        configure_logging("console")
+        structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
+        self.folder = Path(tempfile.mkdtemp(prefix="totalorder-bench-"))
+        stack.callback(shutil.rmtree, self.folder, ignore_errors=True)
+        # Sets the log directory and listening address of a local cluster's executors.
+        os.environ.update(SPARK_WORKER_DIR=str(self.folder / "work"), SPARK_LOCAL_IP="127.0.0.1")
+        self.servers = stack.enter_context(LocalBroker()).bootstrap_servers
+        create_topics(self.servers, [*self.topics, *copies_of(self.topics)], self._partitions)
+        began = time.monotonic()
+        self.spark = session.start_session(self.settings("session"))
+        self.session_s = time.monotonic() - began
+        stack.callback(session.stop_session, self.spark)
 
     def settings(self, domain: str, **more: object) -> Settings:
         """Returns the settings for a new domain over the cluster's topics."""
@@ -111,6 +96,17 @@ class Cluster:
                 producer.send(settings.own_topics.control, value=encode_request(request))
             producer.flush(_SEND_S)
 
+    def receiver(self, way: str, domain: str = "", **more: Any) -> Receiver:
+        """Starts a process that receives the cluster's topics. `more` has other fields of its `Reading`."""
+        fields = {"topics": self.topics, "client": "confluent", **more}
+        return Receiver(receive, Reading(way=way, servers=self.servers, domain=domain, **fields))
+
+    def running(self, kind: str, settings: Settings, partitions: int = 1) -> AbstractContextManager[StreamingQuery]:
+        """Runs the baseline if `kind` is "copy", the tuned baseline if it is "tuned", and otherwise the job."""
+        if kind in ("copy", "tuned"):
+            return self._copying(settings, partitions, tuned=kind == "tuned")
+        return self.sequencing(settings)
+
     @contextmanager
     def sequencing(self, settings: Settings) -> Iterator[StreamingQuery]:
         """Runs the sequencer job and yields its query."""
@@ -119,7 +115,7 @@ class Cluster:
             yield sequencer.query
 
     @contextmanager
-    def copying(self, settings: Settings, *, tuned: bool, partitions: int = 1) -> Iterator[StreamingQuery]:
+    def _copying(self, settings: Settings, partitions: int, *, tuned: bool) -> Iterator[StreamingQuery]:
         """Runs a baseline, which only copies the keys and values of each topic, and yields its query.
 
         The baseline uses Spark's and Kafka's defaults, except that it shares the job's checkpoint file system. With
@@ -144,6 +140,8 @@ class Cluster:
             .start()
         )
         try:
+            if settings.starting_offsets == "latest":  # It would skip events from before its first trigger.
+                wait_until(lambda: query.lastProgress or not query.isActive, "Starting a baseline", READY_TIMEOUT_S)
             yield query
         finally:
             query.stop()

@@ -2,21 +2,53 @@
 
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 _TICKS = os.sysconf("SC_CLK_TCK")
+T = TypeVar("T")
+
+
+def timed(work: Callable[[], T]) -> tuple[T, float]:
+    """Calls `work` and returns its result and this thread's CPU seconds, which exclude other load."""
+    began = time.thread_time()
+    made = work()
+    return made, time.thread_time() - began
+
+
+def best_of(tries: int, work: Callable[[], T]) -> tuple[T, float]:
+    """Returns the last result and the shortest time of `tries` calls, since garbage collection slows down only some."""
+    made, least = timed(work)
+    for _ in range(tries - 1):
+        made, seconds = timed(work)
+        least = min(least, seconds)
+    return made, least
+
+
+def descendants(pid: int) -> list[Any]:
+    """Returns a `psutil.Process` for each running descendant of a process."""
+    import psutil  # It would add to the memory of the workers that import this module.
+
+    with suppress(psutil.NoSuchProcess):
+        return list(psutil.Process(pid).children(recursive=True))
+    return []
+
+
+def status_bytes(pid: int | str, name: str) -> int:
+    """Returns a size from a process's /proc/PID/status."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition(f"{name}:")[2].split()[0]) * 1_024
 
 
 def resident_mb(pid: int) -> float:
     """Returns the resident memory of a process."""
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
+    return status_bytes(pid, "VmRSS") / 1e6
 
 
 def peak_mb(pid: int | str = "self") -> float:
     """Returns the highest resident size that a process has had. `getrusage` would include its parent's."""
-    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1_024 / 1e6
+    return status_bytes(pid, "VmHWM") / 1e6
 
 
 def cpu_seconds(process: Any, *, children: bool = False) -> float:

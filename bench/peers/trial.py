@@ -7,18 +7,19 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
-from totalorder.bench.outcome import ProgressCallback
+from totalorder.bench.harness.deployment import SPARING_JOB, Deployment
+from totalorder.bench.harness.lifecycle import StallTimer
+from totalorder.bench.harness.nats_server import NatsServer
+from totalorder.bench.harness.outcome import progress
+from totalorder.bench.harness.stamps import Assemblers, StampsConsumer
+from totalorder.bench.harness.topics import create_topics
 from totalorder.bench.peers.judge import Figures, Heard, judge
-from totalorder.bench.peers.kafka import StampCount, domain_of, kafka_topics
+from totalorder.bench.peers.kafka import domain_of, kafka_topics
 from totalorder.bench.peers.load import CLOCKS_MS, Load, subscriptions
-from totalorder.bench.peers.nats import NatsServer
-from totalorder.demo.run import SEQUENCER_READY
-from totalorder.kafka.kafka_python.clients import admin, kafka_errors
-from totalorder.local.java import SHORT_RUN
+from totalorder.kafka.kafka_python.clients import kafka_errors
 from totalorder.local.processes import Process, Processes
 
 _WORKER = "totalorder.bench.peers.worker"
-_SEQUENCER_TIMEOUT_S = 300.0
 _READY_TIMEOUT_S = 150.0
 _PUBLISH_TIMEOUT_S = 120.0
 _STAMPS_TIMEOUT_S = 240.0
@@ -42,7 +43,7 @@ class Peer:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class PeersPlan:
     """The size of a run: events in the backlog, rate and duration of the live tail, and subset subscribers."""
 
     backlog: int
@@ -59,7 +60,7 @@ class Plan:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Measured:
+class PeerResult:
     """A peer's results. `stamping_s` is the time from the backlog's last event until the sequencer had stamped all."""
 
     backlog: Figures
@@ -67,48 +68,40 @@ class Measured:
     stamping_s: float
 
 
-def measure(peer: Peer, plan: Plan, servers: str, on_progress: ProgressCallback) -> Measured:
+def measure(peer: Peer, plan: PeersPlan, servers: str) -> PeerResult:
     """Runs one peer and stops all of its processes, also on failure.
 
     Undelivered events are counted as lost. Raises totalorder.Error if a process dies or a step times out.
     """
     with ExitStack() as stack:
         address = stack.enter_context(NatsServer()).url if peer.kind == "nats" else servers
-        run = _Run(peer, plan, address, stack.enter_context(Processes(_WORKER)), on_progress)
+        run = _PeerTrial(peer, plan, address, stack.enter_context(Processes(_WORKER)))
         run.prepare()
         backlog = run.backlog()
         live = run.live()
         run.end()
-    return Measured(backlog=backlog, live=live, stamping_s=run.stamping_s)
+    return PeerResult(backlog=backlog, live=live, stamping_s=run.stamping_s)
 
 
-class _Run:
+class _PeerTrial:
     """The phases of a trial, in calling order."""
 
     stamping_s = 0.0
 
-    def __init__(
-        self, peer: Peer, plan: Plan, address: str, processes: Processes, on_progress: ProgressCallback
-    ) -> None:
-        self._peer, self._plan, self._address, self._processes, self._on_progress = (
-            peer,
-            plan,
-            address,
-            processes,
-            on_progress,
-        )
+    def __init__(self, peer: Peer, plan: PeersPlan, address: str, processes: Processes) -> None:
+        self._peer, self._plan, self._address, self._processes = peer, plan, address, processes
         self._prefix = f"{peer.name}."
         self._topics = subscriptions(plan.subsets)
 
     def prepare(self) -> None:
         """Creates the topics, starts the sequencer and the workers, and waits until all are ready."""
+        names = kafka_topics(self._prefix, single=self._peer.kind == "single")
         if self._peer.kind != "nats":
-            with kafka_errors(self._address), admin(self._address) as client:
-                names = kafka_topics(self._prefix, single=self._peer.kind == "single")
-                client.create_topics({name: {"num_partitions": 1} for name in names})
-                client.wait_for_topics(names)
+            create_topics(self._address, names)
         if self._peer.kind == "totalorder":
-            self._start_sequencer(names)
+            self._print_progress("starting the sequencer on Spark")
+            deployment = Deployment(self._address, self._processes, names, 1, domain_of(self._prefix))
+            deployment.start_job(*SPARING_JOB if self._peer.live else ())
         self._print_progress("starting subscribers and producers")
         common = {"kind": self._peer.kind, "address": self._address, "prefix": self._prefix}
         self._subscribers = {
@@ -165,26 +158,7 @@ class _Run:
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def _print_progress(self, text: str) -> None:
-        self._on_progress(f"{self._peer.name}: {text}")
-
-    def _start_sequencer(self, topics: list[str]) -> None:
-        self._print_progress("starting the sequencer on Spark")
-        arguments = {
-            "--domain": domain_of(self._prefix),
-            "--bootstrap-servers": self._address,
-            "--topics": ",".join(topics),
-            "--checkpoint-dir": str(self._processes.folder / "checkpoint"),
-        }
-        if self._peer.live:  # No delivery waits for a batch, so the job can leave the cores to the others.
-            arguments |= {"--trigger-ms": "5000", "--spark": f"spark.driver.extraJavaOptions={SHORT_RUN}"}
-        sequencer = self._processes.start(
-            "sequencer", "sequence", arguments=[w for each in arguments.items() for w in each]
-        )
-        self._processes.until(
-            lambda: SEQUENCER_READY in sequencer.log_text(),
-            what="Starting the sequencer",
-            timeout_s=_SEQUENCER_TIMEOUT_S,
-        )
+        progress(f"{self._peer.name}: {text}")
 
     def _publish(self, scene: str, start_s: float) -> None:
         load = self._plan.loads[scene]
@@ -197,20 +171,27 @@ class _Run:
             subscriber.send(scene=scene, path=self._path(name, scene))
 
     def _await_stamps(self, count: int) -> None:
-        start_s = time.monotonic()
-        with kafka_errors(self._address), StampCount(self._address, domain_of(self._prefix)) as stamps:
-            self._processes.until(lambda: stamps.count() >= count, what="Stamping", timeout_s=_STAMPS_TIMEOUT_S)
+        start_s, domain = time.monotonic(), domain_of(self._prefix)
+        assemblers, sizes = Assemblers(domain), {}
+        with kafka_errors(self._address), StampsConsumer(self._address, domain) as consumer:
+
+            def done() -> bool:  # A batch that was written twice counts once.
+                for _, batch in assemblers.add(consumer.poll()):
+                    sizes[batch.partition, batch.batch] = len(batch.rows)
+                return sum(sizes.values()) >= count
+
+            self._processes.until(done, what="Stamping", timeout_s=_STAMPS_TIMEOUT_S)
         self.stamping_s = time.monotonic() - start_s
 
     def _await_deliveries(self, scene: str) -> None:
         """Waits until all events are delivered or the deliveries stall."""
         load = self._plan.loads[scene]
         wanted = {name: len(load.expected(topics)) for name, topics in self._topics.items()}
-        stall_timer = _StallTimer()
+        stall_timer = StallTimer(_STALL_S)
 
         def done() -> bool:
             counts = {name: each.status.get(scene, 0) for name, each in self._subscribers.items()}
-            return stall_timer.exhausted(sum(counts.values())) or all(counts[name] >= wanted[name] for name in wanted)
+            return stall_timer.has_stalled(sum(counts.values())) or all(counts[name] >= wanted[name] for name in wanted)
 
         self._processes.until(done, what="Delivering", timeout_s=_DELIVERY_TIMEOUT_S)
 
@@ -242,14 +223,3 @@ class _Run:
             what=f"{self._peer.name}: waiting for {status}",
             timeout_s=timeout_s,
         )
-
-
-class _StallTimer:
-    def __init__(self) -> None:
-        self._number, self._since_s = -1, time.monotonic()
-
-    def exhausted(self, number: int) -> bool:
-        """Returns whether the number has not changed for `_STALL_S` seconds."""
-        if number != self._number:
-            self._number, self._since_s = number, time.monotonic()
-        return time.monotonic() - self._since_s > _STALL_S

@@ -1,6 +1,7 @@
-"""The input and output types shared by all benchmarks."""
+"""The input and output of all benchmarks: options, progress, tables and files."""
 
 import json
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -8,8 +9,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-ProgressCallback = Callable[[str], None]
-"""A callback that prints one line of progress."""
 
 
 class Size(StrEnum):
@@ -31,6 +30,16 @@ class Table:
     title: str
     columns: Sequence[str]
     rows: Sequence[Sequence[str]]
+
+
+def progress(line: str) -> None:
+    """Prints one line of progress. Standard output is reserved for the results."""
+    print(line, file=sys.stderr, flush=True)  # noqa: T201
+
+
+def cell(value: float | str | None, digits: int) -> str:
+    """Formats a figure for a table, or a dash if there is none."""
+    return "-" if value is None else value if isinstance(value, str) else f"{value:,.{digits}f}"
 
 
 def markdown(table: Table) -> str:
@@ -80,14 +89,12 @@ class Request:
 
     Attributes:
         size: How much to measure.
-        on_progress: The progress callback.
         out: The directory for plots and data, which is created when first needed.
         beside: The Python of another installation, for benchmarks that can compare with one.
         flags: The flags that only this benchmark has, as far as they were given.
     """
 
     size: Size
-    on_progress: ProgressCallback
     out: Path
     beside: Path | None = None
     flags: Mapping[str, Any] = field(default_factory=dict)

@@ -4,16 +4,16 @@ import contextlib
 import os
 import select
 import tempfile
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from importlib.resources import files
 from subprocess import PIPE, Popen
-from typing import Self
 
 import numpy as np
 
-from totalorder.bench.live.load import VALUE_BYTES
+from totalorder.bench.harness.lifecycle import Check, Resource, wait_until
+from totalorder.bench.harness.load import VALUE_BYTES
 from totalorder.errors import Error
 from totalorder.local.jars import jar_paths, spark_home
 from totalorder.local.java import SHORT_RUN, find_java
@@ -34,7 +34,7 @@ class Published:
     acknowledged_s: float
 
 
-class JavaProducer:
+class JavaProducer(Resource):
     """A producer process with default settings, which lives for a `with` block.
 
     `batched=False` gives each Kafka batch about one record, as many producers with low rates would.
@@ -45,29 +45,23 @@ class JavaProducer:
         self._settings += [] if batched else ["batch.size=1"]
         self._events = self._rate = 0
 
-    def __enter__(self) -> Self:
+    def _open(self, stack: ExitStack) -> None:
         jars = [path for path in jar_paths("broker") if path.name.startswith(("kafka-clients", "lz4", "slf4j-api"))]
         # A Java runtime may have no compiler, but Spark includes Janino.
         jars += [path for name in ("janino", "commons-compiler") for path in spark_home().glob(f"jars/{name}-*.jar")]
-        with contextlib.ExitStack() as stack:
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="totalorder-bench-"))
-            self._log = stack.enter_context(tempfile.TemporaryFile())
-            command = [
-                *(str(find_java().executable), "-Xmx512m", *SHORT_RUN.split(), f"-Djava.io.tmpdir={folder}"),
-                *("-XX:-UsePerfData", "-cp", os.pathsep.join(map(str, jars)), "org.codehaus.janino.SimpleCompiler"),
-                *(str(files("totalorder") / "data" / "BenchProducer.java"), "BenchProducer", str(VALUE_BYTES)),
-                *self._settings,
-            ]
-            # Linux may divide CPU time by session first. In ours, the producer would use up the readers' share.
-            self._process = stack.enter_context(
-                Popen(command, bufsize=0, stdin=PIPE, stdout=PIPE, stderr=self._log, start_new_session=True)
-            )
-            stack.callback(self._process.kill)
-            self._stack = stack.pop_all()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stack.close()
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="totalorder-bench-"))
+        self._log = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        command = [
+            *(str(find_java().executable), "-Xmx512m", *SHORT_RUN.split(), f"-Djava.io.tmpdir={folder}"),
+            *("-XX:-UsePerfData", "-cp", os.pathsep.join(map(str, jars)), "org.codehaus.janino.SimpleCompiler"),
+            *(str(files("totalorder") / "data" / "BenchProducer.java"), "BenchProducer", str(VALUE_BYTES)),
+            *self._settings,
+        ]
+        # Linux may divide CPU time by session first. In ours, the producer would use up the readers' share.
+        self._process = stack.enter_context(
+            Popen(command, bufsize=0, stdin=PIPE, stdout=PIPE, stderr=self._log, start_new_session=True)
+        )
+        stack.callback(self._process.kill)
 
     def prime(self, topics: Sequence[str], each: int) -> None:
         """Publishes until every partition has an index entry. Many first entries at once would stall the broker."""
@@ -81,15 +75,16 @@ class JavaProducer:
         with contextlib.suppress(BrokenPipeError):  # `finish` reports the cause.
             self._process.stdin.write(f"{','.join(topics)} {each} {rate} {events}\n".encode())
 
-    def finish(self, tick: Callable[[], object] = lambda: None) -> Published:
-        """Waits until the broker has acknowledged the events, and calls `tick` meanwhile. Raises Error if it fails."""
+    def finish(self, check: Check = lambda: None) -> Published:
+        """Waits until the broker has acknowledged the events, and calls `check` meanwhile. Raises Error if it fails."""
         assert self._process.stdout is not None
-        deadline = time.monotonic() + self._events / min(self._rate, _SLOWEST_RATE) + _SPARE_S
-        while not select.select([self._process.stdout], [], [], _TICK_S)[0]:
-            tick()
-            if time.monotonic() > deadline:
-                self._process.kill()
-                raise Error(f"Publisher cannot keep up: {self._rate} events/s", remedy="Try again on an idle machine")
+        what, output = f"Publishing {self._rate} events/s", [self._process.stdout]
+        timeout_s = self._events / min(self._rate, _SLOWEST_RATE) + _SPARE_S
+        try:
+            wait_until(lambda: select.select(output, [], [], _TICK_S)[0], what, timeout_s, check=check, every_s=0)
+        except Error:
+            self._process.kill()  # Its late response would be taken for that of the next request.
+            raise
         if not (line := self._process.stdout.readline()):
             self._log.seek(0)
             raise Error("Java's producer has exited", remedy=f"Its log:\n{self._log.read().decode(errors='replace')}")

@@ -7,6 +7,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.context import ForkServerContext, SpawnContext
 from typing import Any, ClassVar, Self
 
+from totalorder.bench.harness.lifecycle import Check, wait_until
 from totalorder.errors import Error
 
 
@@ -23,21 +24,13 @@ class Worker:
         assert self._process.pid is not None
         self.pid = self._process.pid
 
-    def receive(self, what: str, timeout_s: float) -> Any:
+    def receive(self, what: str, timeout_s: float, *, check: Check = lambda: None, every_s: float = 0.5) -> Any:
         """Returns the worker's next message. Raises Error, naming the task `what`, if the worker exits or times out."""
+        wait_until(lambda: self.pipe.poll(min(every_s, timeout_s)), what, timeout_s, check=check, every_s=0)
         try:
-            if self.pipe.poll(timeout_s):
-                return self.pipe.recv()
+            return self.pipe.recv()
         except (EOFError, ConnectionError):
             raise Error(f"Worker process failed: {what}", remedy="See its output above") from None
-        raise Error(f"Worker process did not respond within {timeout_s:g} s: {what}")
-
-    def ended(self, within_s: float) -> bool:
-        """Returns whether the process exits within `within_s` seconds. Raises Error if it failed."""
-        self._process.join(within_s)
-        if self._process.exitcode:
-            raise Error(f"Worker process failed: exit code {self._process.exitcode}", remedy="See its output above")
-        return self._process.exitcode is not None
 
     def __enter__(self) -> Self:
         return self
@@ -50,6 +43,17 @@ class Worker:
         """Sends SIGKILL and waits for the process to exit."""
         self._process.kill()
         self._process.join()
+
+
+class Task(Worker):
+    """A worker that runs `work(*arguments)`. Its only message is the result."""
+
+    def __init__(self, work: Callable[..., object], *arguments: object) -> None:
+        super().__init__(_respond, work, arguments)
+
+
+def _respond(pipe: Connection, work: Callable[..., object], arguments: Sequence[object]) -> None:
+    pipe.send(work(*arguments))
 
 
 def _work(pipe: Connection, work: Callable[..., None], arguments: Sequence[object]) -> None:

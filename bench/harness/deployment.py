@@ -2,49 +2,56 @@
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
 
 from totalorder import Subscriber
-from totalorder.bench.rates.producer import JavaProducer
-from totalorder.bench.rates.readers import Reading
+from totalorder.bench.harness.java_producer import JavaProducer
+from totalorder.bench.harness.readers import Reading
+from totalorder.bench.harness.topics import TOPICS, create_topics
 from totalorder.demo.run import SEQUENCER_READY
 from totalorder.errors import Error
-from totalorder.kafka.kafka_python.clients import admin
 from totalorder.local.broker import LocalBroker
+from totalorder.local.java import SHORT_RUN
 from totalorder.local.processes import Process, Processes
 
 EXPORT_PARTITIONS = 12
 DOMAIN = "bench"
-_TOPICS = ("a", "b", "c", "d")
+SHORT_JOB = ("--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}")
+SPARING_JOB = ("--trigger-ms", "5000", *SHORT_JOB)
+"""Makes the job leave the cores to live readers, for which no delivery waits for a batch."""
 _START_S, _END_S, _CHECK_S = 600.0, 120.0, 0.01
 
 
 @contextmanager
 def deployed(partitions: int) -> Iterator["Deployment"]:
-    """Starts a broker whose topics have this many partitions in total. All processes end with the block."""
+    """Starts a broker with this many partitions over up to four topics. All processes end with the block."""
     with LocalBroker() as broker, Processes("totalorder.local.command") as processes:
-        deployment = Deployment(broker.bootstrap_servers, processes, partitions)
-        with admin(deployment.servers) as client:
-            client.create_topics({name: {"num_partitions": deployment.each} for name in deployment.topics})
-            client.wait_for_topics(deployment.topics, timeout_ms=_START_S * 1_000)
-        yield deployment
+        topics = TOPICS[: math.gcd(partitions, len(TOPICS))]
+        create_topics(broker.bootstrap_servers, topics, each := partitions // len(topics))
+        yield Deployment(broker.bootstrap_servers, processes, topics, each)
 
 
 class Deployment:
-    """One domain over up to four `topics`, which have `each` partitions."""
+    """One domain over `topics`, which have `each` partitions. The roles of `processes` are `totalorder` commands."""
 
-    def __init__(self, servers: str, processes: Processes, partitions: int) -> None:
-        self.servers, self.processes = servers, processes
-        self.topics = _TOPICS[: math.gcd(partitions, len(_TOPICS))]
-        self.each = partitions // len(self.topics)
+    def __init__(
+        self, servers: str, processes: Processes, topics: Sequence[str], each: int, domain: str = DOMAIN
+    ) -> None:
+        self.servers, self.processes, self.topics, self.each, self.domain = (
+            servers,
+            processes,
+            tuple(topics),
+            each,
+            domain,
+        )
         self._numbers = count()
 
     def start(self, command: str, ready: str, *flags: str) -> Process:
         """Starts a command, and returns as soon as it has logged `ready`."""
-        arguments = ["--domain", DOMAIN, "--bootstrap-servers", self.servers, *flags]
+        arguments = ["--domain", self.domain, "--bootstrap-servers", self.servers, *flags]
         process = self.processes.start(f"{command}-{next(self._numbers)}", command, arguments=arguments)
         deadline = time.monotonic() + _START_S
         while ready not in process.log_text():  # Check often, because an export is measured from this point.
@@ -74,7 +81,7 @@ class Deployment:
             servers=self.servers,
             topics=self.topics,
             each=self.each,
-            domain=DOMAIN,
+            domain=self.domain,
             id=f"{way}-{next(self._numbers)}",
             client=client,
             backlog=backlog,
@@ -91,12 +98,12 @@ class Deployment:
     def subscribe(self, name: str) -> None:
         """Subscribes an id to all events from now on."""
         Subscriber(
-            self.topics, id=name, domain=DOMAIN, bootstrap_servers=self.servers, start_timeout_s=_START_S
+            self.topics, id=name, domain=self.domain, bootstrap_servers=self.servers, start_timeout_s=_START_S
         ).close()
 
-    def publish(self, events: int, rate: int) -> None:
+    def publish(self, events: int, rate: int, compression: str = "none", *, batched: bool = True) -> None:
         """Publishes to all partitions with Java's producer."""
-        with JavaProducer(self.servers) as producer:
+        with JavaProducer(self.servers, compression, batched=batched) as producer:
             producer.start(self.topics, self.each, rate, events)
             producer.finish(self.processes.check)
 

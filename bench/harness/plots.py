@@ -1,11 +1,23 @@
-"""Draws grids of panels as PNG files, without a display."""
+"""Draws plots as PNG files, without a display."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 Points = Sequence[tuple[float, float]]
+
+
+@contextmanager
+def drawing(path: Path, rows: int, columns: int, *, inches: tuple[float, float], dpi: int) -> Iterator[tuple[Any, Any]]:
+    """Yields a figure and its array of axes, and then writes the figure. Creates the directory if needed."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=inches, layout="constrained")
+    yield figure, figure.subplots(rows, columns)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    figure.savefig(path, dpi=dpi)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,24 +33,16 @@ class Panel:
     paper: Mapping[str, Points] = field(default_factory=dict)
     """Values from the paper's text, drawn in black as a star or a dotted line."""
     bars: Mapping[str, Sequence[float]] = field(default_factory=dict)
-    places: Sequence[str] = ()
+    categories: Sequence[str] = ()
     log_y: bool = False
 
 
 def draw(path: Path, panels: Sequence[Panel]) -> Path:
     """Draws two panels per row, creates the directory if needed and returns the path."""
-    import matplotlib as mpl
-
-    mpl.use("Agg")
-    from matplotlib import pyplot
-
-    rows = (len(panels) + 1) // 2
-    figure, grid = pyplot.subplots(rows, 2, figsize=(10.4, 4.4 * rows), layout="constrained", squeeze=False)
-    for axes, panel in zip(grid.flat, panels, strict=True):
-        _draw(axes, panel)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    figure.savefig(path, dpi=80)
-    pyplot.close(figure)
+    rows, columns = (len(panels) + 1) // 2, min(2, len(panels))
+    with drawing(path, rows, columns, inches=(5.2 * columns, 4.4 * rows), dpi=80) as (figure, _):
+        for axes, panel in zip(figure.axes, panels, strict=True):
+            _draw(axes, panel)
     return path
 
 
@@ -87,6 +91,6 @@ def _short(number: float) -> str:
 def _bars(axes: Any, panel: Panel) -> None:
     width = 0.8 / len(panel.bars)
     for number, (name, heights) in enumerate(panel.bars.items()):
-        at = [place + width * (number - (len(panel.bars) - 1) / 2) for place in range(len(heights))]
+        at = [index + width * (number - (len(panel.bars) - 1) / 2) for index in range(len(heights))]
         axes.bar(at, heights, width, label=name)
-    axes.set_xticks(range(len(panel.places)), panel.places)
+    axes.set_xticks(range(len(panel.categories)), panel.categories)

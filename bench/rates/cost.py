@@ -1,0 +1,87 @@
+"""The worker process that reads a backlog, checks it and measures the cost."""
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from multiprocessing.connection import Connection
+
+import confluent_kafka  # noqa: F401  (Every way loads it, so that their memory is comparable.)
+import numpy as np
+import numpy.typing as npt
+
+from totalorder.bench.harness.java_producer import VALUE
+from totalorder.bench.harness.latency import READY_TIMEOUT_S
+from totalorder.bench.harness.readers import BY_STAMPS, PLAIN, Reading, opened
+from totalorder.bench.harness.usage import peak_mb
+
+_WARM_UP_EVENTS = 30_000
+_IDLE_S, _IDLE_SHARE = 0.2, 0.05
+_CHECKED_AT_ONCE = 100_000
+
+
+class Tally:
+    """Checks in constant memory that a producer's events arrive once each, in any order."""
+
+    def __init__(self) -> None:
+        self.events = self._checksum = 0
+
+    def add(self, values: Sequence[bytes]) -> None:
+        """Counts values."""
+        self.events += len(values)
+        self._checksum += _checksum(np.frombuffer(b"".join(values), VALUE)["number"])
+
+    def is_exactly(self, events: int) -> bool:
+        """Returns whether the values were those of the producer's first `events`."""
+        starts = range(0, events, _CHECKED_AT_ONCE)
+        expected = sum(_checksum(np.arange(at, min(at + _CHECKED_AT_ONCE, events), dtype=np.uint64)) for at in starts)
+        return self.events == events and (self._checksum - expected) % 2**64 == 0
+
+
+def _checksum(numbers: npt.NDArray[np.uint64]) -> int:
+    spread = numbers * np.uint64(0x9E3779B97F4A7C15)
+    return int((spread * (spread >> np.uint64(29))).sum())  # It is not linear, so two errors do not cancel out.
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cost:
+    """What reading a backlog took. `is_complete` means that each event arrived once."""
+
+    cpu_s: float
+    seconds: float
+    peak_mb: float
+    is_complete: bool
+
+
+def read_backlog(pipe: Connection, reading: Reading) -> None:
+    """Reads a backlog. Sends the number of events so far about every second while it grows, and then the Cost.
+
+    The cost includes opening and closing, because a client that has been opened has already fetched ahead.
+    """
+    if not reading.is_large:
+        _warm_up(reading)
+    tally, cpu_s = Tally(), time.process_time()
+    started = reported = time.monotonic()
+    with opened(reading) as read:
+        while tally.events < reading.backlog:
+            if len(values := read()):
+                tally.add([value[: VALUE.itemsize] for value in values] if reading.is_large else values)
+                if (now := time.monotonic()) > reported + 1:
+                    reported = now
+                    pipe.send(tally.events)
+    cpu_s, seconds = time.process_time() - cpu_s, time.monotonic() - started
+    pipe.send(Cost(cpu_s=cpu_s, seconds=seconds, peak_mb=peak_mb(), is_complete=tally.is_exactly(reading.backlog)))
+
+
+def _warm_up(reading: Reading) -> None:
+    """Loads the code, including any that a thread loads for large reads. It moves no subscriber's position."""
+    way = reading.way if reading.way in PLAIN else "stamps" if reading.way in BY_STAMPS else "live"
+    left = min(reading.backlog, _WARM_UP_EVENTS)
+    with opened(replace(reading, way=way)) as read:
+        while left > 0:
+            left -= len(read())
+    deadline = time.monotonic() + READY_TIMEOUT_S
+    while time.monotonic() < deadline:
+        cpu_s = time.process_time()
+        time.sleep(_IDLE_S)
+        if time.process_time() - cpu_s < _IDLE_S * _IDLE_SHARE:
+            return
