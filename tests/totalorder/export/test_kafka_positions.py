@@ -1,5 +1,7 @@
 """KafkaPositions commits an application's records and its position together."""
 
+import os
+
 import pytest
 from ordered_topics.shop import values
 
@@ -71,6 +73,37 @@ def test_run_aborts_the_records_of_a_failed_attempt(shop, out):
     shop.delete(f"{shop.domain}.position")
     with pytest.raises(to.StateError, match="Stored position is missing"):
         subscriber_of(shop, store_of(shop))
+
+
+def test_the_store_continues_after_records_that_cannot_be_written(shop, out, monkeypatch):
+    monkeypatch.setattr("totalorder.kafka.producing.producer._NEW_TOPIC_S", 0)
+    monkeypatch.setattr("totalorder.kafka.producing.producer._NEW_PARTITION_S", 0)
+    shop.create(small := f"{shop.domain}.small", max_message_bytes="500")
+    store = store_of(shop)
+    with subscriber_of(shop, store, live=False):
+        for topic, partition, reason in [
+            ("no name", None, "InvalidTopic"),
+            (f"{out}.not", None, "does not exist"),
+            (out, 1, "has no partition 1"),
+            (out, -2, "has no partition -2"),
+            (small, None, "MessageSizeTooLarge"),
+        ]:
+            transaction = store.transaction()
+            transaction.produce(out, b"aborted")
+            transaction.produce(topic, os.urandom(1000), partition=partition)
+            with pytest.raises(to.Error, match=reason):
+                transaction.commit()
+        with store.transaction() as transaction:
+            for wrong in [{"value": 3}, {"headers": {"ab": b""}}, {"partition": "0"}, {"timestamp_ms": 1.5}]:
+                with pytest.raises(TypeError):
+                    transaction.produce(out, **wrong)
+            with pytest.raises(to.LimitExceeded):
+                transaction.produce(out, bytes(2 << 20))
+            transaction.produce(out, "\u00e9", key="k", headers=[("h", "text")])
+            transaction.produce(small, b"fits")
+    [[record]] = shop.partitions()
+    assert (record.key, record.value, record.headers) == (b"k", b"\xc3\xa9", (("h", b"text"),))
+    assert values(shop.partitions(small)[0]) == [b"fits"]
 
 
 def test_a_topic_that_would_expire_the_position_is_refused(shop):

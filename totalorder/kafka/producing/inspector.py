@@ -7,12 +7,11 @@ from contextlib import ExitStack, closing
 from functools import cached_property
 from typing import Any, NamedTuple, TypeVar
 
-from kafka import TopicPartition
-from kafka.admin import ConfigResource, ConfigResourceType, OffsetSpec
+from kafka.admin import ConfigResource, ConfigResourceType
 
 from totalorder.errors import BrokerUnavailable, Error
 from totalorder.kafka.builtin.transport import BuiltinTransport
-from totalorder.kafka.kafka_python import clients, topic_creation
+from totalorder.kafka.kafka_python import admin, clients, topic_creation
 from totalorder.kafka.retry import OUTAGE_S
 from totalorder.kafka.transport import Partition, Record
 
@@ -148,13 +147,13 @@ class TopicInspector:
 
     def settled_ranges(self, topic: str, partitions: int) -> list[range]:
         """Like `ranges`, but first waits until the transactions that are open now have ended."""
-        wanted = {TopicPartition(topic, number): OffsetSpec.LATEST for number in range(partitions)}
-        ends = self._request(lambda: self._admin.list_partition_offsets(wanted))
+        wanted = [(topic, number) for number in range(partitions)]
+        ends = self._request(lambda: admin.offsets(self._admin, wanted, admin.LATEST))
         open_s = 1.5 * self._outage_s  # Kafka takes less to abort a transaction with the default timeout.
         deadline = time.monotonic() + open_s
         while True:
             ranges = self.ranges(topic, partitions)
-            if all(ranges[at.partition].stop >= end.offset for at, end in ends.items()):
+            if all(ranges[number].stop >= end for (_, number), end in ends.items()):
                 return ranges
             if time.monotonic() >= deadline:
                 raise BrokerUnavailable(

@@ -2,11 +2,13 @@
 
 import os
 import signal
+import time
 from contextlib import ExitStack, closing
-from itertools import count
+from itertools import chain, count
 
 import numpy as np
 import pytest
+from confluent_kafka import Producer
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.connection.broker import BrokerConnection
@@ -98,7 +100,27 @@ def test_a_refused_batch_ends_the_transaction(start, topic, new_topic):
     for _ in range(2):
         with pytest.raises(Error, match="MessageSizeTooLarge"):
             writer.commit({})
-    assert (committed(writer, topic), writer.read()) == ([], None)
+    assert (committed(writer, topic), writer.read(), writer.is_active) == ([], None, False)
+
+
+def test_single_records_are_written_as_librdkafka_writes_them(start, broker, new_topic):
+    writer, ours, theirs = start(), new_topic(partitions=7), new_topic(partitions=7)
+    producer = Producer({"bootstrap.servers": broker.bootstrap_servers, "partitioner": "murmur2_random"})
+    keys = [b"", b"\xff" * 300, *(b"key %d" % number for number in range(30))]
+    given = [*((value, key, -1) for key in keys for value in (None, b"", key)), (b"", None, 6), (b"", keys[2], 0)]
+    headers, time_ms = [("a", None), ("\u00e9", b""), ("a", b"1")], round(time.time()) * 1000
+    for number, record in enumerate(given):
+        writer.produce(ours, *record, headers[: number % 4], time_ms - number)
+        producer.produce(theirs, *record, headers=headers[: number % 4], timestamp=time_ms - number)
+    writer.commit()
+    assert producer.flush(60) == 0
+
+    def found(topic):
+        ranges = dict(enumerate(writer.inspector.settled_ranges(topic, 7)))
+        return [record._replace(topic="") for record in chain(*writer.inspector.read(topic, ranges))]
+
+    assert len(written := found(ours)) == len(given)
+    assert written == found(theirs)
 
 
 def test_large_records_for_many_partitions_take_several_requests(start, new_topic, monkeypatch):
