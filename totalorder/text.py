@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Sequence
 
 
-def few(names: Sequence[str], most: int) -> str:
-    """Joins the first `most` names and appends the number of remaining ones."""
-    more = f" and {len(names) - most:,} more" if len(names) > most else ""
-    return ", ".join(names[:most]) + more
+def few(names: Sequence[str], limit: int) -> str:
+    """Joins the first `limit` names and appends the number of remaining ones."""
+    more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more
 
 
 def did_you_mean(name: str, there: Iterable[str]) -> str:

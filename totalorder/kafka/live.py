@@ -46,16 +46,16 @@ class IdChecks:
 
     def __init__(self) -> None:
         self._checked_at: dict[str, float] = {}
-        self._came: dict[str, float] = {}
+        self._received_at: dict[str, float] = {}
 
-    def came(self, topic: str, now: float) -> None:
+    def note_records(self, topic: str, now: float) -> None:
         """Record that a topic has returned records."""
-        self._came[topic] = now
+        self._received_at[topic] = now
 
     def active(self, now: float) -> set[str]:
         """Return the topics with recent records. Checking them together takes one request instead of one each."""
-        self._came = {topic: came for topic, came in self._came.items() if now - came < _ACTIVE_S}
-        return set(self._came)
+        self._received_at = {topic: at for topic, at in self._received_at.items() if now - at < _ACTIVE_S}
+        return set(self._received_at)
 
     def note(self, topics: set[str], sent_at: float) -> None:
         """Record a successful check whose request was sent at time `sent_at`."""

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition
 
-GO_ON = 'start="now" (--start now) starts at the present and discards the undelivered events of every topic'
+_START_NOW = 'start="now" (--start now) starts at the present and discards the undelivered events of every topic'
 BEGIN = 'start="earliest" (--start earliest) starts with the oldest events that are still available'
 _PLACES_SHOWN = 5
 
@@ -23,7 +23,7 @@ def removed(positions: Offsets, begins: Offsets) -> EventsLost | None:
     ranges = [f"{_place(at, first)} to {end - 1} ({end - first:,} offsets)" for at, first, end in lost]
     return EventsLost(
         f"Kafka no longer has {_shown(ranges)}: they were removed before they were read",
-        remedy=f"Raise the retention of the topic. {BEGIN}; {GO_ON}",
+        remedy=f"Raise the retention of the topic. {BEGIN}; {_START_NOW}",
         gone={at.source: begin for at, _, begin in lost},
     )
 
@@ -36,7 +36,7 @@ def cut_short(positions: Offsets, ends: Offsets) -> EventsLost:
     ]
     return EventsLost(
         f"The log was truncated, or its topic was recreated, while it was being read: {_shown(places)}",
-        remedy=f"New records cannot be distinguished from the removed ones. To continue, {GO_ON}",
+        remedy=f"New records cannot be distinguished from the removed ones. To continue, {_START_NOW}",
     )
 
 
@@ -48,7 +48,9 @@ def topics_deleted(positions: Offsets, deleted: Collection[str], recreated: Coll
             lost.append(f"{_place(at, offset)} and later offsets: the topic was deleted")
         elif at.topic in recreated:
             lost.append(f"{_place(at, offset)} and later offsets: the topic was deleted and created again")
-    return EventsLost(f"Kafka no longer has {_shown(lost)}", remedy=f"These records are lost. To continue, {GO_ON}")
+    return EventsLost(
+        f"Kafka no longer has {_shown(lost)}", remedy=f"These records are lost. To continue, {_START_NOW}"
+    )
 
 
 def unreadable(positions: Offsets, error: Exception) -> EventsLost:
@@ -56,7 +58,7 @@ def unreadable(positions: Offsets, error: Exception) -> EventsLost:
     places = [_place(at, offset) for at, offset in sorted(positions.items())]
     return EventsLost(
         f"A record at or after {_shown(places)} cannot be read: {error}",
-        remedy=f"Header names must be UTF-8 and records must be intact. Fix the producer. To continue, {GO_ON}",
+        remedy=f"Header names must be UTF-8 and records must be intact. Fix the producer. To continue, {_START_NOW}",
     )
 
 

@@ -107,6 +107,6 @@ def test_a_pause_does_not_exceed_the_timeout_of_a_poll(timeout_s):
 
 def test_a_topic_is_active_for_a_second_after_its_last_record():
     checks = IdChecks()
-    checks.came("a", 0.0)
-    checks.came("b", 0.5)
+    checks.note_records("a", 0.0)
+    checks.note_records("b", 0.5)
     assert [checks.active(now) for now in (0.9, 1.1, 1.6)] == [{"a", "b"}, {"b"}, set()]

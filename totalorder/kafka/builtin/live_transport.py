@@ -24,7 +24,7 @@ class BuiltinLiveTransport(BuiltinTransport):
         """Trusts a recent check, and otherwise checks all active topics together."""
         now = time.monotonic()
         for topic in topics:
-            self._checks.came(topic, now)
+            self._checks.note_records(topic, now)
         if all(self._checks.age_s(topic, now) < TRUST_S for topic in topics):
             return True
         if is_answered := super()._confirm(active := self._checks.active(now)):

@@ -48,7 +48,7 @@ class LibrdkafkaLiveTransport(LibrdkafkaTransport):
         now, doubts = time.monotonic(), self._others.doubts()
         ages = [(self._checks.age_s(doubt[0].topic, now), doubt) for doubt in doubts]
         for at, *_ in doubts:
-            self._checks.came(at.topic, now)
+            self._checks.note_records(at.topic, now)
         self._others.confirm([doubt for age_s, doubt in ages if age_s < TRUST_S + 2 * round_trip_s])
         self._others.doubt([doubt for age_s, doubt in ages if age_s > 0.8 * TRUST_S])
         if self._id_request is not None:
