@@ -24,7 +24,7 @@ FIXED = ("domain", "stamps_partitions", "shards", "min_subscriptions", "topic_by
 """The settings that cannot change for the life of a checkpoint."""
 TopicState = Literal["read", "gone", "retired"]
 Operator = Literal["transformWithState", "applyInPandasWithState"]
-GO_ON_WITHOUT = (
+ACCEPT_LOSS = (
     'either start a new domain or set on_data_loss = "record" to continue and record the loss in the total order'
 )
 """The remedy for events that were deleted before they were stamped."""

@@ -86,9 +86,9 @@ def _sampling_fields(batches: list[BatchProgress]) -> dict[str, int]:
     `look_ms` is the duration of the slowest sample in the last minute. `silent` is present if samples had to leave out
     unresponsive partitions, and counts them. The real-time order guarantee does not hold for those partitions.
     """
-    most = {name: max(float(batch.looks.get(name, 0)) for batch in batches) for name in ("longest_ms", "silent")}
-    silent = {"silent": round(most["silent"])} if most["silent"] else {}
-    return {"look_ms": round(most["longest_ms"]), **silent}
+    highest = {name: max(float(batch.looks.get(name, 0)) for batch in batches) for name in ("longest_ms", "silent")}
+    silent = {"silent": round(highest["silent"])} if highest["silent"] else {}
+    return {"look_ms": round(highest["longest_ms"]), **silent}
 
 
 def _one(batch: BatchProgress) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from totalorder.jobs.topics.own_topics import (
 )
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.directory import CheckpointFacts
-from totalorder.streaming.checkpoint.domain_record import FIXED, GO_ON_WITHOUT, DomainRecord, EventTopic
+from totalorder.streaming.checkpoint.domain_record import ACCEPT_LOSS, FIXED, DomainRecord, EventTopic
 from totalorder.streaming.driver.claims import FirstClaim, is_anothers
 from totalorder.text import did_you_mean
 
@@ -235,7 +235,7 @@ def _needed(record: DomainRecord, next_offsets: Mapping[Source, int], source: So
 
 
 def _remedy(settings: Settings, name: str) -> str:
-    return "start a new domain" if name == settings.own_topics.control else GO_ON_WITHOUT
+    return "start a new domain" if name == settings.own_topics.control else ACCEPT_LOSS
 
 
 def losses(

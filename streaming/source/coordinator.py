@@ -35,7 +35,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import RETIRE
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
-from totalorder.streaming.checkpoint.domain_record import CONTROL, GO_ON_WITHOUT, EventTopic, changed
+from totalorder.streaming.checkpoint.domain_record import ACCEPT_LOSS, CONTROL, EventTopic, changed
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import (
     MAX_PLACES,
@@ -130,8 +130,8 @@ class SourceCoordinator:
         }
         return BatchEnd(cut=0, order=0, ends=ends)
 
-    def end_after(self, begin: BatchEnd, most: int, wait_s: float) -> BatchEnd:
-        """Returns the end of the batch after `begin`, which covers at most `most` offsets, or else one slice.
+    def end_after(self, begin: BatchEnd, limit: int, wait_s: float) -> BatchEnd:
+        """Returns the end of the batch after `begin`, which covers at most `limit` offsets, or else one slice.
 
         Returns `begin` itself if no record arrives within `wait_s`. Raises StateError if a required topic was deleted
         or recreated, or BrokerUnavailable.
@@ -139,7 +139,7 @@ class SourceCoordinator:
         while True:
             known = set(self._gone)
             try:
-                end = self._end_after(begin, most, wait_s)
+                end = self._end_after(begin, limit, wait_s)
             except TopicGone:
                 self._admitted()  # Finds out which topic was deleted.
                 if self._gone == known:
@@ -148,9 +148,9 @@ class SourceCoordinator:
                 if end is not None:
                     return end
 
-    def _end_after(self, begin: BatchEnd, most: int, wait_s: float) -> BatchEnd | None:
+    def _end_after(self, begin: BatchEnd, limit: int, wait_s: float) -> BatchEnd | None:
         """Like `end_after`, but returns None if the check after the last sample finds another deleted topic."""
-        self._keep_sampling(begin, most)
+        self._keep_sampling(begin, limit)
         if lost := self._open_losses(begin):
             return self._skip_losses(begin, lost, wait_s)
         waiting = self._awaited(begin, wait_s)
@@ -160,7 +160,7 @@ class SourceCoordinator:
         self._planned = plan(
             begin,
             waiting,
-            limit=most,
+            limit=limit,
             times=_Times(self._metadata, self._topics, waiting),
             now_ms=time.time_ns() // 1_000_000,
             tie_order=self._tie_order(waiting.topic_order),
@@ -292,7 +292,7 @@ class SourceCoordinator:
 
     # --- the slice log ------------------------------------------------------------------------------------------------
 
-    def _keep_sampling(self, begin: BatchEnd, most: int) -> None:
+    def _keep_sampling(self, begin: BatchEnd, limit: int) -> None:
         """Keeps the sampler running and adds new topics and partitions. Raises the sampler's error if it failed."""
         version = self._mailbox.version()
         if version != self._version:
@@ -302,10 +302,10 @@ class SourceCoordinator:
         self._feed.open()
         self._announce(begin)
         if time.monotonic() >= self._grows_s:
-            self._grow(begin, most)
+            self._grow(begin, limit)
         self._feed.raise_failure()
 
-    def _grow(self, begin: BatchEnd, most: int) -> None:
+    def _grow(self, begin: BatchEnd, limit: int) -> None:
         """Adds new partitions, including any that earlier batches or the slice log had but a broker does not list."""
         found, logged = self._admitted(), self._feed.writer.layout
         self._feed.require_log()
@@ -328,7 +328,7 @@ class SourceCoordinator:
             ),
             topic_order=self._record.orders[-1],
             topic_by=self._settings.topic_by,
-            backlog_above=most,
+            backlog_above=limit,
             heartbeat_ms=self._settings.heartbeat_ms,
             incarnation=self._record.incarnation,
         )
@@ -372,7 +372,7 @@ class SourceCoordinator:
                 raise StateError(
                     f"Records were removed before they were stamped: {self._topics[number].name}[{partition}], offsets "
                     f"{begins} to {offset - 1}",
-                    remedy=f"Increase the retention, and {GO_ON_WITHOUT}",
+                    remedy=f"Increase the retention, and {ACCEPT_LOSS}",
                 )
 
     def _named(self, sources: Sequence[tuple[int, int]]) -> list[Source]:

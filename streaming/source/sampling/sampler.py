@@ -100,9 +100,9 @@ class _BackgroundCall(Generic[T]):
     def abandon(self) -> None:
         with self._lock:
             self._is_abandoned = True
-            came = self._value
-        if came is not None:
-            self._unwanted(came)
+            result = self._value
+        if result is not None:
+            self._unwanted(result)
 
 
 class _Backoff:
