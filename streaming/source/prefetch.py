@@ -14,7 +14,7 @@ from totalorder.jobs.reading.ranges import ReadPlan
 from totalorder.jobs.reading.reader import RangeReader
 
 MAX_EVENTS = 4_000
-"""The largest batch to prefetch. The Python reader takes about 3 µs per record, and Spark needs them after 30 ms."""
+"""The largest batch to prefetch. Decoding in Python takes about 6 µs per record, and Spark waits 30 ms anyway."""
 MAX_CONTROLS = 16
 """The most control records in a prefetched batch. They include their values, of up to a megabyte each."""
 _END_S = 5.0

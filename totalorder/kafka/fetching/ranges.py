@@ -27,7 +27,12 @@ FORGOTTEN_S = 600.0
 """A topic that is unused for this long is released, so that its metadata is no longer requested."""
 SPARED_BATCHES = 50
 """How many batches skip the read-ahead after one was wasted because another process got the next range."""
-_DEFAULTS = {"wait_ms": 50, "checks_names": False, "receive_message_max_bytes": 1_000_000_000}
+_DEFAULTS = {
+    "wait_ms": 50,
+    "checks_names": False,
+    "max_partition_fetch_bytes": 2 << 20,
+    "receive_message_max_bytes": 1_000_000_000,
+}
 
 
 class Failure(NamedTuple):

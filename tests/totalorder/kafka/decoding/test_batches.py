@@ -25,9 +25,11 @@ from kafka.consumer.fetcher import Fetcher
 from kafka.protocol.consumer import IsolationLevel
 from kafka.record import MemoryRecords
 
+from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.decoding import batches, compiler
-from totalorder.kafka.decoding.batches import Part, decode
+from totalorder.kafka.decoding.batches import Part, decode, header_spans
 from totalorder.kafka.headers import encode_varint
+from totalorder.kafka.transport import Record
 
 SMALL = st.binary(max_size=3)
 PAYLOADS = st.none() | SMALL | st.integers(0, 300).map(bytes)
@@ -161,6 +163,22 @@ def test_decoding_stops_at_the_record_whose_header_name_is_not_utf8(name):
     records, after, fault = decoded_both_ways(packed(GOOD + record(0, 1, -1, -1, 1, len(name), name, -1), 0, 2))
     is_valid = name.decode(errors="ignore").encode() == name
     assert (len(records), after, "UTF-8" in fault) == ((2, 2, False) if is_valid else (1, 1, True))
+
+
+def test_a_header_name_that_is_not_utf8_can_be_accepted():
+    content = packed(GOOD + record(0, 1, -1, -1, 1, 1, b"\xff", -1), 0, 2)
+    for compiled in (None, compiler.compile_kernel()):
+        (found,) = decode(content, [Part(0, len(content), 0)], compiled, checks_names=False)
+        assert (len(found.block), found.fault) == (2, "")
+
+
+@settings(deadline=None)
+@given(st.lists(st.lists(st.tuples(NAMES | st.sampled_from(["g", "hh"]), PAYLOADS), max_size=4), min_size=1), NAMES)
+def test_the_last_header_with_a_name_is_found(rows, name):
+    block = RecordBlock.of([Record("", 0, 0, b"h", b"h", tuple(headers), 0) for headers in rows])
+    for compiled in (None, compiler.compile_kernel()):
+        found = [block.data[begin:end] for begin, end in header_spans(block, name.encode(), compiled).tolist()]
+        assert found == [dict(headers).get(name) or b"" for headers in rows]
 
 
 @pytest.mark.parametrize("sample", range(len(SAMPLES)))

@@ -36,6 +36,14 @@ def test_partitions_take_turns_within_the_limits(buffers):
     assert taken(buffers) == {"b": [4], "a": [4]}
 
 
+@pytest.mark.parametrize(("end", "offsets", "position"), [(0, [], 0), (1, [0], 1), (3, [0, 1], 4), (5, [0, 1, 4], 7)])
+def test_the_records_after_an_offset_stay_buffered(buffers, end, offsets, position):
+    found = buffers.take_below(buffers.flows[A], end)
+    assert ([offset for each in found for offset in each.offsets], buffers.position(A)) == (offsets, position)
+    assert offsets + taken(buffers).get("a", []) == [0, 1, 4]
+    assert buffers._kept_bytes == 0
+
+
 def test_a_gap_and_an_error_come_after_the_buffered_records(buffers):
     buffers.keep(buffers.flows[A], None, 9)
     buffers.fail(buffers.flows[A], KafkaError())
