@@ -1,7 +1,10 @@
 """Test tiers, and one real broker per worker, started when the first test needs it."""
 
 import gc
+import os
 import signal
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
 
@@ -89,6 +92,16 @@ def _whole_states() -> Iterator[None]:
 def no_wait_notices(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that compare all of stderr. On a busy machine, a command would add a notice that it is waiting."""
     monkeypatch.setattr(wait_notice, "LONG_S", 3_600.0)
+
+
+@pytest.fixture
+def without_confluent(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Hide confluent-kafka from the processes that a test starts, including Spark's workers."""
+    folder = tmp_path_factory.mktemp("without-confluent")
+    (folder / "sitecustomize.py").write_text("import sys\nsys.modules['confluent_kafka'] = None\n")
+    monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+    tried = subprocess.run([sys.executable, "-c", "import confluent_kafka"], capture_output=True, check=False)
+    assert b"ModuleNotFoundError" in tried.stderr
 
 
 @pytest.fixture(scope="session")

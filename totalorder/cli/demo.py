@@ -68,6 +68,7 @@ def run(
         ok, data, table = verdict.ok, verdict.as_json(), render(verdict)
     elif cdc:
         require("cdc")
+        require("confluent")
         from totalorder.demo.cdc import run as cdc_demo
 
         replicas = cdc_demo.run_demo(events=count, publish_s=publish_s, console=progress)

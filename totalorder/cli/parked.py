@@ -109,7 +109,7 @@ def replay(
         typer.Option(
             "--client",
             metavar="kafka-python|confluent",
-            help='The Kafka client. "confluent" (the extra "fast") can also write headers that have no value.',
+            help='The Kafka client. "confluent" (an extra) can also write headers that have no value.',
         ),
     ] = "kafka-python",
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
@@ -276,7 +276,7 @@ def _require_writable(parked: "ParkedEvent") -> None:
         raise Error(
             f"{_event(parked.about)} has a header without a value, or neither key nor value, which kafka-python "
             "cannot write",
-            remedy="Give --client confluent (the extra `fast`)",
+            remedy="Give --client confluent (the extra `confluent`)",
         )
 
 

@@ -104,7 +104,7 @@ def run(
         typer.Option(
             "--client",
             metavar="kafka-python|confluent",
-            help='The Kafka client. "confluent" needs the extra "fast".',
+            help='The Kafka client. confluent needs the extra "confluent".',
         ),
     ] = "kafka-python",
     federation: Federation = None,

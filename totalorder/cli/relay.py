@@ -120,7 +120,8 @@ def run(
         str | None, _option("--replaces", "ID", "Take the place of this dead or slow relay in the mesh.")
     ] = None,
     client: Annotated[
-        str, _option("--client", "kafka-python|confluent", 'The Kafka client. "confluent" needs the extra "fast".')
+        str,
+        _option("--client", "kafka-python|confluent", 'The Kafka client. confluent needs the extra "confluent".'),
     ] = "kafka-python",
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,

@@ -24,8 +24,8 @@ def transport_of(client: Client) -> Callable[..., Transport]:
             raise
         raise EnvironmentProblem(
             'client="confluent" needs the package confluent-kafka, which is not installed',
-            remedy="Install the `fast` extra from the checkout or URL that totalorder came from (in a checkout: "
-            "pip install '.[fast]'), or omit client (--client)",
+            remedy="Install the `confluent` extra from the checkout or URL that totalorder came from (in a checkout: "
+            "pip install '.[confluent]'), or omit client (--client)",
         ) from error
     require_supported()
     return LibrdkafkaTransport

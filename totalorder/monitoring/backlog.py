@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 
+from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, Span
 from totalorder.monitoring.observation import Backlog
-from totalorder.monitoring.probe import KafkaProbe, Offsets, Span
 
 MAX_FETCHES = 400
 """The most partitions whose first pending record is fetched, for all readers together."""

@@ -9,16 +9,16 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-from kafka import TopicPartition
 from prometheus_client import Histogram
 from prometheus_client.core import Metric
 
+from totalorder.kafka.kafka_python.probe import KafkaProbe
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.monitoring.assessment import DomainStatus
 from totalorder.monitoring.backlog import backlogs
 from totalorder.monitoring.domain_metrics import domain_metrics
 from totalorder.monitoring.families import Families
 from totalorder.monitoring.observer import DomainObserver
-from totalorder.monitoring.probe import KafkaProbe
 from totalorder.monitoring.refresher import Refresher
 from totalorder.monitoring.server import Health, serving
 
@@ -171,11 +171,11 @@ class LineageMetrics:
     def _measure_lag(self) -> tuple[int, float | None] | None:
         if self._job.offsets is None:
             return None
-        offsets = {TopicPartition(*at): offset for at, offset in self._job.offsets.items()}
+        offsets = {NamedPartition(*at): offset for at, offset in self._job.offsets.items()}
         with self._probe.session():
             (backlog,) = backlogs(self._probe, [(offsets, self._probe.ends(offsets))])
             newest = self._probe.first_times(
-                (TopicPartition(*at), end - 1, end) for at, end in backlog.targets.items() if at in backlog.pending
+                (NamedPartition(*at), end - 1, end) for at, end in backlog.targets.items() if at in backlog.pending
             )
         now_s = max([time.time(), *((time_ms or 0) / 1000 for time_ms in newest.values())])  # This clock may be behind.
         age_s = None if backlog.since_ms is None else max(0.0, now_s - backlog.since_ms / 1000)

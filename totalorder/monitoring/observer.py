@@ -13,9 +13,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from kafka import TopicPartition
-
 from totalorder.errors import BrokerUnavailable, SettingsError, WireError
+from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, TopicInfo, by_partition
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.monitoring.assessment import MAX_LAG_S, SILENCE_S, DomainStatus, assess
 from totalorder.monitoring.backlog import backlogs, not_before, plausible
 from totalorder.monitoring.observation import (
@@ -27,7 +27,6 @@ from totalorder.monitoring.observation import (
     OpenTransaction,
     Subscription,
 )
-from totalorder.monitoring.probe import KafkaProbe, Offsets, TopicInfo, by_partition
 from totalorder.monitoring.subscription_lag import DomainOffsets, SubscriptionLag
 from totalorder.monitoring.subscriptions import SubscriptionTable
 from totalorder.sequencer.wire.control import claim_in
@@ -80,7 +79,7 @@ class DomainObserver:
         self._lag = SubscriptionLag(probe)
         self._newest_slice = 0, time.monotonic()
         """The timestamp of the slice log's newest record, and the monotonic time at which it was first seen."""
-        self._open_since: dict[tuple[TopicPartition, int], int] = {}
+        self._open_since: dict[tuple[NamedPartition, int], int] = {}
 
     def close(self) -> None:
         """Closes the connections."""
@@ -143,7 +142,7 @@ class DomainObserver:
         facts["brokers"] = _brokers(up, self._own | topics)
         facts["topics"] = {name: len(topic.leaders) for name, topic in topics.items()}
 
-        control = TopicPartition(names.control, 0)
+        control = NamedPartition(names.control, 0)
         partitions = [control, *(at for topic in topics.values() for at in topic.online)]
         self._starts |= probe.starts(partitions)
         highs, ends = probe.ends(partitions, committed=False), probe.ends(partitions)
@@ -175,15 +174,15 @@ class DomainObserver:
             self._lag = SubscriptionLag(self._probe)
         return own
 
-    def _range(self, topic: str) -> tuple[TopicPartition, int, int]:
+    def _range(self, topic: str) -> tuple[NamedPartition, int, int]:
         """Returns the first partition of one of the domain's own topics, with its offsets. It may not exist."""
-        at = TopicPartition(topic, 0)
+        at = NamedPartition(topic, 0)
         return (at, self._starts[at], self._probe.ends([at])[at]) if topic in self._own else (at, 0, 0)
 
-    def _records(self, at: TopicPartition, begin: int, end: int) -> Iterator[Any]:
+    def _records(self, at: NamedPartition, begin: int, end: int) -> Iterator[Any]:
         return self._probe.records({at: (max(begin, self._starts.get(at, 0)), end)})
 
-    def _values(self, at: TopicPartition, begin: int, end: int) -> list[tuple[int, bytes | None]]:
+    def _values(self, at: NamedPartition, begin: int, end: int) -> list[tuple[int, bytes | None]]:
         return [(each.offset, each.value) for each in self._records(at, begin, end)]
 
     def _read_new(self, topic: str, take: Callable[[Any], None]) -> None:
@@ -214,7 +213,7 @@ class DomainObserver:
                 job, _ = self._writers(at, begin, end - _TAIL)
         return Heartbeat(job=job, standby_ms=standby_ms, interval_ms=interval_ms)
 
-    def _writers(self, at: TopicPartition, begin: int, end: int) -> tuple[tuple[int, int] | None, int | None]:
+    def _writers(self, at: NamedPartition, begin: int, end: int) -> tuple[tuple[int, int] | None, int | None]:
         """Returns the offset and time of the job's last record, and the time of a standby's record after it."""
         job = standby_ms = None
         for record in self._records(at, begin, end):
@@ -253,14 +252,14 @@ class DomainObserver:
         return None, 0
 
     def _stamped(
-        self, cut: Cut | None, partitions: list[TopicPartition], topics: Mapping[str, TopicInfo]
+        self, cut: Cut | None, partitions: list[NamedPartition], topics: Mapping[str, TopicInfo]
     ) -> tuple[Frontier | None, Offsets | None]:
         """Returns the newest batch, and the offsets up to which the partitions are stamped."""
         frontier, stamped_cut = self._frontier()
         if cut is None:
             return frontier, None
         # The job publishes a cut before it runs that batch, and after it has finished the previous one.
-        have_expired = frontier is None and self._starts[TopicPartition(self._names.stamps, 0)] > 0
+        have_expired = frontier is None and self._starts[NamedPartition(self._names.stamps, 0)] > 0
         offsets = cut.ends if cut.cut <= stamped_cut or have_expired else cut.begins
         known = by_partition(dict(zip(cut.sources, offsets.tolist(), strict=True)), topics)
         return frontier, {at: max(known.get(at, 0), self._starts[at]) for at in partitions}
@@ -294,7 +293,7 @@ class DomainObserver:
                 return int(record.timestamp_ms)
         return not_before(last_ms, timestamp_ms)
 
-    def _after_claims(self, control: TopicPartition, begin: int, end: int) -> int:
+    def _after_claims(self, control: NamedPartition, begin: int, end: int) -> int:
         """Skips the job's own claims, which get no stamp and no response."""
         for record in list(self._records(control, begin, min(end, begin + _TAIL))):
             if claim_in(record.value) is None:
@@ -353,7 +352,7 @@ class DomainObserver:
 
     def _has_expired_stamps(self, progress: Progress) -> bool:
         stamps, marks = self._names.stamps, progress.stamps.items()
-        return any(mark.offset < self._starts.get(TopicPartition(stamps, number), 0) for number, mark in marks)
+        return any(mark.offset < self._starts.get(NamedPartition(stamps, number), 0) for number, mark in marks)
 
 
 def _brokers(up: frozenset[int], topics: Mapping[str, TopicInfo]) -> Brokers:

@@ -4,11 +4,10 @@ import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
-from kafka import TopicPartition
-
+from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, TopicInfo, by_partition
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.monitoring.backlog import backlogs, not_before
 from totalorder.monitoring.observation import Backlog
-from totalorder.monitoring.probe import KafkaProbe, Offsets, TopicInfo, by_partition
 from totalorder.monitoring.unread import MAX_RECORDS, UnreadStamps
 from totalorder.sequencer.wire.position import Progress
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
@@ -72,7 +71,7 @@ class SubscriptionLag:
     ) -> Backlog:
         progress = unread.progress
         saved = progress.sources
-        places = {Source(name, domain.topics[name].topic_id, n): TopicPartition(name, n) for name, n in backlog.targets}
+        places = {Source(name, domain.topics[name].topic_id, n): NamedPartition(name, n) for name, n in backlog.targets}
         starts = {each: domain.starts[at] for each, at in places.items() if saved.get(each, 0) < domain.starts[at]}
         ends = {at: end for at, end in stamps_ends.items() if at.partition in unread.offsets}
         doubtful = None if unread.has_gap or _lacks_a_topic(progress, domain.topics) else starts.keys()
@@ -95,7 +94,7 @@ class SubscriptionLag:
         return replace(backlog, since_ms=since_ms, lost=sum(lost.values()))
 
     def _read(
-        self, unread: UnreadStamps, at: TopicPartition, end: int, doubtful: Collection[Source] | None, deadline: float
+        self, unread: UnreadStamps, at: NamedPartition, end: int, doubtful: Collection[Source] | None, deadline: float
     ) -> None:
         """Reads until the doubtful sources are settled, or to the end if any source may have losses."""
         begin = unread.offsets[at.partition]

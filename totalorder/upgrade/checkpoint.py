@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from kafka import TopicPartition
 from pyspark.sql import SparkSession
 
 from totalorder.config import Settings
@@ -17,6 +16,7 @@ from totalorder.jobs.spark.session import apply, query_conf
 from totalorder.jobs.spark.supplied import isolated
 from totalorder.jobs.storage.checkpoint_lock import LOCK
 from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, initial_state, step
 from totalorder.sequencer.shards import of_shards
@@ -98,7 +98,7 @@ class Checkpoint:
         if planned <= committed:
             return FinalState(committed=state, state=state, effects=Effects(), ends=ends)
         time_ms, planned_ends = self._plan(planned, record)
-        ranges = {TopicPartition(at.topic, at.partition): (ends.get(at, 0), end) for at, end in planned_ends.items()}
+        ranges = {NamedPartition(at.topic, at.partition): (ends.get(at, 0), end) for at, end in planned_ends.items()}
         batch = Batch.of(time_ms, _rows(logs, ranges, settings, record), cut=state.hot.batch + 1)
         after, effects = step(state, batch, record.starts)
         return FinalState(committed=state, state=after, effects=effects, ends=ends | planned_ends)
@@ -172,7 +172,7 @@ class Checkpoint:
 
 
 def _rows(
-    logs: Logs, ranges: Mapping[TopicPartition, tuple[int, int]], settings: Settings, old: OldRecord
+    logs: Logs, ranges: Mapping[NamedPartition, tuple[int, int]], settings: Settings, old: OldRecord
 ) -> Iterator[Row]:
     """Yields the rows of an old batch. They are all in slice 0, which gives the order of the first release."""
     for record in logs.read(ranges):

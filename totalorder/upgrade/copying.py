@@ -3,9 +3,8 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from kafka import TopicPartition
-
 from totalorder.config import Settings
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.snapshot import SnapshotMark, encode_mark, encode_parts
 from totalorder.sequencer.state import State
@@ -41,7 +40,7 @@ class Copy:
         self._settings, self._names, self._record, self._final = settings, settings.own_topics, record, final
         self._logs, self._progress, self._check = logs, progress, check
         self._ranges = logs.ranges(*converted_topics(settings))
-        self._written: dict[TopicPartition, Checksum] = {}
+        self._written: dict[NamedPartition, Checksum] = {}
         self._read = 0
 
     def convert(self) -> Journal:
@@ -69,7 +68,7 @@ class Copy:
             grants=grants,
         )
 
-    def _partitions(self, topic: str) -> list[TopicPartition]:
+    def _partitions(self, topic: str) -> list[NamedPartition]:
         return sorted(at for at in self._ranges if at.topic == topic)
 
     def _stamps(self) -> dict[int, StampsConversion]:
@@ -94,7 +93,7 @@ class Copy:
             self._append(at, convert(self._old(at), maps[-1], self._ranges[at][1]))
         return maps
 
-    def _old(self, at: TopicPartition) -> Iterator[Record]:
+    def _old(self, at: NamedPartition) -> Iterator[Record]:
         """Yields the records that a partition had at the start of this attempt, and reports the progress."""
         begin, end = self._ranges[at]
         total = sum(last - first for first, last in self._ranges.values())
@@ -105,7 +104,7 @@ class Copy:
         self._read += end - begin
         self._progress("converting records", self._read, total)
 
-    def _append(self, at: TopicPartition, records: Iterable[NewRecord]) -> None:
+    def _append(self, at: NamedPartition, records: Iterable[NewRecord]) -> None:
         self._written[at] = Checksum(sum(1 for _ in records)) if self._check else self._logs.append(at, records)
 
     def _unread_requests(self) -> int:
@@ -113,7 +112,7 @@ class Copy:
         records = self._logs.read({at: (self._final.ends.get(self._source(at), 0), end)})
         return sum(claim_in(record.value or b"") is None for record in records)
 
-    def _source(self, at: TopicPartition) -> Source:
+    def _source(self, at: NamedPartition) -> Source:
         return Source(at.topic, self._record.topic_ids[at.topic], at.partition)
 
     # --- verification -------------------------------------------------------------------------------------------------
@@ -127,7 +126,7 @@ class Copy:
             done += written.count
         self._progress("verifying records", done, total)
 
-    def _decoder(self, at: TopicPartition) -> Callable[[Record], object]:
+    def _decoder(self, at: NamedPartition) -> Callable[[Record], object]:
         assembler = StampsAssembler(domain=self._settings.domain, partition=at.partition)
         decoders: dict[str, Callable[[Record], object]] = {
             self._names.stamps: lambda record: assembler.add(record.value, headers_of(record)),

@@ -7,15 +7,13 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from typing import Any
 
-from kafka import TopicPartition
-from kafka.admin import ConfigResource, ConfigResourceType
-
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed, StateError
 from totalorder.jobs.topics.topic_admin import TopicAdmin
-from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python import admin, clients
 from totalorder.kafka.log.reader import LogReader, Ranges
 from totalorder.kafka.log.writer import LogWriter
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record
 from totalorder.upgrade.conversion import NewRecord
 
@@ -75,7 +73,7 @@ class Logs:
     def ranges(self, *topics: str) -> Ranges:
         """Returns the offset range of each partition of those topics that exist."""
         return {
-            TopicPartition(name, partition): (facts.earliest[partition], end)
+            NamedPartition(name, partition): (facts.earliest[partition], end)
             for name, facts in self.topics.facts(topics).items()
             for partition, end in sorted(facts.latest.items())
         }
@@ -84,7 +82,7 @@ class Logs:
         """Yields the committed records of the ranges. Starting another read ends this one."""
         return self._reader.records(ranges)
 
-    def append(self, at: TopicPartition, records: Iterable[NewRecord]) -> Checksum:
+    def append(self, at: NamedPartition, records: Iterable[NewRecord]) -> Checksum:
         """Writes records to a partition, and returns once the broker has acknowledged all of them."""
         checksum, held_bytes = Checksum(), 0
         with closing(LogWriter.of(self._settings, at.topic, at.partition)) as writer:
@@ -98,7 +96,7 @@ class Logs:
             writer.await_acknowledged(self._settings.broker_timeout_s)
         return checksum
 
-    def verify(self, at: TopicPartition, start: int, written: Checksum, check: Callable[[Record], object]) -> None:
+    def verify(self, at: NamedPartition, start: int, written: Checksum, check: Callable[[Record], object]) -> None:
         """Raises StateError unless the partition has exactly the written records from `start` on.
 
         `check` is called with each record.
@@ -129,13 +127,11 @@ class Logs:
         """
         configs = {"cleanup.policy": "compact" if enabled else "delete", "retention.ms": "-1", "retention.bytes": "-1"}
         names = (self._names.grants, self._names.positions)
-        resources = [ConfigResource(ConfigResourceType.TOPIC, name, dict(configs)) for name in names]
-        for name, result in self._admin.alter_configs(resources, validate_only=check)["topic"].items():
-            if result != "OK":
-                raise PreflightFailed(
-                    f"Cannot change the configuration of {name}: {result}",
-                    remedy="Run this command as a principal that has AlterConfigs on the domain's topics",
-                )
+        for name, reason in admin.set_topic_configs(self._admin, names, configs, check=check).items():
+            raise PreflightFailed(
+                f"Cannot change the configuration of {name}: {reason}",
+                remedy="Run this command as a principal that has AlterConfigs on the domain's topics",
+            )
         deadline = time.monotonic() + self._settings.broker_timeout_s
         while not check and set(self.topics.policies(names).values()) != {configs["cleanup.policy"]}:
             if time.monotonic() > deadline:
@@ -146,4 +142,4 @@ class Logs:
         """Deletes the records before the given offset in each partition of a topic."""
         held = self.ranges(topic)
         if before := {at: starts[at.partition] for at, (begin, _) in held.items() if begin < starts[at.partition]}:
-            self._admin.delete_records(before)
+            admin.trim(self._admin, before)

@@ -8,7 +8,6 @@ import os
 from collections.abc import Sequence
 
 import pyarrow as pa
-from kafka import TopicPartition
 from pyspark.sql import (
     Column,
     DataFrame,
@@ -19,6 +18,7 @@ from pyspark.sql import (
 
 from totalorder.config import Settings
 from totalorder.errors import StateError
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.sequencer.wire.stamps_codec import decode_part
 from totalorder.sinks.delta_api import in_sql, is_table
 from totalorder.sinks.schema import DOMAIN_PROPERTY, TABLES, VERSION, VERSION_PROPERTY, check_version
@@ -169,7 +169,7 @@ class _Rows:
             held = logs.ranges(self._settings.own_topics.stamps)
             for partition, batch in batches.groupBy("stamps_partition").agg(F.max("batch")).collect():
                 at, offset = (
-                    TopicPartition(self._settings.own_topics.stamps, partition),
+                    NamedPartition(self._settings.own_topics.stamps, partition),
                     journal.stamps[partition][batch + 1],
                 )
                 if batch == journal.batch:

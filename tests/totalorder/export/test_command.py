@@ -100,6 +100,7 @@ def test_the_export_is_complete_once_each_usage_error_is_corrected(shop, capsys)
 
 @pytest.mark.broker
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_confluent")
 def test_the_command_serves_metrics_stops_gracefully_and_verifies(shop):
     port = free_port()
     shop.publish(5)

@@ -25,6 +25,6 @@ def test_a_client_that_is_not_installed_is_named_with_its_extra(monkeypatch: pyt
     for name in [name for name in sys.modules if name.startswith("totalorder.kafka.librdkafka.transport")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "confluent_kafka", None)
-    with pytest.raises(EnvironmentProblem, match=r"needs the package confluent-kafka.*'\.\[fast\]'"):
+    with pytest.raises(EnvironmentProblem, match=r"needs the package confluent-kafka.*'\.\[confluent\]'"):
         Subscriber(["t"], id="s", domain="d", client="confluent")
     assert transport_of("kafka-python") is BuiltinTransport

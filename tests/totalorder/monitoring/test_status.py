@@ -17,12 +17,12 @@ from waiting import wait_until
 from totalorder import Error, SqlitePositions, Subscriber
 from totalorder.cli.app import main
 from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python.probe import KafkaProbe
 from totalorder.local.cluster import LocalCluster
 from totalorder.monitoring import assessment, observer as observer_module
 from totalorder.monitoring.domain_metrics import StatusMetrics
 from totalorder.monitoring.jobs import LineageMetrics
 from totalorder.monitoring.observer import DomainObserver
-from totalorder.monitoring.probe import KafkaProbe
 from totalorder.monitoring.report import status_lines
 from totalorder.sequencer.wire.slices.records import ADVANCE, SampleRecord, encode_record
 

@@ -62,8 +62,8 @@ def run(
     if not (interval_s >= 1 and max_lag_s >= 0):
         raise SettingsError("Invalid number: --interval-s and --max-lag-s cannot be nan", remedy="Give seconds")
 
+    from totalorder.kafka.kafka_python.probe import KafkaProbe
     from totalorder.monitoring.observer import DomainObserver
-    from totalorder.monitoring.probe import KafkaProbe
 
     observer = DomainObserver(KafkaProbe(bootstrap_servers, settings), domain, max_lag_s=max_lag_s)
     with closing(observer), ExitStack() as stack:

@@ -6,7 +6,6 @@ from typing import Annotated, Literal
 import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
-from totalorder.cli.extras import require
 from totalorder.cli.federation import Clocks, SiteName, following_clocks
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
@@ -62,7 +61,6 @@ def run(
 ) -> None:
     """Runs the sampler until SIGTERM or SIGINT."""
     settings = kafka_settings(kafka)
-    require("fast")
 
     from totalorder.jobs.spark.process_io import configure_logging, listen
     from totalorder.streaming.standby import StandbySampler

@@ -65,7 +65,7 @@ class Reader(EventStream[Handed]):
         warn_unseen: Whether to warn about a topic that the domain does not read, or that has no event between `start`
             and now, in case its name is mistyped.
         deserializer: A function from an Event to its `payload`, as for Subscriber.
-        client: The Kafka client: "kafka-python", or "confluent" for librdkafka (the extra `fast`).
+        client: The Kafka client: "kafka-python", or "confluent" for librdkafka (the extra `confluent`).
         kafka: Kafka client settings, by their Java names. "sasl.oauthbearer.token.callback" may be a function.
         federation: A federation file (docs/guides/sites.md), or a Federation. The topics are then names such as
             "eu/orders", and the events of all their sites arrive in one order. It replaces `domain`,

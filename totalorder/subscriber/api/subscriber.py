@@ -110,8 +110,8 @@ class Subscriber(EventStream[Handed]):
         deserializer: A function from an Event to a payload, such as those in `totalorder.payloads`. Events are then
             TypedEvents, whose `payload` is computed on first access. An unreadable event is therefore delivered
             normally and fails where it is handled. Annotate the subscriber as `Subscriber[TypedEvent[...]]`.
-        client: The Kafka client: "kafka-python", or "confluent" for librdkafka (the extra `fast`). The default uses
-            less CPU.
+        client: The Kafka client: "kafka-python", or "confluent" for librdkafka (the extra `confluent`). The default
+            uses less CPU.
         kafka: Kafka client settings, by their Java names. "sasl.oauthbearer.token.callback" may be a function.
         on_granted: Called with a Granted when a subscription request takes effect.
         on_change: Called with a Changed when the set of topics changes, before the first event after the change.

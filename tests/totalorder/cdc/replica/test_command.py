@@ -118,6 +118,7 @@ def readiness(port):
 
 @pytest.mark.broker
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_confluent")
 def test_a_standby_takes_over_and_an_operator_skips_what_stopped_it(shop):
     shop.insert(id=1)
     active = shop.apply("--standby")

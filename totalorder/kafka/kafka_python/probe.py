@@ -8,19 +8,19 @@ from dataclasses import dataclass
 from typing import Any
 
 from kafka import KafkaAdminClient, KafkaConsumer, TopicPartition
-from kafka.admin import OffsetSpec
 from kafka.errors import KafkaError, OffsetOutOfRangeError, TopicAuthorizationFailedError
 
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.errors import raise_for_code
-from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python import admin, clients
 from totalorder.kafka.log.errors import ReadDenied
 from totalorder.kafka.log.reader import LogReader, Ranges
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.stamps import Source
 
-Offsets = dict[TopicPartition, int]
-Span = tuple[TopicPartition, int, int]
+Offsets = dict[NamedPartition, int]
+Span = tuple[NamedPartition, int, int]
 """A partition, a first offset and an exclusive end offset."""
 TIMEOUT_S = 10.0
 _UNKNOWN_TOPIC, _NO_LEADER = 3, 5
@@ -33,12 +33,12 @@ class TopicInfo:
     """A topic's id, the leader of each partition (-1 for none), and the brokers that should hold its replicas."""
 
     topic_id: str
-    leaders: Mapping[TopicPartition, int]
+    leaders: Mapping[NamedPartition, int]
     replicas: frozenset[int]
     under_replicated: int
 
     @property
-    def online(self) -> list[TopicPartition]:
+    def online(self) -> list[NamedPartition]:
         """The partitions that have a leader."""
         return [at for at, leader in self.leaders.items() if leader >= 0]
 
@@ -46,7 +46,7 @@ class TopicInfo:
 def by_partition(offsets: Mapping[Source, int], topics: Mapping[str, TopicInfo]) -> Offsets:
     """Returns offsets by partition, without those of deleted topics whose names are in use again."""
     return {
-        TopicPartition(source.topic, source.partition): offset
+        NamedPartition(source.topic, source.partition): offset
         for source, offset in offsets.items()
         if source.topic not in topics or topics[source.topic].topic_id == source.topic_id
     }
@@ -132,27 +132,23 @@ class KafkaProbe:
             parts = sorted(topic["partitions"], key=lambda part: part["partition_index"])
             found[topic["name"]] = TopicInfo(
                 topic_id=str(topic["topic_id"]),
-                leaders={TopicPartition(topic["name"], part["partition_index"]): part["leader_id"] for part in parts},
+                leaders={NamedPartition(topic["name"], part["partition_index"]): part["leader_id"] for part in parts},
                 replicas=frozenset(broker for part in parts for broker in part["replica_nodes"]),
                 under_replicated=sum(len(part["isr_nodes"]) < len(part["replica_nodes"]) for part in parts),
             )
         return found
 
-    def _offsets(self, partitions: Collection[TopicPartition], spec: Any, isolation: str) -> Offsets:
-        found = self._admin.list_partition_offsets(dict.fromkeys(partitions, spec), isolation) if partitions else {}
-        return {at: found[at].offset for at in partitions}
-
-    def starts(self, partitions: Collection[TopicPartition]) -> Offsets:
+    def starts(self, partitions: Collection[NamedPartition]) -> Offsets:
         """Returns the oldest offsets that Kafka still has."""
-        return self._offsets(partitions, OffsetSpec.EARLIEST, "read_uncommitted")
+        return admin.offsets(self._admin, partitions, admin.EARLIEST)
 
-    def ends(self, partitions: Collection[TopicPartition], *, committed: bool = True) -> Offsets:
+    def ends(self, partitions: Collection[NamedPartition], *, committed: bool = True) -> Offsets:
         """Returns the last stable offsets, which an open transaction holds back, or else the high watermarks."""
-        return self._offsets(partitions, OffsetSpec.LATEST, "read_committed" if committed else "read_uncommitted")
+        return admin.offsets(self._admin, partitions, admin.LATEST, committed=committed)
 
-    def offset_at(self, at: TopicPartition, time_ms: int) -> int:
+    def offset_at(self, at: NamedPartition, time_ms: int) -> int:
         """Returns the offset of the first record with at least this timestamp, or -1 if there is none."""
-        return self._offsets([at], time_ms, "read_uncommitted")[at]
+        return admin.offsets(self._admin, [at], time_ms)[at]
 
     def records(self, spans: Ranges) -> Iterator[Record]:
         """Yields the committed records of the ranges. Those that Kafka deletes in the meantime are left out."""
@@ -167,7 +163,7 @@ class KafkaProbe:
 
         Spans that cannot be read within the timeout are left out. Earlier spans of a partition are read first.
         """
-        queues: defaultdict[TopicPartition, list[Span]] = defaultdict(list)
+        queues: defaultdict[NamedPartition, list[Span]] = defaultdict(list)
         for span in dict.fromkeys(spans):
             queues[span[0]].append(span)
         found: dict[Span, int | None] = {}
@@ -175,17 +171,17 @@ class KafkaProbe:
         while (turn := [queue.pop(0) for queue in queues.values() if queue]) and time.monotonic() < deadline:
             consumer = self._consumer("read_committed" if committed else "read_uncommitted")
             with suppress(OffsetOutOfRangeError):  # Retention has just deleted one of the records.
-                _read_firsts(consumer, {span[0]: span for span in turn}, deadline, found)
+                _read_firsts(consumer, {TopicPartition(*span[0]): span for span in turn}, deadline, found)
         return found
 
-    def transaction(self, at: TopicPartition, offset: int) -> tuple[int | None, str | None, int | None]:
+    def transaction(self, at: NamedPartition, offset: int) -> tuple[int | None, str | None, int | None]:
         """Returns the producer id, transactional id and start time of the transaction that starts at an offset.
 
         Each is None if the client may not see it, or if no coordinator knows the transaction.
         """
         producer_id = name = started_ms = None
         with suppress(KafkaError, BrokerUnavailable, StopIteration):
-            producers = self._admin.describe_producers([at])[at].active_producers
+            producers = self._admin.describe_producers([TopicPartition(*at)])[at].active_producers
             producer_id = next(
                 each.producer_id for each in producers if each.current_transaction_start_offset == offset
             )
