@@ -11,7 +11,7 @@ import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.clients.producer.RecordMetadata;
 
 /**
- * The process behind bench/rates/producer.py. Janino compiles it, so it uses neither generics nor lambdas.
+ * The process behind bench/harness/java_producer.py. Janino compiles it, so it uses neither generics nor lambdas.
  *
  * The arguments are the value size and producer settings as KEY=VALUE. Each input line is "TOPIC,TOPIC PARTITIONS RATE EVENTS".
  * Once these events are acknowledged, it prints the seconds that sending took and the median seconds to an acknowledgement.
