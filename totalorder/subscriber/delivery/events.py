@@ -121,7 +121,8 @@ class EventBuffers(ABC):
         source, records, topics = block
         if (state := self.read.get(source)) is None:
             return False
-        if repeated := records.count_below(state.received_to):
+        if records.first_offset < state.received_to:
+            repeated = records.count_below(state.received_to)
             self.repeated += repeated
             if repeated == len(records):
                 return False
