@@ -17,6 +17,7 @@ from totalorder.cli.app import main
 from totalorder.errors import Error, SettingsError
 
 _READY = json.dumps({"event": "sequencer ready"})
+_BATCH = json.dumps({"event": "batch", "events": 90, "controls": 10, "trigger_ms": 45})
 
 
 def batch(rows: int, ms: int) -> BatchTime:
@@ -64,13 +65,13 @@ def test_job_is_stopped_gracefully(tmp_path: Path) -> None:
 import signal, sys, threading
 ended = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: ended.set())
-print({_READY!r}, file=sys.stderr, flush=True)
+print({_BATCH!r}, {_READY!r}, sep="\\n", file=sys.stderr, flush=True)
 ended.wait(60)
 print("good bye", file=sys.stderr)
 """
     with _job(tmp_path, code) as job:
         job.check()
-        assert job.poll() == []
+        assert job.until_read(100, 60) == [batch(100, 45)]
         pid = job._process.pid
     assert not is_alive(pid)
     assert (tmp_path / "log").read_text().splitlines()[-1] == "good bye"
