@@ -1,6 +1,5 @@
 """Tracks the event partitions: where each is read, its buffered events, and its pending stamped offsets."""
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -51,7 +50,7 @@ class EventBlock(NamedTuple):
     topics: Sequence[str | None] | None = None
 
 
-class EventBuffers(ABC):
+class EventBuffers:
     """The event partitions of a machine, by number. A subclass decides which partitions and events are needed.
 
     Read effects are appended to `effects`, and `contradicts` builds the error for inconsistent input.
@@ -131,9 +130,9 @@ class EventBuffers(ABC):
         self._hold(state, records, topics)
         return True
 
-    @abstractmethod
     def _hold(self, state: EventPartition, records: RecordBlock, topics: Sequence[str | None] | None, /) -> None:
         """Buffer those of the new records that may be needed, and add them to the budget."""
+        raise NotImplementedError
 
     def note_deleted(self, source: Source, offset: int) -> bool:
         """Record that Kafka has deleted a partition's records below `offset`. Returns False if that changes nothing."""
