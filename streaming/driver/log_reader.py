@@ -11,6 +11,7 @@ from totalorder.config import Settings
 from totalorder.errors import StateError, WireError
 from totalorder.kafka.log.reader import LogReader, Ranges
 from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.kafka.transport import Record
 from totalorder.sequencer.recovery import StampsLog, Verdicts
 from totalorder.sequencer.snapshot import Snapshot, SnapshotAssembler, SnapshotMark, decode_mark
 from totalorder.sequencer.wire.control import Answer, Grant, answer_key, decode_answer
@@ -46,7 +47,7 @@ def marks(settings: Settings, limit: int) -> list[SnapshotMark]:
         ranges = reader.held({settings.own_topics.state: 1})
         for record in reader.records(ranges, trimmed=True):
             with contextlib.suppress(WireError):
-                if (mark := decode_mark(record.value, dict(record.headers), settings.domain)) is not None:
+                if (mark := decode_mark(record.value, _headers(record), settings.domain)) is not None:
                     found.append(mark)
     return list(reversed(found))
 
@@ -58,8 +59,12 @@ def snapshot(settings: Settings, mark: SnapshotMark) -> Snapshot:
         ranges = reader.held({settings.own_topics.state: 1})
         for record in reader.records(ranges, trimmed=True):
             with contextlib.suppress(WireError):
-                assembler.add(record.value, dict(record.headers))
+                assembler.add(record.value, _headers(record))
     return assembler.snapshot()
+
+
+def _headers(record: Record) -> dict[str, bytes]:
+    return {name: value for name, value in record.headers if value is not None}
 
 
 def ranges_after(ranges: Ranges, mark: SnapshotMark, stamps: str) -> Ranges:
@@ -83,7 +88,7 @@ def batches(settings: Settings, ranges: Ranges, log: StampsLog) -> Iterator[tupl
 
     with LogReader.of(settings) as reader:
         for record in reader.records(mine, is_ahead=is_ahead):
-            log.add(record.partition, record.value, dict(record.headers), record.offset)
+            log.add(record.partition, record.value, _headers(record), record.offset)
             while (batch := log.take()) is not None:
                 yield batch
 
@@ -135,7 +140,7 @@ def _answers(settings: Settings, ranges: Ranges) -> Iterator[tuple[Answer, int]]
     grants = {at: bounds for at, bounds in ranges.items() if at.topic == settings.own_topics.grants}
     with LogReader.of(settings) as reader:
         for record in reader.records(grants):
-            yield decode_answer(record.value), record.timestamp_ms
+            yield decode_answer(record.value or b""), record.timestamp_ms
 
 
 def answers_since(settings: Settings, ranges: Ranges, batch: int) -> BatchResponses:
@@ -185,7 +190,7 @@ def _newest(settings: Settings, at: NamedPartition, begin: int, end: int, after:
     assembler = CutsAssembler(domain=settings.domain, after=after)
     with LogReader.of(settings) as reader:
         for record in reader.records({at: (begin, end)}):
-            assembler.add(record.value, dict(record.headers))
+            assembler.add(record.value, _headers(record))
     return assembler.newest
 
 

@@ -92,7 +92,7 @@ def read_written(settings: Settings, partitions: Mapping[str, int]) -> OutputTai
         last = {source: (max(begin, end - _LOOK_BACK), end) for source, (begin, end) in ranges.items()}
         found = list(reader.records(last))
     parts = [_part(settings.domain, record) for record in found if record.topic == topics.stamps]
-    return _written(parts, [record.value for record in found if record.topic == topics.grants])
+    return _written(parts, [record.value or b"" for record in found if record.topic == topics.grants])
 
 
 def _part(domain: str, record: Any) -> StampedBatch:

@@ -21,6 +21,6 @@ def timed_out(what: str, reason: object, logins: LoginHistory, remedy: str) -> B
     if refusal := logins.recent_refusal:
         reason, remedy = f"the broker refused the login: {refusal}", REFUSED_REMEDY
     elif isinstance(reason, Error):
-        reason, remedy = reason.what, reason.remedy
+        remedy, reason = reason.remedy, reason.what
     hint = f"; last client error: {reason}" if reason else ""
     return BrokerUnavailable(f"{what}{hint}{THROTTLING.suffix()}", remedy=remedy)
