@@ -6,6 +6,7 @@ from typing import Any
 
 from kafka import TopicPartition
 
+from totalorder.bench.peers.clients import PeerSubscriber
 from totalorder.bench.peers.load import TOPICS, topic_name
 from totalorder.bench.peers.merge import Key, MergeBuffer
 from totalorder.kafka.kafka_python import clients as kafka_clients
@@ -57,19 +58,13 @@ class KafkaPublisher:
         self._client.close()
 
 
-class PlainSubscriber:
+class PlainSubscriber(PeerSubscriber):
     """A plain consumer that does not reorder events. With `only`, it keeps only the records with those keys."""
-
-    dropped = 0
-    """The number of events that were dropped for arriving too late."""
 
     def __init__(self, servers: str, kafka_topics: list[str], *, only: frozenset[str] | None = None) -> None:
         self._servers = servers
         self._partitions = [TopicPartition(name, 0) for name in kafka_topics]
         self._only = None if only is None else {name.encode() for name in only}
-
-    def prepare(self) -> None:
-        """Does nothing, because a plain consumer needs no registration."""
 
     def open(self) -> None:
         """Starts reading at the first event."""
@@ -125,10 +120,8 @@ class MergeSubscriber(PlainSubscriber):
         return found
 
 
-class OrderedSubscriber:
+class OrderedSubscriber(PeerSubscriber):
     """A Subscriber with default settings, except that it saves only once per second, as no other peer saves."""
-
-    dropped = 0
 
     def __init__(self, servers: str, topics: list[str], *, id: str, domain: str, live: bool) -> None:  # noqa: A002
         self._topics = topics

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from totalorder.bench.harness.nats_server import REQUEST_TIMEOUT_S, STREAM, connect, subject
+from totalorder.bench.peers.clients import PeerSubscriber
 from totalorder.bench.peers.load import topic_name
 
 
@@ -41,18 +42,13 @@ class NatsPublisher:
         await asyncio.wait_for(asyncio.gather(*self._sent), REQUEST_TIMEOUT_S)
 
 
-class NatsSubscriber:
+class NatsSubscriber(PeerSubscriber):
     """An ordered consumer of some topics."""
-
-    dropped = 0
 
     def __init__(self, url: str, topics: list[str]) -> None:
         self._url, self._topics = url, topics
         self._runner = asyncio.Runner()
         self._arrived: list[bytes] = []
-
-    def prepare(self) -> None:
-        """Does nothing, because an ordered consumer needs no registration."""
 
     def open(self) -> None:
         """Starts reading at the first event."""

@@ -6,12 +6,12 @@ Like the demo's workers, they exchange JSON lines with their parent on standard 
 import socket
 import sys
 import time
-from collections.abc import Iterator
 from contextlib import closing
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 
+from totalorder.bench.peers.clients import PeerSubscriber, Publisher
 from totalorder.bench.peers.kafka import (
     KafkaPublisher,
     MergeSubscriber,
@@ -28,31 +28,6 @@ from totalorder.local.link import Link
 _POLL_S = 0.1
 
 
-class PeerSubscriber(Protocol):
-    """A subscriber of one of the peers."""
-
-    @property
-    def dropped(self) -> int:
-        """The number of events that were received but will not be delivered."""
-        ...
-
-    def prepare(self) -> None:
-        """Performs the setup that must precede the first published event."""
-        ...
-
-    def open(self) -> None:
-        """Starts reading at the first event."""
-        ...
-
-    def poll(self, timeout_s: float) -> Iterator[bytes]:
-        """Waits up to `timeout_s` and yields payloads. An event counts as delivered when it is yielded."""
-        ...
-
-    def close(self) -> None:
-        """Closes the connection."""
-        ...
-
-
 class CountingSocket(socket.socket):
     """A socket that counts received bytes, so that all clients are measured in the same way."""
 
@@ -63,26 +38,6 @@ class CountingSocket(socket.socket):
         data = super().recv(size, flags)
         CountingSocket.received += len(data)
         return data
-
-
-class Publisher(Protocol):
-    """A producer client for one of the peers."""
-
-    def send(self, topic: int, value: bytes, timestamp_ms: int) -> None:
-        """Publishes one event that was created at `timestamp_ms` by its producer's clock."""
-        ...
-
-    def pause(self, seconds: float) -> None:
-        """Waits until the next event is due, while the client keeps working."""
-        ...
-
-    def flush(self) -> None:
-        """Waits for all acknowledgements, and raises if any event was not acknowledged."""
-        ...
-
-    def close(self) -> None:
-        """Closes the connection."""
-        ...
 
 
 def subscribe(link: Link) -> None:

@@ -11,6 +11,7 @@ from kafka import KafkaAdminClient, TopicPartition
 from waiting import is_alive, wait_until
 
 from totalorder.bench.harness.nats_server import NatsServer
+from totalorder.bench.peers.clients import PeerSubscriber
 from totalorder.bench.peers.judge import Heard, bytes_ratio, delays_ms, judge, speed
 from totalorder.bench.peers.kafka import KafkaPublisher, MergeSubscriber, PlainSubscriber, kafka_topics
 from totalorder.bench.peers.load import (
@@ -27,7 +28,7 @@ from totalorder.bench.peers.load import (
 )
 from totalorder.bench.peers.merge import Key, MergeBuffer
 from totalorder.bench.peers.nats import NatsPublisher, NatsSubscriber
-from totalorder.bench.peers.worker import CountingSocket, PeerSubscriber
+from totalorder.bench.peers.worker import CountingSocket
 from totalorder.bench.workload import Ints
 from totalorder.errors import EnvironmentProblem, Error
 from totalorder.local.broker import LocalBroker
