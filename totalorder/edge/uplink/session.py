@@ -4,6 +4,7 @@ import logging
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
+from functools import partial
 
 from totalorder.edge.uplink import formats
 from totalorder.edge.uplink.gateway import Checkpoint, Commit
@@ -36,7 +37,7 @@ class KafkaSession:
         self, group: str, topic: str, bootstrap_servers: str, kafka: Mapping[str, str], timeout_s: float
     ) -> None:
         self._group, self._topic, self._checkpoint_topic = group, topic, formats.checkpoint_name(topic)
-        self._inspector = lambda: closing(TopicInspector(bootstrap_servers, kafka, timeout_s=timeout_s))
+        self._inspector = partial(TopicInspector, bootstrap_servers, kafka, timeout_s=timeout_s)
         given = plain_names(kafka)
         defaults = {"batch.size": str(_BATCH_BYTES), "compression.type": given.get("compression.codec", "none")}
         settings = defaults | given | {"transaction.timeout.ms": str(round(timeout_s * 1000))}
@@ -45,7 +46,7 @@ class KafkaSession:
 
     def connect(self) -> str | None:
         """Creates the two topics if they are missing. Returns any warning about them."""
-        with self._inspector() as inspector:
+        with closing(self._inspector()) as inspector:
             self._create_topics(inspector)
             return self._check_topics(inspector)
 
@@ -56,7 +57,7 @@ class KafkaSession:
 
     def read_checkpoint(self) -> Checkpoint | None:
         """Returns the committed checkpoint, or None if no gateway has written to the topic yet."""
-        with self._inspector() as inspector:
+        with closing(self._inspector()) as inspector:
             checkpoint = self._stored_checkpoint(inspector)
             has_events = checkpoint is None and self._has_events(inspector)
             if has_events:  # Another gateway may have committed its first transaction between the two reads.
