@@ -99,7 +99,7 @@ class RangeReader:
         named = [f"{part.topic}[{part.partition}] {unread[part]} to {part.end}" for part in parts]
         trouble, remedy = self._fetcher.trouble(), "Check that the brokers run and can be reached"
         if isinstance(trouble, Error):
-            trouble, remedy = trouble.what, trouble.remedy or remedy
+            remedy, trouble = trouble.remedy or remedy, trouble.what
         cause = f"; last client error: {trouble}" if trouble else ""
         return BrokerUnavailable(
             f"Fetch timed out: Kafka at {plan.bootstrap_servers} sent no records for {plan.silence_s:g} s. Still "
