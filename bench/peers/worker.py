@@ -39,6 +39,12 @@ class CountingSocket(socket.socket):
         CountingSocket.received += len(data)
         return data
 
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        """Receives data into a buffer and adds its length to the count."""
+        count = super().recv_into(buffer, nbytes, flags)
+        CountingSocket.received += count
+        return count
+
 
 def subscribe(link: Link) -> None:
     """Receives each scenario's events until the parent's next command, then saves the delivery log."""
