@@ -7,18 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
 from totalorder.cli.federation import Federation, Home, place_of
-from totalorder.cli.jobs.options import (
-    ConfigFile,
-    JobDomain,
-    JobKafka,
-    JobKafkaConfig,
-    JobServers,
-    LogFormat,
-    command_of,
-    given_flags,
-)
+from totalorder.cli.jobs.options import SERVICE, ConfigFile, command_of, given_flags, shared_options
 from totalorder.cli.options import collecting_rarely, kafka_settings, logging_to, pairs, stopping_on_signals
 from totalorder.errors import SettingsError
 
@@ -54,6 +44,7 @@ def _option(name: str, text: str, metavar: str | None = None) -> Any:
     return typer.Option(name, metavar=metavar, help=text)
 
 
+@shared_options(*SERVICE)
 def run(
     topics: Annotated[list[str] | None, typer.Argument(help="The topics. Alternatively, use --pattern.")] = None,
     id: Annotated[str | None, _option("--id", "The subscriber id of the export.  [required]")] = None,  # noqa: A002
@@ -122,10 +113,6 @@ def run(
         bool, _option("--reset", "Move the export to --start, accept the topic as it is, and exit.")
     ] = False,
     config: ConfigFile = None,
-    domain: JobDomain = None,
-    bootstrap_servers: JobServers = None,
-    kafka: JobKafka = None,
-    kafka_config: JobKafkaConfig = None,
     federation: Federation = None,
     home: Home = None,
     to_bootstrap_servers: Annotated[
@@ -163,9 +150,7 @@ def run(
     control_key_file: Annotated[
         str | None, _option("--control-key-file", "File whose first line is the key for signing requests.", "FILE")
     ] = None,
-    log_format: LogFormat = None,
-    metrics_port: MetricsPort = None,
-    metrics_host: JobMetricsHost = None,
+    **shared: Any,
 ) -> None:
     """Loads the settings, with flags taking precedence, and exports, verifies or resets."""
     given = given_flags(locals(), without=("config", "verify", "reset", "replication_factor"))

@@ -75,6 +75,31 @@ Where = Annotated[
         "--where", metavar="CONDITION", help="Print only matching events, such as: amount > 100 AND region = 'EU'."
     ),
 ]
+Client = Annotated[
+    str,
+    typer.Option(
+        "--client", metavar="kafka-python|confluent", help='The Kafka client. confluent needs the extra "confluent".'
+    ),
+]
+Standby = Annotated[
+    bool, typer.Option("--standby", help="Wait while another --standby process holds the id, and then take over.")
+]
+Lease = Annotated[
+    int,
+    typer.Option(
+        "--lease",
+        min=0,
+        metavar="SECONDS",
+        help="The subscription expires if it is not renewed for this long. 0 means never.",
+    ),
+]
+StartTimeout = Annotated[
+    float, typer.Option("--start-timeout", min=0.1, metavar="SECONDS", help="Wait this long for the sequencer.")
+]
+ResponseTimeout = Annotated[
+    float, typer.Option("--timeout", "--wait-s", min=0, metavar="SECONDS", help="Wait this long for the sequencer.")
+]
+Receipts = Annotated[bool, typer.Option("--receipts/--no-receipts", help="Write delivery receipts, which audits use.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON, one value per line.")]
 
 

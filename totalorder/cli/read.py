@@ -17,6 +17,7 @@ from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     DEFAULT_DOMAIN,
     BootstrapServers,
+    Client,
     Domain,
     Json,
     Kafka,
@@ -99,14 +100,7 @@ def run(
         Path | None,
         typer.Option("--token-file", metavar="FILE", help="The token for --relay. It is read for each connection."),
     ] = None,
-    client: Annotated[
-        str,
-        typer.Option(
-            "--client",
-            metavar="kafka-python|confluent",
-            help='The Kafka client. confluent needs the extra "confluent".',
-        ),
-    ] = "kafka-python",
+    client: Client = "kafka-python",
     federation: Federation = None,
     max_wait_ms: MaxWait = None,
     domain: Domain = DEFAULT_DOMAIN,

@@ -15,6 +15,7 @@ from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     DEFAULT_DOMAIN,
     BootstrapServers,
+    Client,
     Domain,
     Json,
     Kafka,
@@ -119,10 +120,7 @@ def run(
     replaces: Annotated[
         str | None, _option("--replaces", "ID", "Take the place of this dead or slow relay in the mesh.")
     ] = None,
-    client: Annotated[
-        str,
-        _option("--client", "kafka-python|confluent", 'The Kafka client. confluent needs the extra "confluent".'),
-    ] = "kafka-python",
+    client: Client = "kafka-python",
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
     domain: Domain = DEFAULT_DOMAIN,

@@ -17,11 +17,16 @@ from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     DEFAULT_DOMAIN,
     BootstrapServers,
+    Client,
     ControlKeyFile,
     Domain,
     Json,
     Kafka,
+    Lease,
     OnLost,
+    Receipts,
+    Standby,
+    StartTimeout,
     Where,
     kafka_settings,
     logging_to,
@@ -94,32 +99,11 @@ def run(
             "next starts at the present. Without --end, or after Ctrl-C, the next start resumes from here.",
         ),
     ] = False,
-    standby: Annotated[
-        bool, typer.Option("--standby", help="Wait while another --standby process holds the id, and then take over.")
-    ] = False,
-    lease_s: Annotated[
-        int,
-        typer.Option(
-            "--lease",
-            min=0,
-            metavar="SECONDS",
-            help="The subscription expires if it is not renewed for this long. 0 means never.",
-        ),
-    ] = 86_400,
-    start_timeout_s: Annotated[
-        float, typer.Option("--start-timeout", min=0.1, metavar="SECONDS", help="Wait this long for the sequencer.")
-    ] = 60.0,
-    receipts: Annotated[
-        bool, typer.Option("--receipts/--no-receipts", help="Write delivery receipts, which audits use.")
-    ] = True,
-    client: Annotated[
-        str,
-        typer.Option(
-            "--client",
-            metavar="kafka-python|confluent",
-            help='The Kafka client. confluent needs the extra "confluent".',
-        ),
-    ] = "kafka-python",
+    standby: Standby = False,
+    lease_s: Lease = 86_400,
+    start_timeout_s: StartTimeout = 60.0,
+    receipts: Receipts = True,
+    client: Client = "kafka-python",
     federation: Federation = None,
     home: Home = None,
     max_wait_ms: MaxWait = None,

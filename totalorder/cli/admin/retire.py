@@ -15,6 +15,7 @@ from totalorder.cli.options import (
     Domain,
     Json,
     Kafka,
+    ResponseTimeout,
     kafka_settings,
     notice_if_slow,
 )
@@ -37,9 +38,7 @@ def register(app: typer.Typer) -> None:
 
 def run(
     topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The Kafka topic. It is not deleted from Kafka.")],
-    wait_s: Annotated[
-        float, typer.Option("--timeout", "--wait-s", min=0, metavar="SECONDS", help="Wait this long for the sequencer.")
-    ] = 30.0,
+    wait_s: ResponseTimeout = 30.0,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,

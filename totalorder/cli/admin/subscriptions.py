@@ -15,6 +15,7 @@ from totalorder.cli.options import (
     Domain,
     Json,
     Kafka,
+    ResponseTimeout,
     json_line,
     kafka_settings,
     notice_if_slow,
@@ -44,9 +45,7 @@ def register(app: typer.Typer) -> None:
 
 def end(
     id: Annotated[str, typer.Argument(metavar="ID", help="The subscriber id.")],  # noqa: A002
-    wait_s: Annotated[
-        float, typer.Option("--timeout", "--wait-s", min=0, metavar="SECONDS", help="Wait this long for the sequencer.")
-    ] = 30.0,
+    wait_s: ResponseTimeout = 30.0,
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,

@@ -9,14 +9,20 @@ from typing import Annotated, Any
 import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
+from totalorder.cli.cdc.options import ExcludedColumns
 from totalorder.cli.extras import require
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     DEFAULT_DOMAIN,
     BootstrapServers,
+    Client,
     ControlKeyFile,
     Domain,
     Kafka,
+    Lease,
+    Receipts,
+    Standby,
+    StartTimeout,
     collecting_rarely,
     escape_controls,
     kafka_settings,
@@ -53,10 +59,7 @@ def run(
             help="A table to leave out, with its partitions. * matches any text. Repeatable.",
         ),
     ] = None,
-    exclude_columns: Annotated[
-        list[str] | None,
-        typer.Option("--exclude-column", metavar="SCHEMA.TABLE.COLUMN", help="A column to leave out. Repeatable."),
-    ] = None,
+    exclude_columns: ExcludedColumns = None,
     adopt: Annotated[
         bool,
         typer.Option(
@@ -94,27 +97,11 @@ def run(
     live: Annotated[
         bool, typer.Option("--live", help="Apply transactions without waiting for their stamps, for lower latency.")
     ] = False,
-    standby: Annotated[
-        bool, typer.Option("--standby", help="Wait while another --standby process holds the id, and then take over.")
-    ] = False,
-    lease_s: Annotated[
-        int,
-        typer.Option(
-            "--lease",
-            min=0,
-            metavar="SECONDS",
-            help="The subscription expires if it is not renewed for this long. 0 means never.",
-        ),
-    ] = 0,
-    start_timeout_s: Annotated[
-        float, typer.Option("--start-timeout", min=0.1, metavar="SECONDS", help="Wait this long for the sequencer.")
-    ] = 60.0,
-    receipts: Annotated[
-        bool, typer.Option("--receipts/--no-receipts", help="Write delivery receipts, which audits use.")
-    ] = True,
-    client: Annotated[
-        str, typer.Option("--client", metavar="kafka-python|confluent", help="The Kafka client.")
-    ] = "kafka-python",
+    standby: Standby = False,
+    lease_s: Lease = 0,
+    start_timeout_s: StartTimeout = 60.0,
+    receipts: Receipts = True,
+    client: Client = "kafka-python",
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,

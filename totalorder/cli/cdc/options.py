@@ -1,4 +1,4 @@
-"""The options that `cdc check` and `cdc verify` share."""
+"""The options that the `cdc` commands share."""
 
 from typing import Annotated
 

@@ -7,32 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from totalorder.cli.jobs.options import (
-    BrokerTimeout,
-    ConfigFile,
-    EventTopics,
-    JobControlKeyFile,
-    JobDomain,
-    JobKafka,
-    JobKafkaConfig,
-    JobServers,
-    JobSpark,
-    KeyframeEvery,
-    Master,
-    MinSubscriptions,
-    ReplicationFactor,
-    StampsPartitions,
-    TopicBy,
-    TopicConfigs,
-    TopicPattern,
-    command_of,
-    given_flags,
-)
+from totalorder.cli.jobs.options import SEQUENCER, ConfigFile, command_of, given_flags, shared_options
 from totalorder.cli.options import Json, escape_controls, json_line
 
 if TYPE_CHECKING:
-    from pydantic import BaseModel
-
     from totalorder.streaming.driver.diagnosis import Diagnosis
 
 _HELP = """Test whether the sequencer can run, without changing anything.
@@ -48,39 +26,14 @@ _ADDITIONS = {
 }
 
 
-def _settings() -> Iterable[type["BaseModel"]]:
-    from totalorder.config import Settings
-
-    return (Settings,)
-
-
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("check", short_help="Test whether the sequencer can run.", cls=command_of(_settings), help=_HELP)(run)
+    app.command("check", short_help="Test whether the sequencer can run.", cls=command_of(), help=_HELP)(run)
 
 
+@shared_options(*SEQUENCER, "replication_factor", "topic_configs", "spark")
 def run(
     config: ConfigFile = None,
-    domain: JobDomain = None,
-    bootstrap_servers: JobServers = None,
-    topics: EventTopics = None,
-    topic_pattern: TopicPattern = None,
-    topic_by: TopicBy = None,
-    checkpoint_dir: Annotated[
-        str | None, typer.Option("--checkpoint-dir", help="Directory or URI of the job's state.  [required]")
-    ] = None,
-    min_subscriptions: MinSubscriptions = None,
-    shards: Annotated[int | None, typer.Option("--shards", help="Number of shards that stamp in parallel.")] = None,
-    stamps_partitions: StampsPartitions = None,
-    keyframe_every: KeyframeEvery = None,
-    broker_timeout_s: BrokerTimeout = None,
-    master: Master = None,
-    replication_factor: ReplicationFactor = None,
-    topic_configs: TopicConfigs = None,
-    control_key_file: JobControlKeyFile = None,
-    kafka: JobKafka = None,
-    kafka_config: JobKafkaConfig = None,
-    spark: JobSpark = None,
     acls: Annotated[bool, typer.Option("--acls", help="Print the ACLs even if no permission is missing.")] = False,
     exports: Annotated[
         list[str] | None,
@@ -91,6 +44,7 @@ def run(
         ),
     ] = None,
     as_json: Json = False,
+    **shared: Any,
 ) -> None:
     """Loads the settings, with flags taking precedence, and runs the checks."""
     given = given_flags(locals(), without=("config", "acls", "exports", "as_json"))

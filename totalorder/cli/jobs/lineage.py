@@ -1,26 +1,12 @@
 """`totalorder lineage`: runs the lineage job in the foreground, or compacts its tables."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
 from totalorder.cli.jobs.audit import time_of
-from totalorder.cli.jobs.options import (
-    BrokerTimeout,
-    ConfigFile,
-    JobDomain,
-    JobKafka,
-    JobKafkaConfig,
-    JobServers,
-    JobSpark,
-    LogFormat,
-    Master,
-    StandstillTimeout,
-    command_of,
-    given_flags,
-)
+from totalorder.cli.jobs.options import SERVICE, ConfigFile, command_of, given_flags, shared_options
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -44,10 +30,9 @@ def register(app: typer.Typer) -> None:
     app.command("lineage", cls=command_of(_settings), help=_HELP)(run)
 
 
+@shared_options(*SERVICE, "broker_timeout_s", "standstill_timeout_s", "master", "spark")
 def run(
     config: ConfigFile = None,
-    domain: JobDomain = None,
-    bootstrap_servers: JobServers = None,
     tables: Annotated[
         str | None, typer.Option("--tables", help="Root of the tables: a directory, or a URI.  [required]")
     ] = None,
@@ -69,15 +54,6 @@ def run(
         int | None,
         typer.Option("--batch-records", help="Approximate maximum number of Kafka records in a micro-batch."),
     ] = None,
-    broker_timeout_s: BrokerTimeout = None,
-    standstill_timeout_s: StandstillTimeout = None,
-    master: Master = None,
-    log_format: LogFormat = None,
-    metrics_port: MetricsPort = None,
-    metrics_host: JobMetricsHost = None,
-    kafka: JobKafka = None,
-    kafka_config: JobKafkaConfig = None,
-    spark: JobSpark = None,
     audit: Annotated[
         bool | None,
         typer.Option("--audit/--no-audit", help="Run the incremental audits as the tables grow.  [default: no]"),
@@ -94,6 +70,7 @@ def run(
             "[default: keep all]",
         ),
     ] = None,
+    **shared: Any,
 ) -> None:
     """Loads the settings, with flags taking precedence, and runs the job."""
     given = given_flags(locals(), without=("config", "until_caught_up", "compact", "delete_before"))

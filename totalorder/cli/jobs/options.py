@@ -4,12 +4,14 @@ Like the command modules, it imports nothing heavy until a command runs.
 """
 
 from collections.abc import Callable, Iterable, Mapping
+from inspect import Parameter, Signature, signature
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from typer.core import TyperOption
 
+from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
 from totalorder.cli.help import FORMER_FLAGS, Command
 from totalorder.cli.options import kafka_settings, pairs, spark_settings
 from totalorder.errors import SettingsError
@@ -18,94 +20,147 @@ if TYPE_CHECKING:
     from pydantic import BaseModel
 
 ConfigFile = Annotated[Path | None, typer.Option("--config", "-c", help="TOML file with settings.  [default: none]")]
-JobDomain = Annotated[
-    str | None, typer.Option("--domain", "-d", help="The domain: a set of topics that share one order.")
-]
-JobServers = Annotated[
-    str | None, typer.Option("--bootstrap-servers", "-b", metavar="HOST:PORT,…", help="Kafka bootstrap servers.")
-]
-EventTopics = Annotated[
-    str | None, typer.Option("--topics", metavar="NAME,…", help="The Kafka topics to order.  [required, or a pattern]")
-]
-TopicPattern = Annotated[
-    str | None,
-    typer.Option(
-        "--pattern",
-        "--topic-pattern",
-        metavar="REGEX",
-        help="Regular expression for the whole name of an event topic.  [required, or topics]",
-    ),
-]
-TopicBy = Annotated[
-    str | None, typer.Option("--topic-by", help='Source of the pub/sub topic: "topic", "key" or "header:NAME".')
-]
-MinSubscriptions = Annotated[
-    int | None,
-    typer.Option(
-        "--min-subscriptions", "-m", help="Subscriptions that must contain two topics for them to be ordered: 1 or 2."
-    ),
-]
-StampsPartitions = Annotated[
-    int | None,
-    typer.Option("--stamps-partitions", help="Number of stamps partitions. Only `reshard` can change it later."),
-]
-KeyframeEvery = Annotated[
-    int | None, typer.Option("--keyframe-every", help="Events of a topic between stamps that carry all clock entries.")
-]
-BrokerTimeout = Annotated[
-    float | None,
-    typer.Option("--broker-timeout-s", help="A broker that does not respond for this long counts as unreachable."),
-]
-StandstillTimeout = Annotated[
-    float | None,
-    typer.Option(
-        "--stall-timeout-s",
-        "--standstill-timeout-s",
-        help="Exit if the job is stalled for this long. It logs warnings first.",
-    ),
-]
-JobControlKeyFile = Annotated[
-    str | None,
-    typer.Option(
-        "--control-key-file",
-        metavar="FILE",
-        help="File with control keys and public keys, one per line. Makes signatures mandatory.  [default: none]",
-    ),
-]
-Master = Annotated[str | None, typer.Option("--master", help="Spark master URL, unless spark-submit provides one.")]
-LogFormat = Annotated[str | None, typer.Option("--log-format", help='Log format: "console" or "json".')]
-JobKafka = Annotated[
-    list[str] | None,
-    typer.Option("--kafka", metavar="KEY=VALUE", help="A Kafka client setting. Repeatable.  [default: none]"),
-]
-JobKafkaConfig = Annotated[
-    str | None,
-    typer.Option("--kafka-config", metavar="FILE", help="Kafka client settings in a properties file.  [default: none]"),
-]
-ReplicationFactor = Annotated[
-    int | None,
-    typer.Option(
-        "--replication-factor",
-        help="Replication factor of the internal topics. -1 uses the broker's default.  "
-        "[default: 3, or the number of brokers if lower]",
-    ),
-]
-TopicConfigs = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--topic-config",
-        metavar="KEY=VALUE",
-        help="A Kafka config for creating the internal topics, such as segment.ms or positions.segment.ms. "
-        "Repeatable.  [default: none]",
-    ),
-]
-JobSpark = Annotated[
-    list[str] | None,
-    typer.Option("--spark", metavar="KEY=VALUE", help="A Spark setting. Repeatable.  [default: none]"),
-]
+_LEADING: dict[str, object] = {
+    "config": ConfigFile,
+    "domain": Annotated[
+        str | None, typer.Option("--domain", "-d", help="The domain: a set of topics that share one order.")
+    ],
+    "bootstrap_servers": Annotated[
+        str | None, typer.Option("--bootstrap-servers", "-b", metavar="HOST:PORT,…", help="Kafka bootstrap servers.")
+    ],
+    "topics": Annotated[
+        str | None,
+        typer.Option("--topics", metavar="NAME,…", help="The Kafka topics to order.  [required, or a pattern]"),
+    ],
+    "topic_pattern": Annotated[
+        str | None,
+        typer.Option(
+            "--pattern",
+            "--topic-pattern",
+            metavar="REGEX",
+            help="Regular expression for the whole name of an event topic.  [required, or topics]",
+        ),
+    ],
+    "topic_by": Annotated[
+        str | None, typer.Option("--topic-by", help='Source of the pub/sub topic: "topic", "key" or "header:NAME".')
+    ],
+    "checkpoint_dir": Annotated[
+        str | None, typer.Option("--checkpoint-dir", help="Directory or URI of the job's state.  [required]")
+    ],
+    "min_subscriptions": Annotated[
+        int | None,
+        typer.Option(
+            "--min-subscriptions",
+            "-m",
+            help="Subscriptions that must contain two topics for them to be ordered: 1 or 2.",
+        ),
+    ],
+    "shards": Annotated[int | None, typer.Option("--shards", help="Number of shards that stamp in parallel.")],
+    "stamps_partitions": Annotated[
+        int | None,
+        typer.Option("--stamps-partitions", help="Number of stamps partitions. Only `reshard` can change it later."),
+    ],
+    "keyframe_every": Annotated[
+        int | None,
+        typer.Option("--keyframe-every", help="Events of a topic between stamps that carry all clock entries."),
+    ],
+}
+"""Shared options, by the name of their setting. The help lists these before a command's own, and the others after."""
+_TRAILING: dict[str, object] = {
+    "broker_timeout_s": Annotated[
+        float | None,
+        typer.Option("--broker-timeout-s", help="A broker that does not respond for this long counts as unreachable."),
+    ],
+    "standstill_timeout_s": Annotated[
+        float | None,
+        typer.Option(
+            "--stall-timeout-s",
+            "--standstill-timeout-s",
+            help="Exit if the job is stalled for this long. It logs warnings first.",
+        ),
+    ],
+    "master": Annotated[
+        str | None, typer.Option("--master", help="Spark master URL, unless spark-submit provides one.")
+    ],
+    "log_format": Annotated[str | None, typer.Option("--log-format", help='Log format: "console" or "json".')],
+    "metrics_port": MetricsPort,
+    "metrics_host": JobMetricsHost,
+    "replication_factor": Annotated[
+        int | None,
+        typer.Option(
+            "--replication-factor",
+            help="Replication factor of the internal topics. -1 uses the broker's default.  "
+            "[default: 3, or the number of brokers if lower]",
+        ),
+    ],
+    "topic_configs": Annotated[
+        list[str] | None,
+        typer.Option(
+            "--topic-config",
+            metavar="KEY=VALUE",
+            help="A Kafka config for creating the internal topics, such as segment.ms or positions.segment.ms. "
+            "Repeatable.  [default: none]",
+        ),
+    ],
+    "control_key_file": Annotated[
+        str | None,
+        typer.Option(
+            "--control-key-file",
+            metavar="FILE",
+            help="File with control keys and public keys, one per line. Makes signatures mandatory.  [default: none]",
+        ),
+    ],
+    "kafka": Annotated[
+        list[str] | None,
+        typer.Option("--kafka", metavar="KEY=VALUE", help="A Kafka client setting. Repeatable.  [default: none]"),
+    ],
+    "kafka_config": Annotated[
+        str | None,
+        typer.Option(
+            "--kafka-config", metavar="FILE", help="Kafka client settings in a properties file.  [default: none]"
+        ),
+    ],
+    "spark": Annotated[
+        list[str] | None,
+        typer.Option("--spark", metavar="KEY=VALUE", help="A Spark setting. Repeatable.  [default: none]"),
+    ],
+}
+_ALWAYS = ("domain", "bootstrap_servers", "kafka", "kafka_config")
+SEQUENCER = (*_LEADING, "broker_timeout_s", "master", "control_key_file")
+"""The settings of every command that stamps or checks as the sequencer does."""
+SERVICE = ("log_format", "metrics_port", "metrics_host")
+"""The settings of a command that runs until it is stopped."""
 
 
-def command_of(models: Callable[[], Iterable[type["BaseModel"]]], *, required: tuple[str, ...] = ()) -> type[Command]:
+def shared_options(*names: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Adds the options of these settings, and those of the connection. The command receives them as `**shared`.
+
+    A parameter of the command replaces the shared option of the same name.
+    """
+
+    def add(command: Callable[..., None]) -> Callable[..., None]:
+        table, kind = _LEADING | _TRAILING, Parameter.KEYWORD_ONLY
+        shared = {name: Parameter(name, kind, default=None, annotation=table[name]) for name in (*_ALWAYS, *names)}
+        own = {name: one for name, one in signature(command).parameters.items() if one.kind is not one.VAR_KEYWORD}
+        found = shared | own
+        order = dict.fromkeys((*_LEADING, *own, *_TRAILING))
+        parameters = [found[name].replace(kind=kind) for name in order if name in found]
+        command.__signature__ = Signature(parameters)  # type: ignore[attr-defined]
+        command.__annotations__ = {one.name: one.annotation for one in parameters}
+        return command
+
+    return add
+
+
+def _sequencer_settings() -> Iterable[type["BaseModel"]]:
+    from totalorder.config import Settings, TopicSettings
+
+    return Settings, TopicSettings
+
+
+def command_of(
+    models: Callable[[], Iterable[type["BaseModel"]]] = _sequencer_settings, *, required: tuple[str, ...] = ()
+) -> type[Command]:
     """Returns a command class whose help shows the defaults of these settings. The models are loaded only for help.
 
     `required` names the settings whose defaults this command does not use.
@@ -145,8 +200,13 @@ def _is_shown(default: object) -> bool:
 
 
 def given_flags(values: Mapping[str, Any], *, without: Iterable[str]) -> dict[str, Any]:
-    """Returns the settings that were given as flags, with KEY=VALUE options parsed. Raises SettingsError."""
-    given = {key: value for key, value in values.items() if key not in without and value is not None}
+    """Returns the settings that were given as flags, with KEY=VALUE options parsed. Raises SettingsError.
+
+    `values` are a command's arguments, including its `**shared`.
+    """
+    flags = dict(values)
+    flags |= flags.pop("shared", {})
+    given = {key: value for key, value in flags.items() if key not in without and value is not None}
     for table, read in (("kafka", kafka_settings), ("spark", spark_settings)):
         if table in given:
             given[table] = read(given[table])

@@ -2,37 +2,17 @@
 
 import json
 import sys
-from collections.abc import Iterable
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from totalorder.cli.jobs.options import (
-    BrokerTimeout,
-    ConfigFile,
-    EventTopics,
-    JobControlKeyFile,
-    JobDomain,
-    JobKafka,
-    JobKafkaConfig,
-    JobServers,
-    KeyframeEvery,
-    Master,
-    MinSubscriptions,
-    StampsPartitions,
-    TopicBy,
-    TopicPattern,
-    command_of,
-    given_flags,
-)
+from totalorder.cli.jobs.options import SEQUENCER, ConfigFile, command_of, given_flags, shared_options
 from totalorder.cli.options import Json
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
-    from pydantic import BaseModel
-
     from totalorder.config import Settings
     from totalorder.streaming.recover import Report
 
@@ -56,39 +36,23 @@ Stamps partitions are split, so the new number must be a multiple of the current
 _LAYOUT = ("shards", "stamps_partitions")
 
 
-def _settings() -> Iterable[type["BaseModel"]]:
-    from totalorder.config import Settings
-
-    return (Settings,)
-
-
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    app.command("recover", cls=command_of(_settings), help=_HELP)(run)
-    app.command("reshard", cls=command_of(_settings, required=_LAYOUT), help=_RESHARD)(run)
+    app.command("recover", cls=command_of(), help=_HELP)(run)
+    app.command("reshard", cls=command_of(required=_LAYOUT), help=_RESHARD)(run)
 
 
+@shared_options(*SEQUENCER)
 def run(
     context: typer.Context,
     config: ConfigFile = None,
-    domain: JobDomain = None,
-    bootstrap_servers: JobServers = None,
-    topics: EventTopics = None,
-    topic_pattern: TopicPattern = None,
-    topic_by: TopicBy = None,
     checkpoint_dir: Annotated[
         str | None,
         typer.Option("--checkpoint-dir", help="An empty directory or URI for the new checkpoint.  [required]"),
     ] = None,
-    min_subscriptions: MinSubscriptions = None,
     shards: Annotated[
         int | None, typer.Option("--shards", help="Number of parallel shards in the new checkpoint.")
     ] = None,
-    stamps_partitions: StampsPartitions = None,
-    keyframe_every: KeyframeEvery = None,
-    broker_timeout_s: BrokerTimeout = None,
-    master: Master = None,
-    control_key_file: JobControlKeyFile = None,
     former_key_file: Annotated[
         str | None,
         typer.Option(
@@ -98,10 +62,9 @@ def run(
             "requests that the job has already answered. This option exists only as a flag.",
         ),
     ] = None,
-    kafka: JobKafka = None,
-    kafka_config: JobKafkaConfig = None,
     check: Annotated[bool, typer.Option("--check", help="Dry run: report what would be done.")] = False,
     as_json: Json = False,
+    **shared: Any,
 ) -> None:
     """Loads the settings, with flags taking precedence, and rebuilds the checkpoint."""
     given: dict[str, Any] = given_flags(locals(), without=("context", "config", "former_key_file", "check", "as_json"))

@@ -1,41 +1,14 @@
 """`totalorder sequence`: runs the sequencer job in the foreground."""
 
 import sys
-from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
-from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
 from totalorder.cli.federation import Clocks, SiteName, following_clocks
-from totalorder.cli.jobs.options import (
-    BrokerTimeout,
-    ConfigFile,
-    EventTopics,
-    JobControlKeyFile,
-    JobDomain,
-    JobKafka,
-    JobKafkaConfig,
-    JobServers,
-    JobSpark,
-    KeyframeEvery,
-    LogFormat,
-    Master,
-    MinSubscriptions,
-    ReplicationFactor,
-    StampsPartitions,
-    StandstillTimeout,
-    TopicBy,
-    TopicConfigs,
-    TopicPattern,
-    command_of,
-    given_flags,
-)
+from totalorder.cli.jobs.options import SEQUENCER, SERVICE, ConfigFile, command_of, given_flags, shared_options
 from totalorder.interrupts import interrupts_kept
-
-if TYPE_CHECKING:
-    from pydantic import BaseModel
 
 _HELP = """Run the sequencer job until Ctrl-C. It is safe to stop or kill it at any time.
 
@@ -44,24 +17,14 @@ TOTALORDER_ (TOTALORDER_CHECKPOINT_DIR=…). Flags override the environment, whi
 """
 
 
-def _settings() -> Iterable[type["BaseModel"]]:
-    from totalorder.config import Settings, TopicSettings
-
-    return Settings, TopicSettings
-
-
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("sequence", cls=command_of(_settings), help=_HELP)(run)
+    app.command("sequence", cls=command_of(), help=_HELP)(run)
 
 
+@shared_options(*SEQUENCER, *SERVICE, "standstill_timeout_s", "replication_factor", "topic_configs", "spark")
 def run(
     config: ConfigFile = None,
-    domain: JobDomain = None,
-    bootstrap_servers: JobServers = None,
-    topics: EventTopics = None,
-    topic_pattern: TopicPattern = None,
-    topic_by: TopicBy = None,
     topic_order: Annotated[
         str | None,
         typer.Option(
@@ -70,14 +33,6 @@ def run(
             help="Event topics in tie-break order: earlier topics come first.  [default: none]",
         ),
     ] = None,
-    checkpoint_dir: Annotated[
-        str | None,
-        typer.Option("--checkpoint-dir", help="Directory or URI where the job stores its state.  [required]"),
-    ] = None,
-    min_subscriptions: MinSubscriptions = None,
-    shards: Annotated[int | None, typer.Option("--shards", help="Number of shards that stamp in parallel.")] = None,
-    stamps_partitions: StampsPartitions = None,
-    keyframe_every: KeyframeEvery = None,
     trigger_ms: Annotated[
         int | None,
         typer.Option("--trigger-ms", help="Interval between batches. 0 starts one as soon as there is input."),
@@ -137,8 +92,6 @@ def run(
     topic_poll_s: Annotated[
         float | None, typer.Option("--topic-poll-s", help="How often to check for new and recreated topics.")
     ] = None,
-    broker_timeout_s: BrokerTimeout = None,
-    standstill_timeout_s: StandstillTimeout = None,
     fast_checkpoint_fs: Annotated[
         bool | None,
         typer.Option(
@@ -147,24 +100,15 @@ def run(
             "[default: fast with a local master and a local directory]",
         ),
     ] = None,
-    master: Master = None,
-    log_format: LogFormat = None,
-    metrics_port: MetricsPort = None,
-    metrics_host: JobMetricsHost = None,
     verbose: Annotated[
         bool | None,
         typer.Option(
             "--verbose/--no-verbose", help="Log a line for each batch.  [default: a summary every few seconds]"
         ),
     ] = None,
-    replication_factor: ReplicationFactor = None,
-    topic_configs: TopicConfigs = None,
-    control_key_file: JobControlKeyFile = None,
-    kafka: JobKafka = None,
-    kafka_config: JobKafkaConfig = None,
-    spark: JobSpark = None,
     federation: Clocks = None,
     site: SiteName = None,
+    **shared: Any,
 ) -> None:
     """Loads the settings, with flags taking precedence, and runs the job."""
     given = given_flags(locals(), without=("config", "federation", "site"))

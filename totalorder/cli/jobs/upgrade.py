@@ -2,31 +2,18 @@
 
 import json
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from totalorder.cli.jobs.options import (
-    BrokerTimeout,
-    ConfigFile,
-    JobDomain,
-    JobKafka,
-    JobKafkaConfig,
-    JobServers,
-    JobSpark,
-    Master,
-    command_of,
-    given_flags,
-)
+from totalorder.cli.jobs.options import ConfigFile, command_of, given_flags, shared_options
 from totalorder.cli.options import Json
 from totalorder.user_input import expand_home
 
 if TYPE_CHECKING:
-    from pydantic import BaseModel
-
     from totalorder.upgrade.procedure import Report
 
 _HELP = """Convert a domain that an earlier release stored: its checkpoint, topics and lineage tables.
@@ -38,39 +25,25 @@ It is safe to interrupt this command and run it again. It changes nothing in a d
 """
 
 
-def _settings() -> Iterable[type["BaseModel"]]:
-    from totalorder.config import Settings
-
-    return (Settings,)
-
-
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command(
-        "upgrade", short_help="Convert a domain that an earlier release stored.", cls=command_of(_settings), help=_HELP
-    )(run)
+    app.command("upgrade", short_help="Convert a domain that an earlier release stored.", cls=command_of(), help=_HELP)(
+        run
+    )
 
 
+@shared_options("checkpoint_dir", "broker_timeout_s", "master", "spark")
 def run(
     config: ConfigFile = None,
-    domain: JobDomain = None,
-    bootstrap_servers: JobServers = None,
-    checkpoint_dir: Annotated[
-        str | None, typer.Option("--checkpoint-dir", help="The job's checkpoint directory or URI.  [required]")
-    ] = None,
     tables: Annotated[
         str | None,
         typer.Option(
             "--tables", metavar="DIR", help="The root of the lineage tables.  [default: leave them as they are]"
         ),
     ] = None,
-    broker_timeout_s: BrokerTimeout = None,
-    master: Master = None,
-    kafka: JobKafka = None,
-    kafka_config: JobKafkaConfig = None,
-    spark: JobSpark = None,
     check: Annotated[bool, typer.Option("--check", help="Dry run: convert everything, but write nothing.")] = False,
     as_json: Json = False,
+    **shared: Any,
 ) -> None:
     """Loads the settings, with flags taking precedence, and upgrades the domain."""
     given: dict[str, Any] = given_flags(locals(), without=("config", "tables", "check", "as_json"))
