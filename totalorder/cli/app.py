@@ -23,11 +23,11 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from totalorder.cli.extras import problem_of
 from totalorder.cli.help import use_grouped_help
 from totalorder.cli.shared import add_shared_options
 from totalorder.defects import defect_in
 from totalorder.errors import Defect, Error, SettingsError
+from totalorder.extras import problem_of
 from totalorder.interrupts import INTERRUPTED, end_at_once
 
 COMMANDS = (

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.extras import require
 from totalorder.cli.jobs.options import given_flags
 from totalorder.cli.options import on_hangup
 from totalorder.errors import Error, SettingsError
+from totalorder.extras import require
 
 if TYPE_CHECKING:
     from rich.table import Table as Drawn

@@ -5,9 +5,9 @@ from typing import Annotated
 
 import typer
 
-from totalorder.cli.extras import require
 from totalorder.cli.options import Json
 from totalorder.errors import SettingsError
+from totalorder.extras import require
 
 _EVENTS = 10_000
 _MINUTES = 0.5

@@ -8,9 +8,9 @@ from typing import Annotated, Any, Literal
 import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
-from totalorder.cli.extras import require
 from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings, printable
 from totalorder.errors import SettingsError, StateError
+from totalorder.extras import require
 
 Directory = Annotated[Path, typer.Option("--dir", metavar="DIR", help="The member's own directory, for its journal.")]
 

@@ -75,7 +75,7 @@ Where = Annotated[
         "--where", metavar="CONDITION", help="Print only matching events, such as: amount > 100 AND region = 'EU'."
     ),
 ]
-Client = Annotated[
+ClientName = Annotated[
     str,
     typer.Option(
         "--client", metavar="kafka-python|confluent", help='The Kafka client. confluent needs the extra "confluent".'

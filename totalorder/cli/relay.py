@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
-from totalorder.cli.extras import require
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     DEFAULT_DOMAIN,
     BootstrapServers,
-    Client,
+    ClientName,
     Domain,
     Json,
     Kafka,
@@ -24,6 +23,7 @@ from totalorder.cli.options import (
     printable,
 )
 from totalorder.errors import SettingsError
+from totalorder.extras import require
 
 if TYPE_CHECKING:
     from totalorder.relay.server.feed import Feed
@@ -120,7 +120,7 @@ def run(
     replaces: Annotated[
         str | None, _option("--replaces", "ID", "Take the place of this dead or slow relay in the mesh.")
     ] = None,
-    client: Client = "kafka-python",
+    client: ClientName = "kafka-python",
     metrics_port: MetricsPort = None,
     metrics_host: MetricsHost = LOOPBACK,
     domain: Domain = DEFAULT_DOMAIN,

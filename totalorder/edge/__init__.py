@@ -9,8 +9,9 @@ them for a few rounds and deliver them sorted by place. An event that arrives af
 The public names load on first use, so importing this package does not need the extra `edge`.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING
+
+from totalorder.extras import load_name
 
 if TYPE_CHECKING:
     from totalorder.edge.core.events import EdgeEvent as EdgeEvent, Missed as Missed, Place as Place
@@ -33,19 +34,7 @@ __all__ = ["EdgeEvent", "EdgeGroup", "Faults", "Missed", "Place", "Uplink", "gen
 
 
 def __getattr__(name: str) -> object:
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    try:
-        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
-    except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] not in ("cryptography", "msgspec"):
-            raise
-        from totalorder.errors import EnvironmentProblem
-
-        raise EnvironmentProblem(
-            f"Missing extra: {name} needs the extra 'edge'",
-            remedy="Install the extra from the checkout or URL that totalorder came from: pip install '.[edge]'",
-        ) from error
+    return load_name(__name__, _MODULES, name, "edge")
 
 
 def __dir__() -> list[str]:

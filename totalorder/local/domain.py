@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Self
 
 from totalorder.config import load_settings
-from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
+from totalorder.errors import BrokerUnavailable, Error, SettingsError
+from totalorder.extras import missing_extra
 from totalorder.kafka.kafka_python.clients import admin, kafka_errors
 from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 from totalorder.local.broker import HOST, LocalBroker, free_port
@@ -122,12 +123,12 @@ class LocalDomain:
         if self._processes is not None:
             raise Error("The local domain is already running", remedy="Use it in one `with` block at a time")
         if find_spec("pyspark") is None:
-            raise EnvironmentProblem("A local domain needs the extra 'spark'", remedy="Install totalorder with it")
+            raise missing_extra("spark", "A local domain")
         jar_paths("spark")  # The job would show the download's progress only in its log.
         with ExitStack() as stack:
             self._progress("Starting Kafka")
             stack.enter_context(self._broker)
-            self._processes = stack.enter_context(Processes("totalorder.local.command"))
+            self._processes = stack.enter_context(Processes())
             stack.callback(self._stop_jobs)
             self._start_jobs()
             self._stack = stack.pop_all()
@@ -158,7 +159,7 @@ class LocalDomain:
         self._progress(step)
         processes = self._running()
         arguments = [f"--domain={self.domain}", f"--bootstrap-servers={self.bootstrap_servers}", *flags]
-        process = processes.start(command, command, arguments=arguments)
+        process = processes.start_command(command, command, *arguments)
         processes.until(
             lambda: _READY[command] in process.log_text(), what=step, timeout_s=self._start_timeout_s, tick=self.check
         )

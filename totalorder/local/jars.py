@@ -27,6 +27,7 @@ from typing import Any, Self
 from xml.sax.saxutils import quoteattr
 
 from totalorder.errors import EnvironmentProblem
+from totalorder.extras import missing_extra
 from totalorder.local.java import find_java
 from totalorder.user_input import expand_home, user_path
 
@@ -82,12 +83,6 @@ def jar_paths(jar_set: str, prefixes: tuple[str, ...] = ("",)) -> list[Path]:
                 _fetch(jar_set, missing, folder)
             _verify(folder, jars)
     return paths
-
-
-def jars_present(jar_set: str) -> bool:
-    """Returns whether all files of the set are cached and unchanged since they were verified."""
-    jar_set = _for_installed_spark(jar_set)
-    return _known_good(cache_dir() / "jars" / jar_set, locked_jars(jar_set))
 
 
 def locked_jars(jar_set: str) -> tuple[Jar, ...]:
@@ -325,11 +320,7 @@ def _network_remedy() -> str:
 def _ivy_jar() -> Path:
     spec = find_spec("pyspark")
     if spec is None or spec.origin is None:
-        raise EnvironmentProblem(
-            "Downloading jars needs Ivy from the extra 'spark', which is not installed",
-            remedy="Install it from the checkout or URL that totalorder came from. "
-            "In a checkout: pip install '.[spark]'",
-        )
+        raise missing_extra("spark", "Downloading jars")
     found = sorted((spark_home() / "jars").glob("ivy-*.jar"))
     if not found:
         raise EnvironmentProblem(f"No ivy-*.jar beside {spec.origin}", remedy="pip install --force-reinstall pyspark.")

@@ -17,6 +17,7 @@ from typing import Any, Self
 from totalorder.errors import Error
 
 _SUPERVISOR = Path(__file__).with_name("supervisor.py")
+_COMMAND_WORKER = "totalorder.local.command"
 _TICK_S = 0.2
 _TAIL_LINES = 12
 _KILLED_S = 30.0
@@ -98,7 +99,7 @@ class Processes:
     `worker` is the module that implements their roles.
     """
 
-    def __init__(self, worker: str) -> None:
+    def __init__(self, worker: str = _COMMAND_WORKER) -> None:
         self._worker = worker
         self.running: list[Process] = []
         self._heard = threading.Condition()
@@ -127,12 +128,19 @@ class Processes:
 
     def start(self, name: str, role: str, **spec: object) -> Process:
         """Starts the worker module in `role`, with its own session and log file, and sends it `spec`."""
+        return self._start(name, self._worker, role, spec)
+
+    def start_command(self, name: str, command: str, *arguments: str) -> Process:
+        """Starts a `totalorder` command in the same way."""
+        return self._start(name, _COMMAND_WORKER, command, {"arguments": arguments})
+
+    def _start(self, name: str, worker: str, role: str, spec: dict[str, object]) -> Process:
         log = self.folder / f"{name}.log"
         # Under spark-submit, these variables would make a job join this program's JVM instead of starting its own.
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("PYSPARK_GATEWAY_")}
         with log.open("ab") as output:
             popen = subprocess.Popen(
-                [sys.executable, "-m", self._worker, role],
+                [sys.executable, "-m", worker, role],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=output,

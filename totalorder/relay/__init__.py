@@ -12,8 +12,9 @@ and `mesh` join relays into trees, and `live` delivers events before their stamp
 The names below are imported on first use, because they need the extra `relay`.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from totalorder.extras import load_name
 
 if TYPE_CHECKING:
     from totalorder.relay.client.readers import AsyncRelayReader, RelayReader
@@ -30,16 +31,4 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    try:
-        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
-    except ModuleNotFoundError as error:
-        if error.name not in ("aiohttp", "msgspec"):
-            raise
-        from totalorder.errors import EnvironmentProblem
-
-        raise EnvironmentProblem(
-            f"{name} needs the extra 'relay', which is not installed",
-            remedy="Install totalorder with the extra `relay`",
-        ) from error
+    return load_name(__name__, _MODULES, name, "relay")

@@ -15,7 +15,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple, Self
 
-from totalorder.errors import EnvironmentProblem, SettingsError
+from totalorder.errors import SettingsError
+from totalorder.extras import missing_extra
 
 MAX_BYTES = 1_024
 MAX_TERMS = 32
@@ -130,10 +131,7 @@ def _syntax_tree(text: str) -> Any:
     try:
         from sqlglot import Dialect, TokenType, errors, exp
     except ModuleNotFoundError:
-        raise EnvironmentProblem(
-            "Content filters need the extra 'filter', which is not installed",
-            remedy="Install the extra from the checkout or URL that totalorder came from: pip install '.[filter]'",
-        ) from None
+        raise missing_extra("filter", "A content filter") from None
     dialect = Dialect()
     try:
         tokens, depth = dialect.tokenize(text), 0

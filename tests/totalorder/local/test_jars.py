@@ -30,7 +30,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_filled_cache_is_checked_and_used(folder: Path) -> None:
     assert jars.jar_paths("fastfs") == [folder / "good-1.0.jar"]
-    assert jars.jars_present("fastfs")
+    assert jars._known_good(folder, [GOOD])
 
 
 def test_second_use_does_not_hash_again(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,7 +44,7 @@ def test_tampered_file_is_refused(folder: Path, checked_before: bool) -> None:
     if checked_before:
         jars.jar_paths("fastfs")
     (folder / GOOD.file_name).write_bytes(b"other bytes!!")
-    assert not jars.jars_present("fastfs")
+    assert not jars._known_good(folder, [GOOD])
     with pytest.raises(EnvironmentProblem, match=r"Checksum mismatch: .*good-1\.0\.jar differs from the lock"):
         jars.jar_paths("fastfs")
 

@@ -6,17 +6,14 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 from totalorder.cdc.errors import RESYNC, UnsupportedRecord
-from totalorder.errors import EnvironmentProblem, PayloadError
+from totalorder.errors import PayloadError
+from totalorder.extras import missing_extra
 from totalorder.subscriber.event import Event, describe_error
 
 try:
     import msgspec
 except ImportError as error:
-    raise EnvironmentProblem(
-        "totalorder.cdc needs the package msgspec",
-        remedy="Install the extra from the wheel, checkout or URL that totalorder came from. "
-        "With a wheel: pip install 'FILE.whl[cdc]'. In a checkout: pip install '.[cdc]'",
-    ) from error
+    raise missing_extra("cdc", "totalorder.cdc") from error
 
 Deserializer = Callable[[Event], Any]
 Schema = Mapping[str, Mapping[str, Any]]

@@ -19,16 +19,16 @@ _IDENTITY = "SELECT current_database(), pg_postmaster_start_time()"
 
 
 class Report:
-    """Counts the results, and writes a line for the first `most` of each table and verdict."""
+    """Counts the results, and writes a line for the first `max_rows` of each table and verdict."""
 
-    def __init__(self, write: Callable[[str], None], most: int) -> None:
-        self._write, self._most = write, most
+    def __init__(self, write: Callable[[str], None], max_rows: int) -> None:
+        self._write, self._max_rows = write, max_rows
         self._counts: dict[tuple[Verdict, str], int] = {}
 
     def add(self, verdict: Verdict, table: str, text: str) -> None:
         """Records a result."""
         self._counts[verdict, table] = self._counts.get((verdict, table), 0) + 1
-        if not table or self._counts[verdict, table] <= self._most:
+        if not table or self._counts[verdict, table] <= self._max_rows:
             self._write(f"{verdict.name.lower()}: {text}.")
 
     def finish(self, compared: Collection[Comparison]) -> Verdict:
@@ -36,8 +36,8 @@ class Report:
         totals = dict.fromkeys(Verdict, 0)
         for (verdict, table), count in self._counts.items():
             totals[verdict] += count
-            if table and count > self._most:
-                self._write(f"{verdict.name.lower()}: {table} has {count - self._most:,} more such rows.")
+            if table and count > self._max_rows:
+                self._write(f"{verdict.name.lower()}: {table} has {count - self._max_rows:,} more such rows.")
         self._write(
             f"Tables compared: {len(compared):,}. Rows: {sum(each.rows for each in compared):,}. "
             f"Different: {totals[Verdict.DIFFERENT]:,}. Unknown: {totals[Verdict.UNKNOWN]:,}."
@@ -54,10 +54,10 @@ def verify(
     id: str | None,  # noqa: A002
     caught_up: bool,
     wait_s: float,
-    most_rows: int,
+    max_rows: int,
 ) -> Verdict:
     """Compares the databases, and passes each line of the report to `write`. The arguments are the command's flags."""
-    report = Report(write, most_rows)
+    report = Report(write, max_rows)
     with connected(source_url, role="source") as first:
         originals, source = read_tables(first), reader_of(first, "source")
         with connected(replica_url) as second, scratch_file() as scratch:

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.extras import require
 from totalorder.cli.options import DEFAULT_DOMAIN, Domain, on_hangup
 from totalorder.errors import EnvironmentProblem, SettingsError
+from totalorder.extras import require
 
 if TYPE_CHECKING:
     from totalorder.local.domain import LocalDomain

@@ -10,12 +10,11 @@ import typer
 
 from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsPort
 from totalorder.cli.cdc.options import ExcludedColumns
-from totalorder.cli.extras import require
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     DEFAULT_DOMAIN,
     BootstrapServers,
-    Client,
+    ClientName,
     ControlKeyFile,
     Domain,
     Kafka,
@@ -30,6 +29,7 @@ from totalorder.cli.options import (
     stopping_on_signals,
 )
 from totalorder.errors import SettingsError
+from totalorder.extras import require
 
 HELP = """Keep a replica of a connector's tables in PostgreSQL or SQLite.
 
@@ -101,7 +101,7 @@ def run(
     lease_s: Lease = 0,
     start_timeout_s: StartTimeout = 60.0,
     receipts: Receipts = True,
-    client: Client = "kafka-python",
+    client: ClientName = "kafka-python",
     domain: Domain = DEFAULT_DOMAIN,
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,

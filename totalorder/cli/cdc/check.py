@@ -8,7 +8,6 @@ from typing import Annotated
 import typer
 
 from totalorder.cli.cdc.options import ExcludedColumns, ExcludedTables
-from totalorder.cli.extras import require
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
     DEFAULT_DOMAIN,
@@ -19,6 +18,7 @@ from totalorder.cli.options import (
     kafka_settings,
 )
 from totalorder.errors import SettingsError
+from totalorder.extras import require
 
 HELP = """Check a source's tables, a connector's settings and topics, and a replica's tables, before anything runs.
 

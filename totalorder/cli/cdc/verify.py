@@ -6,9 +6,9 @@ from typing import Annotated
 import typer
 
 from totalorder.cli.cdc.options import ExcludedColumns, ExcludedTables
-from totalorder.cli.extras import require
 from totalorder.cli.options import escape_controls
 from totalorder.errors import Error
+from totalorder.extras import require
 
 HELP = """Compare a replica with its source, and name the rows that differ.
 
@@ -48,7 +48,7 @@ def run(
     id: Annotated[  # noqa: A002
         str | None, typer.Option("--id", help="The id of `cdc apply`, if several ids have written to the replica.")
     ] = None,
-    most_rows: Annotated[
+    max_rows: Annotated[
         int,
         typer.Option("--show", min=0, metavar="ROWS", help="Name this many rows of each table, and count the rest."),
     ] = 20,
@@ -69,7 +69,7 @@ def run(
             id=id,
             caught_up=caught_up,
             wait_s=wait_s,
-            most_rows=most_rows,
+            max_rows=max_rows,
         )
     except Error as error:
         print(escape_controls(f"totalorder: {error}"), file=sys.stderr)

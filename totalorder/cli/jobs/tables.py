@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.extras import problem_of
 from totalorder.cli.options import notice_if_slow, spark_settings
 from totalorder.defects import defect_in
 from totalorder.errors import Error, SettingsError
+from totalorder.extras import problem_of
 from totalorder.local.java import SHORT_RUN
 from totalorder.user_input import expand_home
 

@@ -1,6 +1,8 @@
-"""Reports which extra provides a missing package, before a command starts any work."""
+"""Reports which extra provides a missing package."""
 
+from importlib import import_module
 from importlib.util import find_spec
+from typing import Any
 
 from totalorder.errors import EnvironmentProblem
 
@@ -24,7 +26,7 @@ def require(extra: str) -> None:
     """Raises EnvironmentProblem if a package of the extra is not installed."""
     for module in _MODULES[extra]:
         if find_spec(module) is None:
-            raise _missing(extra)
+            raise missing_extra(extra)
 
 
 def problem_of(error: ModuleNotFoundError) -> EnvironmentProblem | None:
@@ -32,13 +34,26 @@ def problem_of(error: ModuleNotFoundError) -> EnvironmentProblem | None:
     module = (error.name or "").partition(".")[0]
     for extra, modules in _MODULES.items():
         if module in modules:
-            return _missing(extra)
-    return _missing(_BROUGHT_ALONG[module]) if module in _BROUGHT_ALONG else None
+            return missing_extra(extra)
+    return missing_extra(_BROUGHT_ALONG[module]) if module in _BROUGHT_ALONG else None
 
 
-def _missing(extra: str) -> EnvironmentProblem:
+def load_name(package: str, homes: dict[str, str], name: str, extra: str) -> Any:
+    """Implements `__getattr__` for a package that needs an extra. `homes` has the submodule of each public name."""
+    if name not in homes:
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    try:
+        return getattr(import_module(f"{package}.{homes[name]}"), name)
+    except ModuleNotFoundError as error:
+        if (error.name or "").partition(".")[0] not in _MODULES[extra]:
+            raise
+        raise missing_extra(extra, name) from error
+
+
+def missing_extra(extra: str, user: str = "This command") -> EnvironmentProblem:
+    """Returns the error for a feature, named by `user`, whose extra is not installed."""
     return EnvironmentProblem(
-        f"This command needs the extra {extra!r}, which is missing or incomplete",
+        f"{user} needs the extra {extra!r}, which is missing or incomplete",
         remedy="Install it from the wheel, checkout or URL that totalorder came from. "
         f"With a wheel: pip install 'FILE.whl[{extra}]'. In a checkout: pip install '.[{extra}]'",
     )
