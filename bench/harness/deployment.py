@@ -11,7 +11,7 @@ from totalorder import Subscriber
 from totalorder.bench.harness.java_producer import JavaProducer
 from totalorder.bench.harness.readers import Reading
 from totalorder.bench.harness.topics import TOPICS, create_topics
-from totalorder.demo.run import SEQUENCER_READY
+from totalorder.demo.sequencer import SEQUENCER_READY
 from totalorder.errors import Error
 from totalorder.local.broker import LocalBroker
 from totalorder.local.java import SHORT_RUN

@@ -27,7 +27,7 @@ from totalorder.bench.harness.load import fill
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
 from totalorder.bench.harness.topics import TOPICS, create_topics
 from totalorder.bench.job.command import BACKLOG_TIMEOUT_S, JobPlan, Measured, measure_latency
-from totalorder.demo.run import SEQUENCER_READY
+from totalorder.demo.sequencer import SEQUENCER_READY
 from totalorder.errors import Error, SettingsError
 from totalorder.local.broker import LocalBroker
 

@@ -22,7 +22,6 @@ from totalorder.bench.peers.kafka import (
 )
 from totalorder.bench.peers.load import CLOCKS_MS, Load, Made, parse_payload, payload, topic_name
 from totalorder.bench.peers.nats import NatsPublisher, NatsSubscriber
-from totalorder.demo.worker import sequence
 from totalorder.local.link import Link
 
 _POLL_S = 0.1
@@ -116,7 +115,7 @@ def _send(client: Publisher, made: Made, at_s: float, clock_ms: int) -> None:
     client.send(made.topic, payload(made.event, now_us), timestamp_ms)
 
 
-ROLES = {"subscribe": subscribe, "publish": publish, "sequence": sequence}
+ROLES = {"subscribe": subscribe, "publish": publish}
 
 if __name__ == "__main__":
     ROLES[sys.argv[1]](Link())

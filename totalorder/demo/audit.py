@@ -1,8 +1,8 @@
 """Reads the whole stamps topic independently, to find each event's position in the order and the size of the stamps."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -10,7 +10,9 @@ import numpy.typing as npt
 from totalorder.demo.journal import event_number
 from totalorder.demo.scenario import partitions
 from totalorder.errors import Error
-from totalorder.kafka.kafka_python.clients import assign, consumer, kafka_errors
+from totalorder.kafka.builtin.transport import BuiltinTransport
+from totalorder.kafka.log.reader import LogReader
+from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.control import Grant, decode_answer
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import StampedBatch
@@ -52,9 +54,10 @@ def read_stamps(bootstrap_servers: str, domain: str) -> Stamps:
     assemblers: dict[int, StampsAssembler] = {}
     for record in _records(bootstrap_servers, DomainTopics(domain=domain).stamps):
         records += 1
-        size += _stored_bytes(record)
+        headers = {name: value or b"" for name, value in record.headers}
+        size += len(record.value or b"") + sum(len(name) + len(value) for name, value in headers.items())
         assembler = assemblers.setdefault(record.partition, StampsAssembler(domain=domain, partition=record.partition))
-        batch = assembler.add(record.value, dict(record.headers))
+        batch = assembler.add(record.value, headers)
         if batch is not None and len(batch.rows):
             events.append(_events(batch, number))
             positions.append(batch.rows.g)
@@ -74,24 +77,11 @@ def read_grants(bootstrap_servers: str, domain: str) -> dict[str, list[tuple[int
     return {id_: sorted(grants, key=lambda grant: grant[0]) for id_, grants in found.items()}
 
 
-def _records(bootstrap_servers: str, topic: str) -> Iterator[Any]:
-    with kafka_errors(bootstrap_servers):
-        client = consumer(bootstrap_servers, consumer_timeout_ms=_SILENCE_LIMIT_S * 1000, auto_offset_reset="earliest")
-        try:
-            sources = assign(client, [(topic, partition) for partition in client.partitions_for_topic(topic) or ()])
-            ends = client.end_offsets(sources)
-            while any(client.position(source) < ends[source] for source in sources):
-                polled = client.poll(timeout_ms=_SILENCE_LIMIT_S * 1000)
-                if not polled:
-                    raise Error(f"The broker sent nothing of {topic} for {_SILENCE_LIMIT_S} s", remedy="Run it again.")
-                for source, records in polled.items():
-                    yield from (record for record in records if record.offset < ends[source])
-        finally:
-            client.close()
-
-
-def _stored_bytes(record: Any) -> int:
-    return len(record.value) + sum(len(name) + len(value) for name, value in record.headers)
+def _records(bootstrap_servers: str, topic: str) -> Iterator[Record]:
+    with closing(BuiltinTransport(bootstrap_servers, {})) as transport:
+        count = transport.partitions(topic)
+    with LogReader(bootstrap_servers, {}, _SILENCE_LIMIT_S) as reader:
+        yield from reader.records(reader.held({topic: count}))
 
 
 def _events(batch: StampedBatch, number: dict[tuple[str, int], int]) -> Ints:

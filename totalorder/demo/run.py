@@ -29,17 +29,14 @@ from totalorder.demo.scenario import (
     producer_of,
 )
 from totalorder.demo.screen import BoardRow, Screen
+from totalorder.demo.sequencer import start_sequencer
 from totalorder.kafka.kafka_python.clients import admin, kafka_errors
 from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 from totalorder.local.broker import LocalBroker
-from totalorder.local.java import SHORT_RUN
 from totalorder.local.processes import Process, Processes
 
 Rows = npt.NDArray[np.void]
 
-SEQUENCER_READY = "sequencer ready"
-"""The log event with which `totalorder sequence` signals that it is ready for the first batch."""
-_SEQUENCER_TIMEOUT_S = 300.0
 _GRANT_TIMEOUT_S = 240.0
 _DRAIN_TIMEOUT_S = 240.0
 _STALL_S = 60.0
@@ -131,23 +128,8 @@ class _Run:
             create(
                 self._admin, (NewTopic(name=name, partitions=n, configs=settings) for name, n in KAFKA_TOPICS.items())
             )
-        arguments = {
-            "--domain": DOMAIN,
-            "--bootstrap-servers": self._bootstrap_servers,
-            "--topics": ",".join(KAFKA_TOPICS),
-            "--topic-by": "key",
-            "--checkpoint-dir": str(self._processes.folder / "checkpoint"),
-            "--trigger-ms": str(TRIGGER_MS),
-            "--spark": f"spark.driver.extraJavaOptions={SHORT_RUN}",
-        }
-        self._sequencer = self._processes.start(
-            "sequencer", "sequence", arguments=[w for each in arguments.items() for w in each]
-        )
-        self._processes.until(
-            lambda: SEQUENCER_READY in self._sequencer.log_text(),
-            what="Starting the sequencer",
-            timeout_s=_SEQUENCER_TIMEOUT_S,
-        )
+        flags = ("--topic-by=key", f"--trigger-ms={TRIGGER_MS}")
+        self._sequencer = start_sequencer(self._processes, self._bootstrap_servers, DOMAIN, KAFKA_TOPICS, *flags)
 
     def start_subscribers(self) -> None:
         """Starts the boards, their plain counterparts and the producers, and waits until all are ready."""

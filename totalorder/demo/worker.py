@@ -191,20 +191,6 @@ def plain(demo: Link) -> None:
     consumer.close()
 
 
-def sequence(demo: Link) -> None:
-    """`totalorder sequence`, with the arguments given."""
-    from totalorder.cli.app import main
-
-    main(["sequence", *demo.spec["arguments"]])
-
-
-def sample(demo: Link) -> None:
-    """`totalorder sample`, with the arguments given."""
-    from totalorder.cli.app import main
-
-    main(["sample", *demo.spec["arguments"]])
-
-
 def _wait_until(at_s: float) -> None:
     left_s = at_s - time.time()
     if left_s > 0:
@@ -216,7 +202,6 @@ ROLES: dict[str, Callable[[Link], None]] = {
     "board": board,
     "live": partial(board, live=True),
     "plain": plain,
-    "sequence": sequence,
     "prove": prove,
 }
 

@@ -8,7 +8,6 @@ import pytest
 
 from totalorder.demo.flights import Event, Flights, load_events, load_flights
 from totalorder.demo.journal import Journal, event_number, read_journal
-from totalorder.demo.run import SEQUENCER_READY
 from totalorder.demo.scenario import (
     BOARDS,
     KAFKA_TOPICS,
@@ -18,6 +17,7 @@ from totalorder.demo.scenario import (
     partitions,
     producer_of,
 )
+from totalorder.demo.sequencer import SEQUENCER_READY
 
 _MINUTE_MS = 60_000
 

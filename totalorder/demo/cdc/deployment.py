@@ -8,8 +8,7 @@ from typing import Any
 
 from totalorder.demo.cdc.connect import Connect
 from totalorder.demo.cdc.postgres import TIMEOUT_S, Postgres
-from totalorder.demo.run import SEQUENCER_READY
-from totalorder.local.java import SHORT_RUN
+from totalorder.demo.sequencer import start_sequencer
 from totalorder.local.processes import Process, Processes
 
 SOURCE = "source"
@@ -27,26 +26,19 @@ class Deployment:
 
     def start_job(self, topics: Iterable[str], *, trigger_ms: int = 1000) -> Process:
         """Starts the sequencer job, and waits until it is ready."""
-        job = self._start(
-            "sequencer",
-            *("sequence", "--topics", ",".join(topics), "--checkpoint-dir", self.processes.folder / "checkpoint"),
-            *("--stamps-partitions", 1, "--trigger-ms", trigger_ms, "--master", "local[1]"),
-            *("--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}"),
-        )
-        self.until(lambda: SEQUENCER_READY in job.log_text(), "Starting the sequencer")
-        return job
+        flags = ("--stamps-partitions=1", f"--trigger-ms={trigger_ms}", "--master=local[1]")
+        return start_sequencer(self.processes, self.servers, self.name, topics, *flags)
 
     def start_applier(self, id: str, *flags: object, url: str | None = None) -> Process:  # noqa: A002
         """Starts `totalorder cdc apply`, without waiting. By default, its target is the database named `id`."""
         target = url or self.postgres.url(id).replace(f":{self.postgres.password}@", "@")
         words = ("--prefix", self.name, "--id", id, "--to", target, "--start-timeout", TIMEOUT_S, *flags)
-        return self._start(f"apply-{id}", "cdc", "apply", *words)
-
-    def _start(self, name: str, *words: object) -> Process:
-        command = [sys.executable, "-m", "totalorder.cli", *map(str, words), "--domain", self.name, "-b", self.servers]
-        environment = {"PGPASSWORD": self.postgres.password}
+        command = [sys.executable, "-m", "totalorder.cli", "cdc", "apply", "--domain", self.name, "-b", self.servers]
         return self.processes.start(
-            f"{name}-{next(self._numbers)}", "program", command=command, environment=environment
+            f"apply-{id}-{next(self._numbers)}",
+            "program",
+            command=[*command, *map(str, words)],
+            environment={"PGPASSWORD": self.postgres.password},
         )
 
     def until(self, done: Callable[[], object], what: str) -> None:

@@ -14,13 +14,12 @@ from rich.text import Text
 from totalorder.demo.flights import Event as Flight, load_events
 from totalorder.demo.relay.clients import INTERESTS, TOPICS, Client, Record
 from totalorder.demo.relay.verdict import Verdict, compare
-from totalorder.demo.run import SEQUENCER_READY
 from totalorder.demo.scenario import DOMAIN, KAFKA_TOPICS, kafka_topic_of
 from totalorder.demo.screen import Screen
+from totalorder.demo.sequencer import start_sequencer
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 from totalorder.local.broker import LocalBroker
-from totalorder.local.java import SHORT_RUN
 from totalorder.local.processes import Process, Processes
 from totalorder.relay.client.status import fetch_status
 from totalorder.subscriber import Event, Position, Reader
@@ -72,7 +71,7 @@ class _Run:
         self._stack, self._screen, self._console, self._servers = stack, screen, console, servers
         self._flights = flights
         self._topic_of = kafka_topic_of({flight.airport for flight in flights})
-        self._processes = stack.enter_context(Processes("totalorder.demo.relay.command"))
+        self._processes = stack.enter_context(Processes())
         self._producer = stack.enter_context(kafka_clients.producer(servers, linger_ms=10))
         self._common = ["--domain", DOMAIN, "--bootstrap-servers", servers, "--topics", ",".join(TOPICS)]
         self._sent: list[Any] = []
@@ -84,10 +83,7 @@ class _Run:
         self._screen.phase("sequencer", "Spark")
         with kafka_clients.admin(self._servers) as admin:
             create(admin, (NewTopic(name=topic, partitions=KAFKA_TOPICS[topic]) for topic in TOPICS))
-        arguments = [*self._common, "--checkpoint-dir", str(self._processes.folder / "checkpoint")]
-        arguments += ["--spark", f"spark.driver.extraJavaOptions={SHORT_RUN}"]
-        sequencer = self._processes.start("sequencer", "sequence", arguments=arguments)
-        self._wait(lambda: SEQUENCER_READY in sequencer.log_text(), "Starting the sequencer")
+        start_sequencer(self._processes, self._servers, DOMAIN, TOPICS)
 
     def start_relays(self) -> None:
         """Run `totalorder relay` several times. All but the first join the first."""
@@ -98,7 +94,7 @@ class _Run:
 
     def _add_relays(self, numbers: list[int], join: list[str]) -> None:
         arguments = [*self._common, "--listen", _LOOPBACK, "--peer-listen", _LOOPBACK, *join]
-        started = [self._processes.start(f"relay-{number}", "relay", arguments=arguments) for number in numbers]
+        started = [self._processes.start_command(f"relay-{number}", "relay", *arguments) for number in numbers]
         self._wait(lambda: all(map(_url_of, started)), "Starting the relays")
         self._relays += [_Relay(number, each, _url_of(each)) for number, each in zip(numbers, started, strict=True)]
 

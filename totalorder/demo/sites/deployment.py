@@ -8,12 +8,11 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from totalorder.demo.run import SEQUENCER_READY
+from totalorder.demo.sequencer import start_sequencer
 from totalorder.demo.sites.proxy import FAR, NEAR, DelayingProxy
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 from totalorder.local.broker import LocalBroker
-from totalorder.local.java import SHORT_RUN
 from totalorder.local.processes import Process, Processes
 from totalorder.sites.admin import FederationAdmin, create_membership_topic
 from totalorder.sites.federation import Federation
@@ -22,6 +21,7 @@ from totalorder.streaming.standby import READY as SAMPLER_READY
 
 TIMEOUT_S = 600.0
 _HEAP_MB = 384
+_SMALL_JOB = ("--stamps-partitions=1", "--trigger-ms=1000", "--master=local[1]")
 
 
 def topic_of(site: str) -> str:
@@ -65,26 +65,15 @@ class Deployment:
 
     def start_job(self, site: str) -> None:
         """Starts or restarts a site's job, and waits until it is ready."""
-        arguments = {
-            "--domain": site,
-            "--bootstrap-servers": self.brokers[site].bootstrap_servers,
-            "--topics": topic_of(site),
-            "--checkpoint-dir": str(self.processes.folder / f"checkpoint-{site}"),
-            "--stamps-partitions": "1",
-            "--trigger-ms": "1000",
-            "--master": "local[1]",
-            "--spark": f"spark.driver.extraJavaOptions={SHORT_RUN}",
-            "--federation": self.view(site).path,
-        }
-        words = [word for pair in arguments.items() for word in pair]
-        job = self.jobs[site] = self.processes.start(f"job-{site}-{next(self._numbers)}", "sequence", arguments=words)
-        self.processes.until(lambda: SEQUENCER_READY in job.log_text(), what=f"Starting {site}", timeout_s=TIMEOUT_S)
+        servers, name = self.brokers[site].bootstrap_servers, f"job-{site}-{next(self._numbers)}"
+        flags = (*_SMALL_JOB, f"--federation={self.view(site).path}")
+        self.jobs[site] = start_sequencer(self.processes, servers, site, [topic_of(site)], *flags, name=name)
 
     def replace_jobs_with_samplers(self) -> None:
         """Starts a standby sampler at each site and kills its job. Only live readers continue."""
         for site, job in self.jobs.items():
             arguments = ["--domain", site, "--bootstrap-servers", self.brokers[site].bootstrap_servers]
-            sampler = self.processes.start(f"sampler-{site}", "sample", arguments=arguments)
+            sampler = self.processes.start_command(f"sampler-{site}", "sample", *arguments)
             self.processes.until(
                 lambda one=sampler: SAMPLER_READY in one.log_text(),  # type: ignore[misc]
                 what=f"Starting the sampler of {site}",

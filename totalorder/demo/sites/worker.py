@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from totalorder.demo.sites.deployment import TIMEOUT_S, topic_of
-from totalorder.demo.worker import sample, sequence
 from totalorder.kafka.kafka_python import clients
 from totalorder.local.link import Link
 from totalorder.sites.federation import Federation, Site
@@ -92,7 +91,7 @@ def _plain(sites: list[Site]) -> Iterator[list[Any]]:
             yield []
 
 
-ROLES: dict[str, Callable[[Link], None]] = {"publish": publish, "read": read, "sample": sample, "sequence": sequence}
+ROLES: dict[str, Callable[[Link], None]] = {"publish": publish, "read": read}
 
 if __name__ == "__main__":
     ROLES[sys.argv[1]](Link())
