@@ -223,18 +223,6 @@ class Cut:
             for number, at, begin, end in zip(*(column.tolist() for column in columns), strict=True)
         )
 
-    def slices_at(self, source_index: Ints, offset: Ints) -> Ints:
-        """Returns the slice number of each record, or -1 for a record outside the batch."""
-        found = np.full(len(offset), -1, dtype=np.int64)
-        indexes, ends, numbers = (
-            column[self._by_source] for column in (self.source_index, self.begin + self.count, self.slice_of)
-        )
-        for one in np.unique(source_index).tolist():
-            rows = np.flatnonzero((source_index == one) & (offset >= self.begins[one]) & (offset < self.ends[one]))
-            first, last = np.searchsorted(indexes, [one, one + 1])
-            found[rows] = numbers[first:last][np.searchsorted(ends[first:last], offset[rows], side="right")]
-        return found
-
     @cached_property
     def digest(self) -> str:
         """A 16-byte BLAKE2b hash, in hex, of everything that affects the order. A duplicate cut has the same digest."""

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 from builders.engine_input import DOMAIN, configs
 from builders.sources import src
+from models.order_check import BatchRecords, misplaced, order_of, ranked, slices_at
 from models.reference import Logged, reference_order
 
 from totalorder.errors import Contradiction
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import initial_state, step
-from totalorder.sequencer.order_check import BatchRecords, misplaced, order_of, ranked
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder, CutsAssembler
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 
@@ -156,5 +156,5 @@ def test_slices_of_records_match_a_linear_search() -> None:
         for at, source in enumerate(cut.sources):
             for offset in range(int(cut.begins[at]) - 2, int(cut.ends[at]) + 3):
                 parts = [part.slice for part in cut.parts if part.source == source and part.begin <= offset < part.end]
-                (found,) = cut.slices_at(np.array([at]), np.array([offset])).tolist()
+                (found,) = slices_at(cut, np.array([at]), np.array([offset])).tolist()
                 assert [found] == (parts or [-1])

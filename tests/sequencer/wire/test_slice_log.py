@@ -15,7 +15,7 @@ from totalorder.errors import WireError
 from totalorder.sequencer.order import pi_order, ranks_by_name
 from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.wire.limits import MAX_TIME_MS
-from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key, slice_order
+from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key, slice_order_with_tau
 from totalorder.sequencer.wire.slices.records import MAX_OFFSET, decode_record
 
 LAYOUT = layout_of({"b": 2, "a": 1})
@@ -189,7 +189,8 @@ def test_a_live_reader_and_the_engine_order_slices_alike(drawn, topic_order):
     for number in range(3):
         own = [record for record in records if drawn[record.offset][0] == number]
         by_source = {layout.sources[at]: [record for record in own if record.place == at] for at in range(3)}
-        live += slice_order(log.add(number + 1, sample_value(layout, {})), by_source)
+        piece = log.add(number + 1, sample_value(layout, {}))
+        live += (record for _, record in slice_order_with_tau(piece, by_source))
     slice_, place, timestamp_ms = np.array(drawn, np.int64).reshape(-1, 3).T
     order = pi_order(
         slice_=slice_,

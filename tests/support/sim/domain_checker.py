@@ -3,12 +3,12 @@
 from collections.abc import Mapping, Sequence
 
 import numpy as np
+from models.order_check import BatchRecords, misplaced, ranked
 from sim.cuts import read_cuts, taken
 from sim.sequencer import SimSequencer
 from sim.truth import Item, Response, Truth, skipped_by
 
 from totalorder.kafka.transport import Partition, Record
-from totalorder.sequencer.order_check import BatchRecords, misplaced, ranked
 from totalorder.sequencer.wire.control import (
     Answer,
     Ended,

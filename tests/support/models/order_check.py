@@ -43,6 +43,19 @@ def ranked(ranks: Mapping[KafkaTopic, int], stamped: StampedBatch) -> dict[Kafka
     return {**ranks, **{topic: len(ranks) + at for at, topic in enumerate(sorted(new))}}
 
 
+def slices_at(cut: Cut, source_index: Ints, offset: Ints) -> Ints:
+    """Returns the slice number of each record, or -1 for a record outside the batch."""
+    found = np.full(len(offset), -1, dtype=np.int64)
+    indexes, ends, numbers = (
+        column[cut._by_source] for column in (cut.source_index, cut.begin + cut.count, cut.slice_of)
+    )
+    for one in np.unique(source_index).tolist():
+        rows = np.flatnonzero((source_index == one) & (offset >= cut.begins[one]) & (offset < cut.ends[one]))
+        first, last = np.searchsorted(indexes, [one, one + 1])
+        found[rows] = numbers[first:last][np.searchsorted(ends[first:last], offset[rows], side="right")]
+    return found
+
+
 def order_of(cut: Cut, records: BatchRecords, *, time_ms: int, ranks: Mapping[KafkaTopic, int]) -> Ints:
     """Returns the row numbers of a batch's records in total order.
 
@@ -51,7 +64,7 @@ def order_of(cut: Cut, records: BatchRecords, *, time_ms: int, ranks: Mapping[Ka
     Raises Contradiction for a record outside the cut or a topic without a rank. The caller must omit records of topics
     that were already retired, which `Retired` responses on the grants topic identify.
     """
-    slices = cut.slices_at(records.source, records.offset)
+    slices = slices_at(cut, records.source, records.offset)
     outside = np.flatnonzero(slices < 0)
     if len(outside):
         raise _outside(cut, _record_id(cut, records, int(outside[0])))
