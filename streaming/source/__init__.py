@@ -5,6 +5,6 @@ them to the slice log (`sampling`). `slice_feed` reads that log back, and the `p
 previous batch into a cut: the batch's end offsets and the slices within it. Spark writes the cut to its write-ahead
 log, and the workers read exactly those offset ranges (`reading`). See "The cut" in docs/internals/protocol.md.
 
-In identifiers and settings, a "look" is an offset sample, a "source" is one Kafka partition, and a "place" is an index,
-usually that of a partition in the list of all partitions.
+In identifiers and settings, a "look" is an offset sample and a "source" is one Kafka partition. An "index" refers to
+the list of all partitions. A "place" is the (topic number, partition) by which the checkpoint names a partition.
 """

@@ -30,8 +30,8 @@ def to_batch(chunks: Sequence[Chunk], *, time_ms: int, control_topic: str, topic
     kafka_topic = of_source[source]
     if topic_by == "topic":
         topics = list(dict.fromkeys(name for name, _ in kafka_topics if name != control_topic))
-        place = {name: code for code, name in enumerate(topics)}
-        topic = _each(place.get(name, -1) for name, _ in kafka_topics)[kafka_topic]
+        code_of = {name: code for code, name in enumerate(topics)}
+        topic = _each(code_of.get(name, -1) for name, _ in kafka_topics)[kafka_topic]
     else:
         topics, topic = _joined((chunk.names, chunk.topic) for chunk in chunks)
     return Batch(
@@ -57,13 +57,13 @@ def _joined(parts: Iterable[tuple[Iterable[_T], Ints]]) -> tuple[list[_T], Ints]
     table: dict[_T, int] = {}
     columns = [np.zeros(0, dtype=np.int64)]
     for listed, column in parts:
-        places = [table.setdefault(each, len(table)) for each in listed]
-        columns.append(np.array([*places, -1], dtype=np.int64)[column])
+        indexes = [table.setdefault(each, len(table)) for each in listed]
+        columns.append(np.array([*indexes, -1], dtype=np.int64)[column])
     joined = np.concatenate(columns)
     known = joined >= 0
     used, joined[known] = numbered(joined[known], size=len(table))
     every = list(table)
-    return [every[place] for place in used.tolist()], joined
+    return [every[index] for index in used.tolist()], joined
 
 
 def _each(values: Iterable[int]) -> Ints:

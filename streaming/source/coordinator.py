@@ -206,9 +206,9 @@ class SourceCoordinator:
             time.sleep(min(wait_s, _AGAIN_S))
             return begin
         waiting = self._awaited(begin, 0.0)
-        ends, place_of = waiting.begins.copy(), {source: place for place, source in enumerate(waiting.sources)}
+        ends, index_of = waiting.begins.copy(), {source: index for index, source in enumerate(waiting.sources)}
         for source, (_, end) in {**lost, (CONTROL, 0): (0, control)}.items():
-            ends[place_of[source]] = max(ends[place_of[source]], end)
+            ends[index_of[source]] = max(ends[index_of[source]], end)
         end = end_at(begin, waiting, ends, SampleColumns())
         self._publish(begin, end)
         return end
@@ -468,7 +468,7 @@ class SourceCoordinator:
         found = self._feed.figures()
         return {
             "longest_ms": found.longest_period_ms + found.longest_ms,
-            "silent": found.silent_places,
+            "silent": found.silent_partitions,
             "share": found.processor_share,
         }
 
@@ -487,9 +487,9 @@ class _Times:
         self._metadata = metadata
         self._named = [(topics[number].name, partition) for number, partition in waiting.sources]
 
-    def offsets_at(self, places: Sequence[int], time_ms: int) -> Ints:
+    def offsets_at(self, indexes: Sequence[int], time_ms: int) -> Ints:
         """See `planner.Times`."""
-        return self._metadata.offsets_at([self._named[place] for place in places], time_ms)
+        return self._metadata.offsets_at([self._named[index] for index in indexes], time_ms)
 
 
 def _divided(ranges: Sequence[Range], tasks: int) -> list[list[Range]]:

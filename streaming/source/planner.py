@@ -25,10 +25,10 @@ _AIM = 0.9
 class Times(Protocol):
     """Looks up Kafka offsets by timestamp."""
 
-    def offsets_at(self, places: Sequence[int], time_ms: int) -> Ints:
+    def offsets_at(self, indexes: Sequence[int], time_ms: int) -> Ints:
         """Returns, for each partition, the first offset whose record has at least this timestamp, or -1.
 
-        `places` are indexes into `PendingSlices.sources`. `time_ms` is never negative.
+        `indexes` refer to `PendingSlices.sources`. `time_ms` is never negative.
         """
 
 
@@ -141,7 +141,7 @@ def _first_samples(waiting: PendingSlices, count: int) -> SampleColumns:
     advances = int(sizes.sum())
     return SampleColumns(
         sizes=tuple(sizes.tolist()),
-        places=tuple(waiting.places[:advances].tolist()),
+        places=tuple(waiting.indexes[:advances].tolist()),
         counts=tuple(waiting.counts[:advances].tolist()),
     )
 
@@ -256,7 +256,7 @@ class _Search:
         """Returns the offsets at `low`, plus as many records with exactly that time as fit, in tie-breaking order."""
         rank = {number: i - len(tie_order) for i, number in enumerate(tie_order)}
         order = sorted(
-            range(len(self._low.ends)), key=lambda place: (rank.get(self._waiting.sources[place][0], 0), place)
+            range(len(self._low.ends)), key=lambda index: (rank.get(self._waiting.sources[index][0], 0), index)
         )
         tied = (self._high.ends - self._low.ends)[order]
         room = self._limit - self._count(self._low) - (np.cumsum(tied) - tied)

@@ -172,7 +172,7 @@ class SliceFeed:
         sample = self._sampler.newest()
         if sample is not None and sample.sources == sources:
             doubted = doubted[ends[doubted] > sample.ends[doubted]]
-        asked = [sources[place] for place in doubted.tolist()]
+        asked = [sources[index] for index in doubted.tolist()]
         real = self._metadata.ends([(at.topic, at.partition) for at in asked]).tolist() if asked else []
         beyond = [each for each in zip(asked, ends[doubted].tolist(), real, strict=True) if each[1] > each[2]]
         if not beyond:

@@ -187,11 +187,11 @@ class _Comparison:
         """Yields the steps after number `after`, and checks that only expired numbers are missing."""
         for sequence, group in groupby(merged, _sequence):
             if sequence > after:
-                copies, least, most = list(group), 1, 1
+                copies, min_copies, max_copies = list(group), 1, 1
                 if records.is_marker(copies[0].headers):
-                    most = len(self._state.checked)
-                    least = most - sum(self._has_expired(number, sequence) for number in self._trimmed)
-                if not least <= len(copies) <= most:
+                    max_copies = len(self._state.checked)
+                    min_copies = max_copies - sum(self._has_expired(number, sequence) for number in self._trimmed)
+                if not min_copies <= len(copies) <= max_copies:
                     raise _difference(copies[0], f"{len(copies)} partitions have its number, {sequence}")
                 yield copies[0], self._gap(after, sequence - 1)
                 after = sequence

@@ -239,5 +239,5 @@ class SamplerMetrics:
         found = None if sampler is None else sampler.figures()
         period_s = None if found is None else (found.longest_period_ms + found.longest_ms) / 1000
         yield gauge("sampler_sample_period_seconds", "The longest period of samples in the last minute.", period_s)
-        silent = None if found is None else found.silent_places
+        silent = None if found is None else found.silent_partitions
         yield gauge("sampler_silent_partitions", "Partitions left out of offset samples.", silent)

@@ -162,7 +162,7 @@ class Bounds:
         while True:
             if (end := transport.end_offsets([at])[at]) > self._grants_end:
                 begin, self._heard_s = max(self._grants_end, transport.beginning_offsets([at])[at]), time.monotonic()
-                records = read_range(transport, at, begin, end, lambda came: self._polled(came, bool(came)))
+                records = read_range(transport, at, begin, end, lambda found: self._polled(found, bool(found)))
                 self._answers |= {one.key: decode_answer(one.value) for one in records if one.value is not None}
                 self._grants_end = end
             if not needed_g or any(one.g >= needed_g for one in self._answers.values()):
@@ -187,8 +187,8 @@ class Bounds:
         self._begins = locator.log.begins
         return locator
 
-    def _polled(self, _: list[Record], came: bool) -> None:
-        if came:
+    def _polled(self, _: list[Record], has_progress: bool) -> None:
+        if has_progress:
             self._heard_s = time.monotonic()
         elif time.monotonic() > self._heard_s + self._options.timeout_s:
             raise unread_yet(self._stamps, self._options.timeout_s, "kafkaConsumer.pollTimeoutMs")

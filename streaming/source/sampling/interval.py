@@ -59,7 +59,7 @@ class SampleStatistics:
     Attributes:
         looks: The number of samples since the sampler started.
         silent_looks: How many of those samples left out unresponsive partitions.
-        silent_places: The number of unresponsive partitions in the latest sample.
+        silent_partitions: The number of unresponsive partitions in the latest sample.
         longest_period_ms: The longest time between the starts of consecutive samples in the last minute.
         longest_ms: The longest duration of a sample in the last minute.
         processor_share: The fraction of a core that sampling used in the last minute.
@@ -67,7 +67,7 @@ class SampleStatistics:
 
     looks: int
     silent_looks: int
-    silent_places: int
+    silent_partitions: int
     longest_period_ms: float
     longest_ms: float
     processor_share: float
@@ -87,7 +87,7 @@ class Minute:
     def __init__(self) -> None:
         self._lock = Lock()
         self._seconds: deque[_Second] = deque(maxlen=_MINUTE_S)
-        self._looks = self._silent_looks = self._silent_places = 0
+        self._looks = self._silent_looks = self._silent_partitions = 0
         self._began_s: float | None = None
 
     def add_sample(self, began_s: float, ended_s: float, silent: int) -> float:
@@ -98,7 +98,7 @@ class Minute:
             second.period_s = max(second.period_s, period_s)
             second.duration_s = max(second.duration_s, ended_s - began_s)
             self._looks, self._began_s = self._looks + 1, began_s
-            self._silent_looks, self._silent_places = self._silent_looks + bool(silent), silent
+            self._silent_looks, self._silent_partitions = self._silent_looks + bool(silent), silent
             return period_s
 
     def add_cost(self, now_s: float, cost_s: float) -> None:
@@ -121,7 +121,7 @@ class Minute:
             return SampleStatistics(
                 looks=self._looks,
                 silent_looks=self._silent_looks,
-                silent_places=self._silent_places,
+                silent_partitions=self._silent_partitions,
                 longest_period_ms=1000 * max([waiting_s, *(second.period_s for second in seconds)]),
                 longest_ms=1000 * max((second.duration_s for second in seconds), default=0.0),
                 processor_share=sum(second.cost_s for second in seconds) / lasted_s,

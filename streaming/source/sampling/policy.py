@@ -57,9 +57,9 @@ class Mark(NamedTuple):
 
 
 class Doubt(NamedTuple):
-    """The partition at `place` has a leader of epoch `current`, and its end offset is from the earlier `epoch`."""
+    """The partition has a leader of epoch `current`, and its end offset is from the earlier `epoch`."""
 
-    place: int
+    source_index: int
     current: int
     epoch: int
 
@@ -75,13 +75,13 @@ def routes(sources: Sequence[Source], cluster: Cluster) -> Routes:
     """Groups partitions by leader. A partition that has no leader, or is not yet in the metadata, is left out."""
     led: dict[Address, list[int]] = {}
     gone = []
-    for place, (name, topic_id, partition) in enumerate(sources):
+    for index, (name, topic_id, partition) in enumerate(sources):
         topic = cluster.topics.get(name)
         if topic is None or topic.topic_id != topic_id:
             if name not in cluster.errors:
-                gone.append(place)
+                gone.append(index)
         elif partition < len(topic.leaders) and topic.leaders[partition] in cluster.brokers:
-            led.setdefault(cluster.brokers[topic.leaders[partition]], []).append(place)
+            led.setdefault(cluster.brokers[topic.leaders[partition]], []).append(index)
     return Routes(led, gone)
 
 
@@ -119,17 +119,17 @@ class Ends:
         `known` has end offsets that were seen earlier, for example by another process, with -1 for none. `marks` has
         earlier end offsets with their epochs. They apply only to partitions that have not been sampled yet.
         """
-        before = {source: place for place, source in enumerate(self.sources)}
+        before = {source: index for index, source in enumerate(self.sources)}
         ends, epochs, lacking = self._ends, self._epochs, self._lacking_since
         self.sources = tuple(sources)
         self._resize(len(self.sources))
-        kept = [(place, before[source]) for place, source in enumerate(self.sources) if source in before]
+        kept = [(index, before[source]) for index, source in enumerate(self.sources) if source in before]
         new, old = np.array(kept, np.int64).reshape(-1, 2).T
         renewed = self._ends.copy()
         renewed[new], self._epochs[new], self._lacking_since[new] = ends[old], epochs[old], lacking[old]
-        for place, source in enumerate(self.sources if marks else ()):
-            if marks and source in marks and renewed[place] < 0:
-                renewed[place], self._epochs[place] = marks[source]
+        for index, source in enumerate(self.sources if marks else ()):
+            if marks and source in marks and renewed[index] < 0:
+                renewed[index], self._epochs[index] = marks[source]
         if known is not None:
             self._epochs[np.asarray(known, np.int64) > renewed] = -1  # That offset may be from a later epoch.
             np.maximum(renewed, np.asarray(known, np.int64), out=renewed)
@@ -157,60 +157,60 @@ class Ends:
         self._taken: list[tuple[Ints, Offsets]] = []
         self._count = 0
 
-    def take(self, places: Ints, offsets: Offsets) -> None:
+    def take(self, indexes: Ints, offsets: Offsets) -> None:
         """Records the leader's response for these partitions. Retriable errors and stale offsets count as no response.
 
         Raises Error if the broker returned a non-retriable error.
         """
-        if any(places is known and offsets is equal for known, equal in self._standing):
-            self._note_good(places, offsets)  # The common case: the response is the same as in the previous sample.
+        if any(indexes is known and offsets is equal for known, equal in self._standing):
+            self._note_good(indexes, offsets)  # The common case: the response is the same as in the previous sample.
             return
-        fell = offsets.offset < self._ends[places]
-        stale = (offsets.epoch >= 0) & (offsets.epoch < self._epochs[places])
-        newer = (offsets.epoch > self._epochs[places]) & (offsets.error == 0)
+        fell = offsets.offset < self._ends[indexes]
+        stale = (offsets.epoch >= 0) & (offsets.epoch < self._epochs[indexes])
+        newer = (offsets.epoch > self._epochs[indexes]) & (offsets.error == 0)
         if newer.any():
-            newer &= (self._epochs[places] >= 0) & (self._ends[places] > 0)
-            self._doubts.update(zip(places[newer].tolist(), offsets.epoch[newer].tolist(), strict=True))
+            newer &= (self._epochs[indexes] >= 0) & (self._ends[indexes] > 0)
+            self._doubts.update(zip(indexes[newer].tolist(), offsets.epoch[newer].tolist(), strict=True))
         bad = fell | stale | newer | (offsets.error != 0) | (offsets.offset < 0)
         if not bad.any():
-            self._accept(places, offsets.offset, offsets.epoch)
-            self._note_good(places, offsets)
+            self._accept(indexes, offsets.offset, offsets.epoch)
+            self._note_good(indexes, offsets)
             return
-        self._refuse_errors(places, offsets.error)
+        self._refuse_errors(indexes, offsets.error)
         good = ~bad
-        self._accept(places[good], offsets.offset[good], offsets.epoch[good])
-        self._note_good(places[good], None)
-        truly = places[fell & ~stale & (offsets.error == 0)]
+        self._accept(indexes[good], offsets.offset[good], offsets.epoch[good])
+        self._note_good(indexes[good], None)
+        truly = indexes[fell & ~stale & (offsets.error == 0)]
         self._fell_since[truly] = np.minimum(self._fell_since[truly], self._began_s)
 
-    def _note_good(self, places: Ints, offsets: Offsets | None) -> None:
-        self._count += len(places)
-        self._good.append(places)
+    def _note_good(self, indexes: Ints, offsets: Offsets | None) -> None:
+        self._count += len(indexes)
+        self._good.append(indexes)
         if offsets is not None:
-            self._taken.append((places, offsets))
+            self._taken.append((indexes, offsets))
 
-    def _accept(self, places: Ints, ends: Ints, epochs: Ints) -> None:
-        if not np.array_equal(ends, self._ends[places]):
+    def _accept(self, indexes: Ints, ends: Ints, epochs: Ints) -> None:
+        if not np.array_equal(ends, self._ends[indexes]):
             if self._next is None:
                 self._next = self._ends.copy()
-            self._next[places] = ends
-        epochs = np.maximum(epochs, self._epochs[places])
-        if not np.array_equal(epochs, self._epochs[places]):
+            self._next[indexes] = ends
+        epochs = np.maximum(epochs, self._epochs[indexes])
+        if not np.array_equal(epochs, self._epochs[indexes]):
             if self._next_epochs is None:
                 self._next_epochs = self._epochs.copy()
-            self._next_epochs[places] = epochs
+            self._next_epochs[indexes] = epochs
 
-    def _refuse_errors(self, places: Ints, codes: Ints) -> None:
-        for place, code in zip(places[codes != 0].tolist(), codes[codes != 0].tolist(), strict=True):
-            require_transient(self.sources[place].topic, code)
+    def _refuse_errors(self, indexes: Ints, codes: Ints) -> None:
+        for index, code in zip(indexes[codes != 0].tolist(), codes[codes != 0].tolist(), strict=True):
+            require_transient(self.sources[index].topic, code)
 
-    def waits_until_s(self, places: Ints, took_s: float) -> float:
+    def waits_until_s(self, indexes: Ints, took_s: float) -> float:
         """Returns the deadline for the response from the leader of these partitions.
 
         A broker that has been unresponsive for long gets only `MOMENT_S`. It gets the full timeout again once a late
         response shows that its response time, `took_s`, is within that timeout.
         """
-        until_s = np.minimum(self._lacking_since[places], self._began_s) + self._timeout_s
+        until_s = np.minimum(self._lacking_since[indexes], self._began_s) + self._timeout_s
         moment_s = self._timeout_s if took_s <= self._timeout_s else min(self._timeout_s, MOMENT_S)
         return float(np.where(until_s > self._began_s, until_s, self._began_s + moment_s).max(initial=0.0))
 
@@ -232,8 +232,8 @@ class Ends:
 
     def _note_lacking(self) -> npt.NDArray[np.bool_]:
         lacking = np.ones(len(self.sources), np.bool_)
-        for places in self._good:
-            lacking[places] = False
+        for indexes in self._good:
+            lacking[indexes] = False
         self._lacking_since[~lacking] = np.inf
         self._fell_since[~lacking] = np.inf
         self._lacking_since[lacking] = np.minimum(self._lacking_since[lacking], self._began_s)
@@ -242,34 +242,34 @@ class Ends:
 
     # --- leader epochs ------------------------------------------------------------------------------------------------
 
-    def take_doubts(self, places: Ints) -> list[Doubt]:
+    def take_doubts(self, indexes: Ints) -> list[Doubt]:
         """Returns those of the partitions that need validation. Each is returned again only after another response."""
         if not self._doubts:
             return []
-        found = [place for place in places.tolist() if place in self._doubts]
-        return [Doubt(place, self._doubts.pop(place), int(self._epochs[place])) for place in found]
+        found = [index for index in indexes.tolist() if index in self._doubts]
+        return [Doubt(index, self._doubts.pop(index), int(self._epochs[index])) for index in found]
 
     def validate(self, doubt: Doubt, epoch_end: EpochEnd) -> None:
         """Applies the new leader's statement of where the earlier epoch ends. Raises Error if it refused to tell."""
-        place, source = doubt.place, self.sources[doubt.place]
+        index, source = doubt.source_index, self.sources[doubt.source_index]
         if epoch_end.error:
-            self._refuse_errors(np.array([place]), np.array([epoch_end.error]))
+            self._refuse_errors(np.array([index]), np.array([epoch_end.error]))
             return
         kept, boundary = epoch_end.offset, self._boundaries.get(source)
         if boundary is not None and 0 <= epoch_end.epoch <= boundary.epoch:
             # The log has no records of the later epochs, so what it has after the boundary are other records.
             kept = min(kept, boundary.end)
-        if 0 <= kept < self._ends[place]:
-            self._diverged[place] = kept
-            self._fell_since[place] = min(self._fell_since[place], self._began_s)
+        if 0 <= kept < self._ends[index]:
+            self._diverged[index] = kept
+            self._fell_since[index] = min(self._fell_since[index], self._began_s)
             return
         if kept >= 0:
             self._boundaries[source] = Mark(epoch_end.offset, doubt.epoch)
-        self._diverged.pop(place, None)
+        self._diverged.pop(index, None)
         self._epochs, self._standing = self._epochs.copy(), []
-        self._epochs[place] = doubt.current
+        self._epochs[index] = doubt.current
         if self._next_epochs is not None:
-            self._next_epochs[place] = doubt.current
+            self._next_epochs[index] = doubt.current
 
     # --- ids ----------------------------------------------------------------------------------------------------------
 
@@ -282,11 +282,11 @@ class Ends:
         self._gone[list(gone)] = True
         fallen = np.flatnonzero(~self._gone & (self._fell_since + FALL_S <= asked_s))
         if len(fallen):
-            place = int(fallen[0])
-            (topic, topic_id, partition), end = self.sources[place], self._ends[place]
+            index = int(fallen[0])
+            (topic, topic_id, partition), end = self.sources[index], self._ends[index]
             how = f"now ends before offset {end}, which it had already reached"
-            if place in self._diverged:
-                how = f"lost offsets {self._diverged[place]} to {end - 1} in a leader election"
+            if index in self._diverged:
+                how = f"lost offsets {self._diverged[index]} to {end - 1} in a leader election"
             raise StateError(
                 f"Partition was truncated: {topic}[{partition}] {how}, and the topic still has id {topic_id}",
                 remedy="Kafka lost records, because an out-of-sync replica became leader "

@@ -57,7 +57,7 @@ class _Route:
     """The partitions that one broker leads, and the request for their end offsets."""
 
     address: Address
-    places: Ints
+    indexes: Ints
     epochs: tuple[int, ...]
     question: OffsetsRequest
 
@@ -297,7 +297,7 @@ class OffsetSampler:
         self._throttle_s = 0.0
         self._validating.clear()
         asked = {wire: route for route in self._routes if (wire := self._send_request(route, now_s)) is not None}
-        until_s = max((self._ends.waits_until_s(at.places, wire.took_s) for wire, at in asked.items()), default=0.0)
+        until_s = max((self._ends.waits_until_s(at.indexes, wire.took_s) for wire, at in asked.items()), default=0.0)
         for wire, outcome in self._receive(list(asked), until_s).items():
             self._take(wire, asked[wire], outcome)
         return None if self._stopping.is_set() else self._ends.judge(time.monotonic())
@@ -310,7 +310,7 @@ class OffsetSampler:
         try:
             if wire.is_in_flight and not self._is_late_answer_over(wire, now_s):
                 return None
-            doubts = self._ends.take_doubts(route.places)
+            doubts = self._ends.take_doubts(route.indexes)
             if doubts and wire.supports(EPOCH_END):
                 self._validating[route.address] = doubts
                 request = epochs_request(self._queries(doubts), wire.version(EPOCH_END), self._metadata.client_id)
@@ -358,7 +358,7 @@ class OffsetSampler:
         except (BrokerUnavailable, ResponseError) as error:
             self._lose(wire, error)
             return
-        self._ends.take(route.places, offsets)
+        self._ends.take(route.indexes, offsets)
         self._throttle_s = max(self._throttle_s, min(_LONGEST_THROTTLE_S, offsets.throttle_ms / 1000))
 
     def _lose(self, wire: BrokerConnection, error: Error) -> None:
@@ -423,18 +423,18 @@ class OffsetSampler:
         self._ends.confirm(found.gone, asked_s)
         before = {route.address: route for route in self._routes}
         self._routes = [
-            self._route(address, places, cluster, before.get(address)) for address, places in found.led.items()
+            self._route(address, indexes, cluster, before.get(address)) for address, indexes in found.led.items()
         ]
         for address in self._wires.keys() - found.led.keys():
             self._wires.pop(address).close()
 
-    def _route(self, address: Address, places: list[int], cluster: Cluster, before: _Route | None) -> _Route:
-        asked = [(self._ends.sources[place].topic, self._ends.sources[place].partition) for place in places]
+    def _route(self, address: Address, indexes: list[int], cluster: Cluster, before: _Route | None) -> _Route:
+        asked = [(self._ends.sources[index].topic, self._ends.sources[index].partition) for index in indexes]
         epochs = tuple(cluster.topics[name].epoch(partition) for name, partition in asked)
-        if before is not None and before.epochs == epochs and before.places.tolist() == places:
+        if before is not None and before.epochs == epochs and before.indexes.tolist() == indexes:
             return before
         question = OffsetsRequest(asked, epochs=epochs, client_id=self._metadata.client_id)
-        return _Route(address=address, places=np.array(places, np.int64), epochs=epochs, question=question)
+        return _Route(address=address, indexes=np.array(indexes, np.int64), epochs=epochs, question=question)
 
     def _take_wire(self, address: Address, call: _BackgroundCall[BrokerConnection]) -> None:
         try:

@@ -130,11 +130,6 @@ class SliceWriter:
         """The log's newest layout."""
         return self._log.layout
 
-    @property
-    def clock_ahead_ms(self) -> int:
-        """How far the log's time is ahead of this machine's clock."""
-        return self._author.ahead_ms
-
     def ends(self) -> dict[Source, int]:
         """Returns the highest end offset that the log has for each partition."""
         with self.changed:

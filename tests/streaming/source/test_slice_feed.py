@@ -100,7 +100,7 @@ def test_an_idle_job_writes_heartbeats_and_follows_a_clock_that_is_ahead(running
         send(driver.settings.own_topics.slices, b"junk")
         send(driver.settings.own_topics.slices, sample_value(job._feed.writer.layout, {}, ahead_ms))
         wait_until(lambda: logged(driver.settings)[-1].time_ms > ahead_ms + 200, "time passes at the normal rate")
-    assert job._feed.writer.clock_ahead_ms > 0
+    assert job._feed.writer._author.ahead_ms > 0
     assert {"slice log record ignored", "this machine's clock is behind the slice log"} <= {e["event"] for e in logs}
 
 

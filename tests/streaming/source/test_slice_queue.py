@@ -24,7 +24,7 @@ def queue_of(begins, values, **more):
 
 def advances(queue):
     found = queue.pending()
-    rows = iter(zip(found.places.tolist(), (found.ends - found.counts).tolist(), found.ends.tolist(), strict=True))
+    rows = iter(zip(found.indexes.tolist(), (found.ends - found.counts).tolist(), found.ends.tolist(), strict=True))
     return [[next(rows) for _ in range(size)] for size in found.sizes.tolist()]
 
 

@@ -104,7 +104,7 @@ def all_metrics():
     job = SimpleNamespace(written=SimpleNamespace(events=1), offsets={}, batch_s=1, audit=audit)
     lineage = LineageMetrics(SETTINGS, job)
     lineage._lag.value = 1, 1
-    figures = SimpleNamespace(longest_period_ms=1, longest_ms=1, silent_places=0)
+    figures = SimpleNamespace(longest_period_ms=1, longest_ms=1, silent_partitions=0)
     sampler = SamplerMetrics("shop", SimpleNamespace(writer=1, sampler=SimpleNamespace(figures=lambda: figures)))
     member = {"members": [], "problems": [], "datagrams": defaultdict(int)}
     edge = EdgeMetrics("line", lambda: defaultdict(int, monotonic_s=time.monotonic(), **member))

@@ -340,7 +340,7 @@ class SimSequencer:
     def _plan(self, limit: int) -> Cut | None:
         begins, ends, slices = dict(self.offsets), list[dict[Partition, int]](), list[list[Record]]()
         pending = self._pending()
-        advances = zip(pending.places.tolist(), pending.ends.tolist(), strict=True)
+        advances = zip(pending.indexes.tolist(), pending.ends.tolist(), strict=True)
         for size in pending.sizes.tolist():
             until = {Partition.of(self._queued[place]): end for place, end in islice(advances, size)}
             found = [record for at, end in until.items() for record in self._records(at, self.offsets[at], end)]

@@ -281,34 +281,34 @@ class Assembler:
 
     # --- output -------------------------------------------------------------------------------------------------------
 
-    def take(self, most: int) -> list[Item]:
-        """Return up to `most` items. When all items before a problem are returned, raise its error."""
+    def take(self, limit: int) -> list[Item]:
+        """Return up to `limit` items. When all items before a problem are returned, raise its error."""
         ready = self._ready
         try:
-            self._advance(most, None if self._is_idle else self._read)
+            self._advance(limit, None if self._is_idle else self._read)
             while not ready and self._failure is None and self._check():
-                self._advance(most, None)
+                self._advance(limit, None)
         except Error as error:
             self._failure = error
-        if len(ready) > most:
-            return [ready.popleft() for _ in range(most)]
+        if len(ready) > limit:
+            return [ready.popleft() for _ in range(limit)]
         if not ready and self._failure is not None:
             raise self._failure
         items = list(ready)
         ready.clear()
         return items
 
-    def _advance(self, most: int | None, read: int | None) -> None:
+    def _advance(self, limit: int | None, read: int | None) -> None:
         """Make items ready. After an error the head of the queue may be half processed, so it is not tried again."""
         if not self._is_stuck:
             self._is_stuck = True
-            self._release(most, read)
+            self._release(limit, read)
             self._is_stuck = False
 
-    def _release(self, most: int | None, read: int | None) -> None:
+    def _release(self, limit: int | None, read: int | None) -> None:
         backlog, ready, deliveries = self._backlog, self._ready, self._deliveries
         queue, loaded = backlog.queue, 0
-        while queue and (most is None or (len(ready) < most and loaded < GROUP_BYTES)):
+        while queue and (limit is None or (len(ready) < limit and loaded < GROUP_BYTES)):
             head, item = queue[0], None
             if head.is_gone:
                 pass

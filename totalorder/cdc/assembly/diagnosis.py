@@ -48,13 +48,13 @@ class Diagnosis:
                 if found.get(table, 0) >= count:
                     continue
                 if isinstance(entry, Pending):
-                    least, most = entry.bounds()
-                    if least[table] == most[table] == count:  # the counts continued from before the last BEGIN
+                    lower, upper = entry.bounds()
+                    if lower[table] == upper[table] == count:  # the counts continued from before the last BEGIN
                         entry.arrived += (table,)
                         self._delivery.recount()
                         return True
-                    if most[table] >= count:
-                        raise problems.interrupted(entry, found, adds_up=least == entry.expected)
+                    if upper[table] >= count:
+                        raise problems.interrupted(entry, found, adds_up=lower == entry.expected)
                 raise problems.missing_rows(entry.id, table, found.get(table, 0), count)
         return False
 
@@ -62,9 +62,9 @@ class Diagnosis:
         """Raise IncompleteTransaction if the head may be whole already, so that waiting for it may never end."""
         entry = self._blocker(head)
         if isinstance(entry, Pending) and entry.expected is not None:
-            found, (least, most) = entry.count(), entry.bounds()
-            if found != entry.expected and all(most[table] >= count for table, count in entry.expected.items()):
-                raise problems.interrupted(entry, found, adds_up=least == entry.expected)
+            found, (lower, upper) = entry.count(), entry.bounds()
+            if found != entry.expected and all(upper[table] >= count for table, count in entry.expected.items()):
+                raise problems.interrupted(entry, found, adds_up=lower == entry.expected)
 
     def describe(self, head: Pending | Snapshot | Scan) -> tuple[str, str] | None:
         """Return the id of what delivery is waiting for, and what has arrived of it."""

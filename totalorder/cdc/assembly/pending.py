@@ -14,7 +14,7 @@ from totalorder.cdc.assembly.rows import (
     distinct,
     groups,
     in_order,
-    most_distinct,
+    max_distinct,
     order_of,
     with_key_change,
 )
@@ -126,11 +126,11 @@ class Pending(Held):
 
     def bounds(self) -> tuple[Counter[str], Counter[str]]:
         """Return the least and the most distinct rows per table that all copies may stand for. It reads all rows."""
-        least, most = Counter[str](), Counter[str]()
+        lower, upper = Counter[str](), Counter[str]()
         for group in groups(self):
-            least.update(row[TABLE] for row in self._distinct(group))
-            most.update(most_distinct(group))
-        return least, most
+            lower.update(row[TABLE] for row in self._distinct(group))
+            upper.update(max_distinct(group))
+        return lower, upper
 
     def ordered(self) -> Iterator[Row]:
         """Yield the rows to deliver."""

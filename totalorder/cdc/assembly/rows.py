@@ -122,7 +122,7 @@ def distinct(copies: list[Row], numbered_until_ms: int) -> list[Row]:
     return found
 
 
-def most_distinct(copies: list[Row]) -> Iterable[str]:
+def max_distinct(copies: list[Row]) -> Iterable[str]:
     """Return a table name for each row that the copies with one LSN may stand for. It is an upper bound."""
     rows = {(row[TABLE], row[OP], _content(row), row[NUMBER] if unique(row[KEY]) is None else 0) for row in copies}
     return (row[0] for row in rows)

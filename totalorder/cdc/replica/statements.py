@@ -63,7 +63,7 @@ class TableWriter:
                 if not set(key) <= set(names):  # A large key is omitted like any other unchanged value.
                     values = [{**(last.key or {}), **row} for last, row in group]
                 found = self._update(names, key, schema, values)
-            count += _at_most(len(group), found, key)
+            count += _within_limit(len(group), found, key)
         return count
 
     def _update(self, names: list[str], key: list[str], schema: Schema, rows: Sequence[Values]) -> int:
@@ -141,12 +141,12 @@ class TableWriter:
         target, table, after, schema = self._target, self.table, change.after, change.schema
         matched, (row,) = self._encoded(list(old), schema, [old])
         if after is None:
-            return bool(_at_most(1, target.delete(table, matched, [row], one_of=one_of), old))
+            return bool(_within_limit(1, target.delete(table, matched, [row], one_of=one_of), old))
         names = [name for name in self._writable(list(after), schema) if not self._keeps_fixed(name, old, change)]
         if not names:
             return bool(target.count(table, matched, [row], one_of=one_of))
         assigned, (values,) = self._encoded(names, schema, [after])
-        return bool(_at_most(1, target.update(table, assigned, matched, [[*values, *row]], one_of=one_of), old))
+        return bool(_within_limit(1, target.update(table, assigned, matched, [[*values, *row]], one_of=one_of), old))
 
     def _keeps_fixed(self, name: str, old: Values, change: Change) -> bool:
         """Returns whether a column is an identity that an update does not change."""
@@ -190,7 +190,7 @@ class TableWriter:
         return self._encoders[key]
 
 
-def _at_most(most: int, found: int, key: Iterable[str]) -> int:
-    if found > most:
+def _within_limit(limit: int, found: int, key: Iterable[str]) -> int:
+    if found > limit:
         raise Mismatch(f"several rows have one value of the key {list(key)}", remedy=REBUILD)
     return found

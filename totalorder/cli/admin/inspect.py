@@ -53,7 +53,7 @@ def run(
             help="Start at this offset. Needs --partition or --grants. Default: the oldest.",
         ),
     ] = None,
-    most: Annotated[
+    limit: Annotated[
         int | None,
         typer.Option("--max", "-n", min=1, help="Show at most this many batches or responses. Default: 20."),
     ] = None,
@@ -77,7 +77,7 @@ def run(
             "--from is an offset in one partition, but the stamps topic has several",
             remedy="Give --partition with it, or --grants",
         )
-    if most is not None and last is not None:
+    if limit is not None and last is not None:
         raise SettingsError(
             "--max and --last cannot be combined", remedy="Use --max for the oldest, or --last for the newest"
         )
@@ -95,21 +95,21 @@ def run(
         if grants:
             (at,) = _partitions(transport, names.grants, 0)
             _show_answers(
-                console, _some(_answered(records_of(transport, at, from_offset)), most, last), as_json=as_json
+                console, _some(_answered(records_of(transport, at, from_offset)), limit, last), as_json=as_json
             )
         else:
             read = [
                 _batches(records_of(transport, at, from_offset), domain, at.number)
                 for at in _partitions(transport, names.stamps, partition)
             ]
-            _show_batches(console, _some(_with_frontiers(_by_batch(read)), most, last), as_json=as_json)
+            _show_batches(console, _some(_with_frontiers(_by_batch(read)), limit, last), as_json=as_json)
     finally:
         transport.close()
 
 
-def _some(all_: Iterator[T], most: int | None, last: int | None) -> Iterable[T]:
-    """Returns the first `most` or the last `last` items, without holding more in memory."""
-    return islice(all_, most or _MAX_SHOWN) if last is None else deque(all_, maxlen=last)
+def _some(all_: Iterator[T], limit: int | None, last: int | None) -> Iterable[T]:
+    """Returns the first `limit` or the last `last` items, without holding more in memory."""
+    return islice(all_, limit or _MAX_SHOWN) if last is None else deque(all_, maxlen=last)
 
 
 def _partitions(transport: "Transport", topic: str, chosen: int | None) -> list["Partition"]:

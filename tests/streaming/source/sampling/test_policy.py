@@ -239,10 +239,10 @@ def test_samples_match_the_reference(seed: int) -> None:
                 if not error and end >= max(0, known[place]) and (epoch < 0 or epoch >= epochs[place]):
                     good[place] = (end, max(epoch, epochs[place]))
             for doubt in ends.take_doubts(places[number]):
-                assert doubt.current > doubt.epoch == epochs[doubt.place]
-                if doubt.place not in good and chance.random() < 0.5:
-                    ends.validate(doubt, EpochEnd(0, doubt.epoch, known[doubt.place]))
-                    epochs[doubt.place] = doubt.current
+                assert doubt.current > doubt.epoch == epochs[doubt.source_index]
+                if doubt.source_index not in good and chance.random() < 0.5:
+                    ends.validate(doubt, EpochEnd(0, doubt.epoch, known[doubt.source_index]))
+                    epochs[doubt.source_index] = doubt.current
         look = ends.judge(now_s)
         for place in range(count):
             if place in good:
@@ -378,7 +378,7 @@ def test_figures_are_of_the_last_minute() -> None:
     assert minute.add_sample(103.0, 103.1, 2) == 3.0
     minute.add_cost(103.1, 0.5)
     figures = minute.figures(104.0)
-    assert (figures.looks, figures.silent_looks, figures.silent_places) == (2, 1, 2)
+    assert (figures.looks, figures.silent_looks, figures.silent_partitions) == (2, 1, 2)
     assert figures.longest_period_ms == pytest.approx(3000)
     assert figures.longest_ms == pytest.approx(200)
     assert figures.processor_share == pytest.approx(0.5 / 4)
@@ -388,7 +388,7 @@ def test_figures_are_of_the_last_minute() -> None:
     figures = minute.figures(199.5)
     assert figures.longest_period_ms == pytest.approx(1000)
     assert figures.longest_ms == pytest.approx(10)
-    assert (figures.looks, figures.silent_looks, figures.silent_places) == (98, 1, 0)
+    assert (figures.looks, figures.silent_looks, figures.silent_partitions) == (98, 1, 0)
 
 
 def test_a_long_idle_interval_applies_only_while_nothing_arrives() -> None:

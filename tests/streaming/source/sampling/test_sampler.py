@@ -338,7 +338,7 @@ def test_frozen_broker_delays_samples_and_is_then_omitted(own: LocalBroker) -> N
         publish(own.bootstrap_servers, {("orders", 1): 1})
         ends_become(looker, [3, 1])
         assert 0 < looker.figures().silent_looks < looker.figures().looks
-        assert looker.figures().silent_places == 0
+        assert looker.figures().silent_partitions == 0
 
 
 @pytest.mark.long
