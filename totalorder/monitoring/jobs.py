@@ -175,7 +175,7 @@ class LineageMetrics:
         with self._probe.session():
             (backlog,) = backlogs(self._probe, [(offsets, self._probe.ends(offsets))])
             newest = self._probe.first_times(
-                (NamedPartition(*at), end - 1, end) for at, end in backlog.targets.items() if at in backlog.pending
+                (at, end - 1, end) for at, end in backlog.targets.items() if at in backlog.pending
             )
         now_s = max([time.time(), *((time_ms or 0) / 1000 for time_ms in newest.values())])  # This clock may be behind.
         age_s = None if backlog.since_ms is None else max(0.0, now_s - backlog.since_ms / 1000)

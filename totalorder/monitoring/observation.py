@@ -3,8 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-Place = tuple[str, int]
-"""A Kafka topic and a partition number."""
+from totalorder.kafka.topic_ids import NamedPartition
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,9 +53,9 @@ class Backlog:
         lost: The number of offsets with events that Kafka deleted before they were processed.
     """
 
-    offsets: Mapping[Place, int]
-    targets: Mapping[Place, int]
-    pending: Mapping[Place, int]
+    offsets: Mapping[NamedPartition, int]
+    targets: Mapping[NamedPartition, int]
+    pending: Mapping[NamedPartition, int]
     since_ms: int | None
     lost: int = 0
 

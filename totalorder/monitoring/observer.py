@@ -269,7 +269,9 @@ class DomainObserver:
         planned = by_partition(dict(zip(cut.sources, cut.ends.tolist(), strict=True)), topics)
         lost = sum(max(0, self._starts[at] - end) for at, end in planned.items() if at in ends and at.topic in topics)
         known = {**self._own, **topics}
-        waiting = {Source(name, known[name].topic_id, n): backlog.offsets[name, n] for name, n in backlog.pending}
+        waiting = {
+            Source(at.topic, known[at.topic].topic_id, at.partition): backlog.offsets[at] for at in backlog.pending
+        }
         return replace(backlog, since_ms=self._sampled_ms(waiting, backlog.since_ms) if waiting else None, lost=lost)
 
     def _sampled_ms(self, waiting: Mapping[Source, int], timestamp_ms: int | None) -> int | None:
