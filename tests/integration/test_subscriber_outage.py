@@ -15,7 +15,7 @@ from waiting import wait_until
 
 from totalorder.errors import BrokerUnavailable, Error
 from totalorder.kafka.base_transport import KafkaTransport
-from totalorder.kafka.factory import Client, transport_of
+from totalorder.kafka.factory import Client
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.transport import Partition
 from totalorder.local.broker import LocalBroker
@@ -156,7 +156,7 @@ def test_broker_that_accepts_no_records_ends_the_subscriber_at_the_outage_timeou
             [topic], id="s", domain=domain, bootstrap_servers=servers, outage_timeout_s=3, client=client
         ) as subscriber,
     ):
-        monkeypatch.setattr(transport_of(client), "_sent", never)
+        monkeypatch.setattr("totalorder.kafka.log.partitions.PartitionWriters.write", never)
         producer.send(topic, value=b"1").get(10)
         with pytest.raises(BrokerUnavailable, match=rf"accepted a record for \d+ s \({domain}\.positions\[\d\]\)"):
             _until(lambda: subscriber.poll(1), 30)

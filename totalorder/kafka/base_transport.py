@@ -7,7 +7,7 @@ decides which errors are transient and how the others are reported.
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -16,28 +16,23 @@ from kafka.admin import ConfigResource, ConfigResourceType, OffsetSpec
 from kafka.errors import (
     BrokerResponseError,
     CorruptRecordError,
-    InvalidTopicError,
     KafkaError,
     KafkaTimeoutError,
     LogTruncationError,
     OffsetOutOfRangeError,
-    UnknownTopicOrPartitionError,
     UnsupportedCodecError,
 )
 
 from totalorder.errors import BrokerUnavailable, Error, EventsLost
 from totalorder.kafka import losses
 from totalorder.kafka.auth.history import history_of
-from totalorder.kafka.errors import TAKES, UNREACHABLE, OutageTimer, is_outage, with_offset
+from totalorder.kafka.errors import ANSWER_S, TAKES, UNREACHABLE, OutageTimer, is_outage, with_offset
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.log.partitions import PartitionWriters
 from totalorder.kafka.topic_ids import AssignedConsumer, NamedPartition, TopicIdGuard
 from totalorder.kafka.transport import Partition, Record
 
 T = TypeVar("T")
-MAX_REQUEST_BYTES = 16 << 20
-"""The largest record on the positions topic. A position lists every topic of its set and of pending changes."""
-ANSWER_S = 3.0
-"""A broker that takes longer than this to respond counts as unreachable."""
 SLICE_S = 0.05
 """The fetch interval for events that arrive slowly. One fetch per event would keep the client and broker busy, and
 events must wait for their stamps anyway, which arrive later and are fetched immediately."""
@@ -52,8 +47,6 @@ MANY_BYTES = 1 << 16
 """The broker responds to an event fetch immediately once this many bytes are available."""
 IDENTIFY_S = 2.0
 """How often to check that the topics read by id still exist, while they return no records."""
-ABSENT_CODES = (UnknownTopicOrPartitionError.errno, InvalidTopicError.errno)
-"""Error codes for a missing topic or an illegal name. A pub/sub topic's name need not be a legal Kafka name."""
 _POLICY = "cleanup.policy"
 _RETRY_S = 0.2
 _UNREADABLE = (CorruptRecordError, UnsupportedCodecError)
@@ -108,6 +101,7 @@ class KafkaTransport(ABC):
         """Times write failures separately: a reachable broker rejects writes if the topic has too few replicas."""
         self._logins, self._outage_timeout_s = history_of(bootstrap_servers, kafka), outage_timeout_s
         self._readers = (first, others)
+        self._writers = PartitionWriters(bootstrap_servers, kafka, outage_timeout_s)
         self._by_id = TopicIdGuard(others, time.monotonic)
         self._identify_at = -math.inf
 
@@ -128,20 +122,6 @@ class KafkaTransport(ABC):
     @abstractmethod
     def _failure(self) -> Exception | str | None:
         """Returns the reason why there is no connection, if it is known."""
-
-    @abstractmethod
-    def _sent(
-        self,
-        partition: Partition,
-        key: bytes | None,
-        value: bytes | None,
-        headers: Sequence[tuple[str, bytes | None]],
-        waits: Iterable[float],
-    ) -> int:
-        """Writes a record and returns its offset, or -1 if that is unknown. The producer never drops the record.
-
-        Waits for each number of seconds in `waits` in turn, then raises KafkaTimeoutError.
-        """
 
     @abstractmethod
     def close(self) -> None:
@@ -277,6 +257,7 @@ class KafkaTransport(ABC):
     def _polled(self, poll: Callable[[float], list[T]], timeout_s: float) -> list[T]:
         """Repeats `poll` until it finds something or the time is up, and watches for an outage."""
         deadline = time.monotonic() + timeout_s
+        self._writers.advance()
         self._check_write_outage()
         found = poll(timeout_s)
         while not found and (left_s := deadline - time.monotonic()) > 0:
@@ -404,7 +385,7 @@ class KafkaTransport(ABC):
         deadline = asked + (max(ANSWER_S, left_s) if timeout_s is None else timeout_s)
         try:
             offset = with_offset(
-                lambda: self._sent(partition, key, value, list(headers), self._waits(partition, asked, deadline))
+                lambda: self._writers.write(partition, key, value, headers, self._waits(partition, asked, deadline))
             )
         except KafkaError as error:
             if timeout_s is None:
@@ -431,7 +412,7 @@ class KafkaTransport(ABC):
             yield min(deadline, report_at) - now
 
     def _refuse_deleted(self, topic: str, error: KafkaError) -> None:
-        """Raises if the topic was deleted. A producer cannot distinguish that from metadata that is not loaded yet."""
+        """Raises if the topic was deleted. A writer cannot distinguish that from metadata that is not loaded yet."""
         try:
             there = topic in self._described([topic])
         except KafkaError:
@@ -446,11 +427,3 @@ class KafkaTransport(ABC):
 def is_lively(came_at: float) -> bool:
     """Returns whether records arrived recently."""
     return time.monotonic() - came_at < _LIVELY_S
-
-
-def no_such_partition(partition: Partition) -> Error:
-    """Returns the error for a write to a partition that does not exist."""
-    return Error(
-        f"Cannot write to Kafka topic {partition.topic}: it has no partition {partition.number}",
-        remedy="The topic was recreated with fewer partitions. `totalorder sequence` explains how to recover",
-    )

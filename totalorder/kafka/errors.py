@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 from kafka.errors import (
     BrokerNotAvailableError,
+    InvalidTopicError,
     KafkaConnectionError,
     KafkaError,
     KafkaTimeoutError,
@@ -29,6 +30,10 @@ from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.throttling import THROTTLING
 
 _LOG = logging.getLogger("totalorder.subscriber")
+ANSWER_S = 3.0
+"""A broker that takes longer than this to respond counts as unreachable."""
+ABSENT_CODES = (UnknownTopicOrPartitionError.errno, InvalidTopicError.errno)
+"""Error codes for a missing topic or an illegal name. A pub/sub topic's name need not be a legal Kafka name."""
 _PROBE_AFTER_S = 5.0
 UNREACHABLE = (KafkaConnectionError, KafkaTimeoutError, NodeNotReadyError, RequestTimedOutError)
 _NO_CONTROLLER = "active controller"

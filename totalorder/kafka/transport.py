@@ -134,10 +134,10 @@ class Transport(Protocol):
         headers: Sequence[tuple[str, bytes | None]] = (),
         timeout_s: float | None = None,
     ) -> int:
-        """Writes a record and returns its offset once it is durable. kafka-python cannot write a null header value.
+        """Writes a record and returns its offset once it is durable.
 
         `timeout_s` replaces the outage timeout for this call. After BrokerUnavailable, the record may have been
-        written, or may still be written later.
+        written. A later `poll` or `send` may still write it, but never after a newer record of its partition.
         """
         ...
 

@@ -1,14 +1,11 @@
 """A write that is acknowledged without its offset is repeated once, because callers need the offset."""
 
-from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 from fakes.round_trips import SOURCE, TOPIC, WRITERS, cluster
-from waiting import wait_until
 
 from totalorder.errors import BrokerUnavailable
-from totalorder.kafka.librdkafka.reconnecting import Departures, ReconnectingProducer
 from totalorder.kafka.log import writer
 
 
@@ -29,18 +26,6 @@ def test_a_broker_that_never_returns_an_offset_is_reported(kind):
         with pytest.raises(BrokerUnavailable, match="twice without its offset"):
             write()
         assert brokers.ends[SOURCE] == 2
-
-
-def test_no_record_of_a_batch_without_an_offset_gets_a_false_one():
-    with cluster(1) as brokers:
-        servers, offsets = brokers.bootstrap_servers, []
-        settings = {"bootstrap.servers": servers, "enable.idempotence": True, "batch.num.messages": 3}
-        with closing(ReconnectingProducer(settings | {"linger.ms": 60_000}, Departures(servers, {}))) as producer:
-            brokers.hidden_offsets = 1
-            for _ in range(6):
-                producer.produce(*SOURCE, None, b"value", (), lambda _, offset: offsets.append(offset))
-            wait_until(lambda: producer.poll(0.1) or len(offsets) == 6, "both batches are acknowledged")
-    assert offsets == [-1, -1, -1, 3, 4, 5]
 
 
 def test_the_driver_learns_the_offset():

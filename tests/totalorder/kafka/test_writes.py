@@ -34,8 +34,9 @@ class Slow(KafkaTransport):
         super().__init__("b:1", {}, 60.0, admin=None, prompt=(), first=reader, others=reader)
         self.clock, self.takes_s = clock, takes_s
         self.longest_s = 0.0
+        self._writers.write = self._write
 
-    def _sent(
+    def _write(
         self,
         partition: Partition,
         key: bytes | None,

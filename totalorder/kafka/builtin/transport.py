@@ -1,38 +1,33 @@
-"""The default Transport. kafka-python connects, logs in and writes, and `totalorder.kafka.fetching` reads."""
+"""The default Transport. kafka-python connects and logs in, and `totalorder.kafka.fetching` reads."""
 
 import math
 import sys
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
 from kafka.errors import (
     CorruptRecordError,
-    KafkaTimeoutError,
     LogTruncationError,
     OffsetOutOfRangeError,
 )
 
 from totalorder.errors import BrokerUnavailable, EventsLost
 from totalorder.kafka.base_transport import (
-    ABSENT_CODES,
-    ANSWER_S,
     MANY_BYTES,
-    MAX_REQUEST_BYTES,
     PROMPT_BYTES,
     PROMPT_S,
     SLICE_S,
     KafkaTransport,
     TopicDescription,
     is_lively,
-    no_such_partition,
 )
 from totalorder.kafka.block import Fetched
 from totalorder.kafka.config import server_list
 from totalorder.kafka.connection.broker import Connector
-from totalorder.kafka.errors import raise_for_code
+from totalorder.kafka.errors import ABSENT_CODES, ANSWER_S, raise_for_code
 from totalorder.kafka.fetching.buffers import Buffers
 from totalorder.kafka.fetching.closing import close_sessions
 from totalorder.kafka.fetching.fetcher import Fetcher, wait
@@ -45,10 +40,6 @@ from totalorder.kafka.transport import Partition, Record
 
 _BLOCKS_BYTES, _RECORDS_BYTES = 8 << 20, 4 << 20
 """The most bytes of events that a poll returns as blocks and as records, unless a single record is larger."""
-_BLOCK_S = 0.2
-"""How long the producer blocks waiting for a topic's metadata before we call it again."""
-_LAST_S = 0.5
-"""How long `close` waits for pending writes. Their callers have already timed out or were interrupted."""
 
 
 class BuiltinTransport(KafkaTransport):
@@ -91,17 +82,6 @@ class BuiltinTransport(KafkaTransport):
         """The topics, read by name, whose deletion has been raised."""
         admin = kafka_clients.admin(
             bootstrap_servers, settings, connect_timeout_s=connect_timeout_s, request_timeout_ms=round(ANSWER_S * 1000)
-        )
-        self._producer: Any = None
-        """It is made at the first write, so a Reader has none."""
-        self._make_producer = partial(
-            kafka_clients.producer,
-            bootstrap_servers,
-            settings,
-            connect_timeout_s=connect_timeout_s,
-            request_timeout_ms=min(30_000, max(1, round(outage_timeout_s * 500))),
-            max_block_ms=round(_BLOCK_S * 1000),
-            max_request_size=MAX_REQUEST_BYTES,
         )
         super().__init__(
             bootstrap_servers,
@@ -257,41 +237,6 @@ class BuiltinTransport(KafkaTransport):
             if (error := fetcher.trouble(now)) is not None:
                 raise error
 
-    # --- writing ------------------------------------------------------------------------------------------------------
-
-    def _sent(
-        self,
-        partition: Partition,
-        key: bytes | None,
-        value: bytes | None,
-        headers: Sequence[tuple[str, bytes | None]],
-        waits: Iterable[float],
-    ) -> int:
-        """See KafkaTransport."""
-        future: Any = None
-        for wait_s in waits:
-            if self._producer is None and not self._connect_producer():
-                continue
-            try:
-                if future is None:
-                    future = self._producer.send(
-                        partition.topic, value=value, key=key, headers=headers, partition=partition.number
-                    )
-                return int(future.get(timeout=wait_s).offset)
-            except KafkaTimeoutError:  # The write is slow, or the topic's metadata is not loaded yet.
-                if future is not None and future.is_done:
-                    raise
-            except ValueError as error:
-                raise no_such_partition(partition) from error
-        raise KafkaTimeoutError
-
-    def _connect_producer(self) -> bool:
-        """Returns False if no broker responds. The caller times the outage."""
-        self._require_open()
-        with suppress(BrokerUnavailable):
-            self._producer = self._make_producer()
-        return self._producer is not None
-
     def _require_open(self) -> None:
         if self._closed:
             raise BrokerUnavailable(f"The connections to the Kafka broker at {self._servers} are closed")
@@ -306,7 +251,6 @@ class BuiltinTransport(KafkaTransport):
                 ends.callback(fetcher.reset)
             ends.callback(self._leaders.close)
             ends.callback(self._admin.close)
-            if self._producer is not None:
-                ends.callback(self._producer.close, timeout=_LAST_S)
+            ends.callback(self._writers.close)
             if not self._is_interrupted:
                 close_sessions(link for fetcher in self._fetchers for link in fetcher.connections)

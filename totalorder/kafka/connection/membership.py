@@ -29,14 +29,13 @@ class Membership:
         listed: The brokers' addresses.
         departed: The addresses that were listed earlier, and are not now.
         departures: How often the list has lost a broker.
-        departed_s: The monotonic time at which it last did.
     """
 
     def __init__(self, bootstrap_servers: str) -> None:
         parts = [server.rpartition(":") for server in server_list(bootstrap_servers)]
         self.bootstrap = [Address(host.strip("[]"), int(port)) for host, _, port in parts]
         self.listed = self.departed = frozenset[Address]()
-        self.departures, self.departed_s = 0, -math.inf
+        self.departures = 0
         self._lock = Lock()
         self._checker: Thread | None = None
         self._wanted_s = -math.inf
@@ -53,7 +52,6 @@ class Membership:
             left = self.listed - listed
             self.listed, self.departed = listed, (self.departed | left) - listed
             if left:
-                self.departed_s = time.monotonic()
                 self.departures += 1
 
     def watch(self, waiting_since_s: float, check: Callable[[Iterable[None]], None]) -> None:

@@ -17,7 +17,10 @@ class Background(Generic[T]):
         self.future: Future[T] = Future()
         self.started_at = time.monotonic()
         self._thread = Thread(target=self._run, args=(call,), name=name, daemon=True)
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError:  # Python 3.12 starts no thread in an exit handler, which may have a position to save.
+            self._run(call)
 
     def _run(self, call: Callable[[], T]) -> None:
         try:
@@ -31,4 +34,5 @@ class Background(Generic[T]):
 
     def join(self) -> None:
         """Waits briefly for the thread to end."""
-        self._thread.join(_LAST_S)
+        if self._thread.is_alive():
+            self._thread.join(_LAST_S)

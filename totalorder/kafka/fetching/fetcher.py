@@ -20,11 +20,12 @@ from kafka.errors import (
 )
 
 from totalorder.errors import BrokerUnavailable
-from totalorder.kafka.base_transport import ANSWER_S, MANY_BYTES
+from totalorder.kafka.base_transport import MANY_BYTES
 from totalorder.kafka.connection.broker import Connector, wait_ready
 from totalorder.kafka.connection.protocol import EPOCH_END, Address, EpochQuery, read_epochs
 from totalorder.kafka.decoding.batches import UNPACKED_BYTES, Part, batch_size, decode
 from totalorder.kafka.decoding.compiler import LOADER
+from totalorder.kafka.errors import ANSWER_S
 from totalorder.kafka.fetching.buffers import Buffers, Flow
 from totalorder.kafka.fetching.leaders import Leaders
 from totalorder.kafka.fetching.limits import FetchLimits

@@ -5,9 +5,9 @@ from collections import Counter
 from collections.abc import Mapping
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
-from totalorder.kafka.base_transport import ANSWER_S
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.connection.protocol import Cluster, merged
+from totalorder.kafka.errors import ANSWER_S
 from totalorder.kafka.fetching.background import Background
 from totalorder.kafka.fetching.limits import FetchLimits
 

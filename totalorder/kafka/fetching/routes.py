@@ -4,9 +4,8 @@ from typing import NamedTuple
 
 from kafka.errors import for_code
 
-from totalorder.kafka.base_transport import ABSENT_CODES
 from totalorder.kafka.connection.protocol import Address, Cluster
-from totalorder.kafka.errors import is_outage
+from totalorder.kafka.errors import ABSENT_CODES, is_outage
 from totalorder.kafka.fetching.buffers import Buffers, Flow
 
 

@@ -10,10 +10,10 @@ from threading import Thread
 from kafka.errors import KafkaConnectionError
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
-from totalorder.kafka.base_transport import ABSENT_CODES, ANSWER_S, TopicDescription
+from totalorder.kafka.base_transport import TopicDescription
 from totalorder.kafka.connection.membership import membership_of
 from totalorder.kafka.connection.metadata import MetadataClient
-from totalorder.kafka.errors import raise_for_code
+from totalorder.kafka.errors import ABSENT_CODES, ANSWER_S, raise_for_code
 from totalorder.kafka.kafka_python.connections import SILENT_S
 
 Descriptions = dict[str, TopicDescription]

@@ -8,16 +8,15 @@ and delivery would stop for as long as that one is down.
 """
 
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from confluent_kafka import Consumer, KafkaException
 from kafka.errors import (
     InvalidTopicError,
     KafkaError,
-    KafkaTimeoutError,
     OffsetOutOfRangeError,
     UnknownTopicIdError,
     UnknownTopicOrPartitionError,
@@ -26,28 +25,25 @@ from kafka.errors import (
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.base_transport import (
-    ANSWER_S,
     IDENTIFY_S,
     MANY_BYTES,
-    MAX_REQUEST_BYTES,
     PROMPT_BYTES,
     PROMPT_S,
     SLICE_S,
     KafkaTransport,
     TopicDescription,
     is_lively,
-    no_such_partition,
 )
-from totalorder.kafka.errors import is_outage
+from totalorder.kafka.errors import ANSWER_S, is_outage
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.connections import failure_of
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.consumer import Doubts, FailedPartition, LibrdkafkaConsumer
 from totalorder.kafka.librdkafka.defaults import DECIDED
-from totalorder.kafka.librdkafka.errors import ClientErrors, translated
-from totalorder.kafka.librdkafka.reconnecting import Departures, ReconnectingProducer
+from totalorder.kafka.librdkafka.errors import ClientErrors
+from totalorder.kafka.librdkafka.reconnecting import Departures
 from totalorder.kafka.librdkafka.topic_lookup import Descriptions, TopicLookup
-from totalorder.kafka.transport import Partition, Record
+from totalorder.kafka.transport import Record
 
 _DEFAULTS = {
     "reconnect.backoff.max.ms": "1000",
@@ -61,13 +57,6 @@ _DEFAULTS = {
     "receive.message.max.bytes": "1000000000",  # must exceed whatever fetch.max.bytes is set to
 }
 _DECIDED = {"log_level": "0"}
-_PRODUCER = {
-    "acks": "all",
-    "enable.idempotence": "true",
-    "linger.ms": "0",
-    "message.timeout.ms": "0",  # Retry forever: the caller decides how long to wait.
-    "message.max.bytes": str(MAX_REQUEST_BYTES),
-}
 _MAX_RECORDS = 100_000
 """The most records to take from librdkafka's queue at a time."""
 _AHEAD = 2
@@ -118,7 +107,7 @@ class LibrdkafkaTransport(KafkaTransport):
         )
         with ExitStack() as made:
             made.callback(admin.close)
-            self._connect(bootstrap_servers, kafka, outage_timeout_s, max_poll_records)
+            self._connect(bootstrap_servers, kafka, max_poll_records)
             self._topics = TopicLookup(bootstrap_servers, kafka or {})
             made.pop_all()
         super().__init__(
@@ -135,27 +124,20 @@ class LibrdkafkaTransport(KafkaTransport):
         self._request_at = self._received_at = self._try_again_at = 0.0
         self._closed = False
 
-    def _connect(
-        self, bootstrap_servers: str, kafka: Mapping[str, str] | None, outage_timeout_s: float, max_poll_records: int
-    ) -> None:
-        """Creates the librdkafka clients."""
+    def _connect(self, bootstrap_servers: str, kafka: Mapping[str, str] | None, max_poll_records: int) -> None:
+        """Creates the librdkafka consumers."""
         self._client_errors, self._most = (
             ClientErrors(history_of(bootstrap_servers, kafka or {})),
             min(max_poll_records, _MAX_RECORDS),
         )
         given = consumer_settings(bootstrap_servers, kafka or {})
-        connection = _DEFAULTS | given | _DECIDED
-        reading = connection | DECIDED | {"queued.min.messages": str(_AHEAD * self._most)} | dict(self._pacing)
+        ahead = {"queued.min.messages": str(_AHEAD * self._most)}
+        reading = _DEFAULTS | given | _DECIDED | DECIDED | ahead | dict(self._pacing)
         prompt_at_once = {"fetch.wait.max.ms": str(round(PROMPT_S * 1000))} | given
         leisurely = {"fetch.min.bytes": str(MANY_BYTES), "fetch.wait.max.ms": str(round(SLICE_S * 1000))} | given
-        retried_ms = min(30_000, max(10, round(outage_timeout_s * 500)))
-        writing = connection | _PRODUCER | {"socket.timeout.ms": str(retried_ms), "request.timeout.ms": str(retried_ms)}
         noting = {"error_cb": self._client_errors.note}
         self._fetching = [reading | fetching | noting for fetching in (prompt_at_once, leisurely)]
-        self._departures = Departures(bootstrap_servers, kafka or {})
-        self._producer: ReconnectingProducer | None = None
-        """It is made at the first write, so a Reader has none."""
-        self._writing = writing | noting, Departures(bootstrap_servers, kafka or {})
+        self._departures = Departures(bootstrap_servers)
         try:
             consumers = [Consumer(settings) for settings in self._fetching]
         except KafkaException as error:
@@ -178,8 +160,6 @@ class LibrdkafkaTransport(KafkaTransport):
 
     def _failure(self) -> Exception | str | None:
         """See KafkaTransport."""
-        if self._producer is not None:
-            self._producer.poll(0)
         return failure_of(self._admin) or self._client_errors.failure
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -327,50 +307,12 @@ class LibrdkafkaTransport(KafkaTransport):
             if self._reader(name).ids.setdefault(name, topic_id) != topic_id:
                 self._check_topics()
 
-    # --- writing ------------------------------------------------------------------------------------------------------
-
-    def _sent(
-        self,
-        partition: Partition,
-        key: bytes | None,
-        value: bytes | None,
-        headers: Sequence[tuple[str, bytes | None]],
-        waits: Iterable[float],
-    ) -> int:
-        """See KafkaTransport."""
-        outcomes: list[tuple[Any, int]] = []
-        try:
-            self._producer = self._producer or ReconnectingProducer(*self._writing)
-            self._producer.produce(
-                partition.topic, partition.number, key, value, headers, lambda *outcome: outcomes.append(outcome)
-            )
-        except KafkaException as error:
-            raise translated(error.args[0]) from error
-        except BufferError as error:
-            raise KafkaTimeoutError(str(error)) from error
-        for wait_s in waits:
-            self._producer.poll(min(wait_s, SLICE_S))
-            if outcomes:
-                return self._delivered(partition, *outcomes[0])
-        raise KafkaTimeoutError
-
-    def _delivered(self, partition: Partition, error: Any, offset: int) -> int:
-        if error is None:
-            return offset
-        reason = translated(error)
-        if isinstance(reason, UnknownTopicOrPartitionError):
-            topic = self._described([partition.topic]).get(partition.topic)
-            if topic is not None and partition.number >= topic.partitions:
-                raise no_such_partition(partition) from reason
-        raise reason
-
     def close(self) -> None:
         """See Transport."""
         if self._closed:
             return
         self._closed = True
-        if self._producer is not None:
-            self._producer.close()
+        self._writers.close()
         self._first.close()
         self._others.close()
         self._topics.close()

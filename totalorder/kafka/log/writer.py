@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from typing import Self
 
-from kafka.errors import for_code
+from kafka.errors import KafkaError, for_code
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.auth.history import history_of
@@ -23,16 +23,17 @@ from totalorder.kafka.fetching.leaders import Leaders
 from totalorder.kafka.fetching.limits import FetchLimits
 from totalorder.kafka.fetching.link import Link
 from totalorder.kafka.fetching.routes import is_transient
-from totalorder.kafka.headers import encode_headers, encode_varint
+from totalorder.kafka.headers import encode_varint
 from totalorder.kafka.kafka_python.clients import explained
 from totalorder.kafka.kafka_python.connections import SILENT_S
 from totalorder.kafka.log.errors import timed_out
 from totalorder.kafka.producing.brokers import INIT_PRODUCER_ID, PRODUCE
-from totalorder.kafka.producing.encoding import Author, Framed, encode_batch
+from totalorder.kafka.producing.encoding import Author, Framed, body_of, encode_batch
 
 Headers = Sequence[tuple[str, bytes | None]]
 OWN_MAX_BYTES = 16 << 20
 """A grant repeats a subscription's topic names several times, so it may be larger than its request."""
+CLIENT_ID = "totalorder-log"
 _BATCH_BYTES = 1 << 19
 """Only a single record makes a batch larger than this, which is half of Kafka's default limit."""
 _WAIT_S = 0.1
@@ -47,17 +48,31 @@ class LogWriter:
     """Connects on first use, and works only within its calls. Not thread-safe.
 
     After BrokerUnavailable the records stay queued, and the caller may wait again. Once Kafka has rejected a record,
-    every call raises that error, so that no later record takes its place.
+    every call raises that error, so that no later record takes its place. An exception from a signal handler
+    may drop queued records, but does not reorder them.
     """
 
     def __init__(
-        self, servers: str, kafka: Mapping[str, str], topic: str, partition: int = 0, *, compression: str = "none"
+        self,
+        servers: str,
+        kafka: Mapping[str, str],
+        topic: str,
+        partition: int = 0,
+        *,
+        compression: str = "none",
+        limits: FetchLimits | None = None,
+        leaders: Leaders | None = None,
     ) -> None:
-        """`kafka` holds connection settings by Java name. Raises SettingsError if they are invalid."""
+        """`kafka` holds connection settings by Java name. Raises SettingsError if they are invalid.
+
+        The writers of one thread may share `leaders`, which the caller then closes.
+        """
         self._servers, self._topic, self._partition, self._compression = servers, topic, partition, compression
         self._connector, self._logins = Connector(servers, kafka), history_of(servers, kafka)
-        self._limits = FetchLimits.of(kafka, wait_ms=0, client_id="totalorder-log")
-        self._leaders = Leaders(servers, kafka, self._limits)
+        self._limits = limits or FetchLimits.of(kafka, wait_ms=0, client_id=CLIENT_ID)
+        self._leaders, self._owns_leaders = leaders or Leaders(servers, kafka, self._limits), leaders is None
+        self._inherited = self._leaders.cluster
+        """Metadata from before this writer is too old to refuse a record."""
         self._leaders.topics[topic] = 1
         self._link: Link | None = None
         self._author: Author | None = None
@@ -66,20 +81,49 @@ class LogWriter:
         """The key, value and headers of each record that is not in a batch yet."""
         self._batch: Framed | None = None
         """The batch that awaits its acknowledgement."""
-        self._reached: int | None = None
+        self.reached: int | None = None
         """The offset after the last acknowledged record, unless the broker has not returned it."""
         self._failure: Error | None = None
+        self.rejection: KafkaError | None = None
+        """Kafka's reason, once it has rejected a record."""
+        self._is_interrupted = False
 
     @classmethod
     def of(cls, settings: ConnectionSettings, topic: str, partition: int = 0) -> Self:
         """Returns a writer that applies the user's `compression.type`."""
-        compression = client_settings(settings.kafka, "producer").get("compression_type") or "none"
+        compression = compression_of(settings.kafka)
         return cls(settings.bootstrap_servers, settings.kafka, topic, partition, compression=compression)
 
     def send(self, value: bytes, headers: Headers = (), key: bytes | None = None) -> None:
         """Queues a record after the earlier ones, and starts its request if the connection is free. Does not wait."""
-        self._queue(value, headers, key)
+        self.queue(body_of(key, value, tuple(headers)))
         self._step(time.monotonic())
+
+    def queue(self, body: bytes) -> None:
+        """Queues the result of `body_of` after the earlier records."""
+        self._queued.append(body)
+        if len(body) > OWN_MAX_BYTES:
+            raise self._fail(too_large(body), "")
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether a record has yet to be acknowledged."""
+        return self._batch is not None or bool(self._queued)
+
+    @property
+    def lacks_partition(self) -> bool:
+        """Whether the metadata shows the topic without this partition."""
+        topic = (cluster := self._leaders.cluster).topics.get(self._topic)
+        return cluster is not self._inherited and topic is not None and self._partition >= len(topic.leaders)
+
+    def advance(self, timeout_s: float) -> None:
+        """Sends what is due and waits briefly for the response. Call it only while a record `is_pending`."""
+        if self._is_interrupted and self._link is not None:  # A request or a response may be half done.
+            self._link.disconnect()
+        self._is_interrupted = True
+        due_at = self._step(now := time.monotonic())
+        self._receive(min(due_at - now, timeout_s, _WAIT_S))
+        self._is_interrupted = False
 
     def await_acknowledged(self, timeout_s: float, check: Callable[[], None] = lambda: None) -> None:
         """Waits until all replicas have every record that was sent. `check` is called meanwhile, and may raise.
@@ -88,9 +132,8 @@ class LogWriter:
         SettingsError if it refuses the process's first login.
         """
         sequence, deadline = self._sequence, time.monotonic() + timeout_s
-        while self._batch is not None or self._queued:
-            due_at = self._step(now := time.monotonic())
-            self._receive(min(due_at, deadline, now + _WAIT_S) - now)
+        while self.is_pending:
+            self.advance(deadline - time.monotonic())
             if sequence != self._sequence:
                 sequence, deadline = self._sequence, time.monotonic() + timeout_s
                 continue
@@ -107,10 +150,10 @@ class LogWriter:
         """
         for attempt in (values, values[-1:]):
             for value in attempt:
-                self._queue(value, headers, None)
+                self.queue(body_of(None, value, tuple(headers)))
             self.await_acknowledged(timeout_s, check)
-            if self._reached is not None:
-                return self._reached
+            if self.reached is not None:
+                return self.reached
         raise BrokerUnavailable(
             f"Kafka at {self._servers} acknowledged a record of {self._topic} twice without its offset",
             remedy="Check the broker's log",
@@ -118,17 +161,12 @@ class LogWriter:
 
     def close(self) -> None:
         """Closes the connections. Unacknowledged records may or may not be written."""
-        self._leaders.close()
+        if self._owns_leaders:
+            self._leaders.close()
         if self._link is not None:
             self._link.close()
 
     # --- requests -----------------------------------------------------------------------------------------------------
-
-    def _queue(self, value: bytes, headers: Headers, key: bytes | None) -> None:
-        sized_key = encode_varint(-1) if key is None else encode_varint(len(key)) + key
-        self._queued.append(b"".join((sized_key, encode_varint(len(value)), value, encode_headers(tuple(headers)))))
-        if (size := len(self._queued[-1])) > OWN_MAX_BYTES:
-            raise self._fail(f"it has {size:,} bytes, and the limit is {OWN_MAX_BYTES:,}", "")
 
     def _step(self, now: float) -> float:
         """Finds the leader, connects or sends a request, whichever is due. Returns when to call again."""
@@ -155,14 +193,14 @@ class LogWriter:
         due_at, cluster = self._leaders.step(now), self._leaders.cluster
         if isinstance(self._leaders.failure, SettingsError):
             raise self._leaders.failure
-        if (code := cluster.errors.get(self._topic)) and not is_transient(code):
-            raise self._rejected(code, "")
+        if cluster is not self._inherited and (code := cluster.errors.get(self._topic)) and not is_transient(code):
+            raise self._rejected(for_code(code)(self._topic))
         leaders = cluster.topics[self._topic].leaders if self._topic in cluster.topics else ()
         address = cluster.brokers.get(leaders[self._partition]) if self._partition < len(leaders) else None
         if address is not None and (self._link is None or self._link.address != address):
-            if self._link is not None:
-                self._link.close()
-            self._link = Link(address, self._connector, self._limits)
+            former, self._link = self._link, Link(address, self._connector, self._limits)
+            if former is not None:
+                former.close()
         return due_at
 
     def _request(self, wire: BrokerConnection) -> bytes:
@@ -203,7 +241,7 @@ class LogWriter:
             if code == _UNKNOWN_PRODUCER_ID:  # The broker has expired the id, and has not written the batch.
                 self._author, self._sequence = None, 0
             elif not is_transient(code):
-                raise self._rejected(code, detail)
+                raise self._rejected(for_code(code)(detail))
             link.failures, link.reason = link.failures + 1, for_code(code).__name__
             link.ready_at = time.monotonic() + self._limits.retry_backoff_ms / 1000
 
@@ -219,12 +257,14 @@ class LogWriter:
         code, offset, detail = read_produced(Form(PRODUCE, wire.version(PRODUCE)), self._topic, self._partition, answer)
         if code not in (0, _DUPLICATE_SEQUENCE):
             return code, detail
-        count, self._batch = self._batch.records, None
-        self._sequence, self._reached = (self._sequence + count) % (1 << 31), None if offset < 0 else offset + count
+        count = self._batch.records
+        self.reached = None if offset < 0 else offset + count
+        # No signal handler may run between these two, or the broker would drop the next batch as a duplicate.
+        self._batch, self._sequence = None, (self._sequence + count) % (1 << 31)
         return 0, ""
 
-    def _rejected(self, code: int, detail: str) -> Error:
-        cause = explained(self._servers, for_code(code)(detail))
+    def _rejected(self, rejection: KafkaError) -> Error:
+        self.rejection, cause = rejection, explained(self._servers, rejection)
         return self._fail(cause.what, cause.remedy or _REMEDY)
 
     def _fail(self, why: str, remedy: str) -> Error:
@@ -240,6 +280,16 @@ class LogWriter:
             )
         what = f"Kafka at {self._servers} did not acknowledge a record of {self._topic} within {timeout_s:g} s"
         return timed_out(what, reason, self._logins, "Check that the brokers run and can be reached")
+
+
+def too_large(body: bytes) -> str:
+    """Returns why a record above OWN_MAX_BYTES is not sent."""
+    return f"it has {len(body):,} bytes, and the limit is {OWN_MAX_BYTES:,}"
+
+
+def compression_of(kafka: Mapping[str, str]) -> str:
+    """Returns the user's `compression.type`."""
+    return client_settings(kafka, "producer").get("compression_type") or "none"
 
 
 def write(settings: ConnectionSettings, topic: str, value: bytes, headers: Headers = ()) -> int:

@@ -298,7 +298,7 @@ def test_a_transport_makes_its_producer_at_the_first_write(brokers, client):
     with closing(transport_of(client)(brokers.bootstrap_servers)) as transport:
         transport.read(AT, brokers.add(SOURCE, b"first"))
         assert transport.poll(BOUND_S)
-        assert transport._producer is None
+        assert transport._writers._leaders is None
         assert INIT_PRODUCER_ID not in {key for _, key in brokers.asked}
         assert transport.send(AT, None, b"second") == 1
 
