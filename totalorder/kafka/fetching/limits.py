@@ -15,7 +15,7 @@ _MAX_INT = (1 << 31) - 1
 
 @dataclass(frozen=True, kw_only=True)
 class FetchLimits:
-    """The first five fields are the transport's choice. The others are user settings, by kafka-python's names."""
+    """The first six fields are the transport's choice. The others are user settings, by kafka-python's names."""
 
     wait_ms: int
     min_bytes: int = 1
@@ -25,6 +25,8 @@ class FetchLimits:
     """Whether a far broker gets a second fetch. See `staggering`."""
     checks_names: bool = True
     """Whether a header name that is not UTF-8 makes a record unreadable."""
+    is_committed: bool = True
+    """Whether to leave out the records of open and aborted transactions."""
     fetch_max_wait_ms: int | None = None
     fetch_min_bytes: int | None = None
     fetch_max_bytes: int = 8 << 20

@@ -24,7 +24,10 @@ class Link:
     def __init__(self, address: Address, connector: Connector, limits: FetchLimits) -> None:
         self.address, self._connector, self._limits = address, connector, limits
         self.session = FetchSession(
-            limits.client_id, limits.client_rack, is_incremental=limits.enable_incremental_fetch_sessions
+            limits.client_id,
+            limits.client_rack,
+            is_incremental=limits.enable_incremental_fetch_sessions,
+            is_committed=limits.is_committed,
         )
         self.unchecked: dict[NamedPartition, EpochQuery] = {}
         """The partitions whose new leader has yet to confirm that it has the records that were fetched."""

@@ -13,7 +13,7 @@ from totalorder.kafka.topic_ids import NamedPartition
 
 BY_NAME, BY_ID = 11, 13
 """The versions of Fetch in use. Kafka 3.1 and newer support both."""
-_READ_COMMITTED, _MAX_EPOCH = 1, (1 << 31) - 1
+_MAX_EPOCH = (1 << 31) - 1
 _REQUEST, _RESPONSE = struct.Struct(">iiiibii"), struct.Struct(">ihi")
 _ENTRY_BY_NAME, _ENTRY_BY_ID = struct.Struct(">iiqqi"), struct.Struct(">iiqiqix")
 _PARTITION, _ABORTED, _INT = struct.Struct(">ih8xq8x"), struct.Struct(">qq"), struct.Struct(">i")
@@ -52,7 +52,8 @@ class Response(NamedTuple):
 class FetchSession:
     """The partitions that are wanted from a broker, and what it knows of them. Requests and responses alternate."""
 
-    def __init__(self, client_id: str, rack: str, *, is_incremental: bool) -> None:
+    def __init__(self, client_id: str, rack: str, *, is_incremental: bool, is_committed: bool = True) -> None:
+        self._isolation = int(is_committed)
         self._client_id, self._rack, self._is_incremental = client_id.encode(), rack.encode(), is_incremental
         self.version = BY_ID
         self.wanted: dict[NamedPartition, Entry] = {}
@@ -103,7 +104,7 @@ class FetchSession:
         is_flexible = self.version == BY_ID
         tags = b"\0" * is_flexible
         pieces = [struct.pack(">hhih", FETCH, self.version, FETCH, len(self._client_id)), self._client_id, tags]
-        pieces.append(_REQUEST.pack(-1, wait_ms, min_bytes, max_bytes, _READ_COMMITTED, self._id, self._epoch))
+        pieces.append(_REQUEST.pack(-1, wait_ms, min_bytes, max_bytes, self._isolation, self._id, self._epoch))
         for listed in (added, removed):
             pieces.append(self._length(len(listed), 4))
             for topic, entries in listed:

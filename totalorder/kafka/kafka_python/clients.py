@@ -25,7 +25,6 @@ from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.config import Role, check_settings, client_settings, server_list
 from totalorder.kafka.errors import is_outage, unavailable
 from totalorder.kafka.kafka_python import connections, oauth
-from totalorder.kafka.kafka_python.decompression import bounded
 
 Producer: TypeAlias = KafkaProducer
 CONNECT_TIMEOUT_S, CLOSE_TIMEOUT_S = 10.0, 30.0
@@ -61,12 +60,14 @@ def consumer(
     connect_timeout_s: float = CONNECT_TIMEOUT_S,
     **arguments: object,
 ) -> KafkaConsumer:
-    """Returns a read_committed consumer with no group and bounded decompression. The caller assigns partitions.
+    """Returns a read_committed consumer with no group, for demos and benchmarks. The caller assigns partitions.
+
+    Unlike LogReader, it does not limit the decompressed size of a batch.
 
     `kafka` holds settings by Java name. `arguments` are kafka-python's own and take precedence. Raises SettingsError
     for unknown or invalid settings, and BrokerUnavailable if no broker responds within `connect_timeout_s`.
     """
-    return bounded(_make("consumer", bootstrap_servers, kafka, connect_timeout_s, arguments))
+    return _make("consumer", bootstrap_servers, kafka, connect_timeout_s, arguments)
 
 
 def assign(consumer: KafkaConsumer, partitions: Iterable[tuple[str, int]]) -> list[TopicPartition]:

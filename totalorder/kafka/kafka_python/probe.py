@@ -2,13 +2,13 @@
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from kafka import KafkaAdminClient, KafkaConsumer, TopicPartition
-from kafka.errors import KafkaError, OffsetOutOfRangeError, TopicAuthorizationFailedError
+from kafka import KafkaAdminClient, TopicPartition
+from kafka.errors import KafkaError, TopicAuthorizationFailedError
 
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.errors import raise_for_code
@@ -25,7 +25,6 @@ Span = tuple[NamedPartition, int, int]
 TIMEOUT_S = 10.0
 _UNKNOWN_TOPIC, _NO_LEADER = 3, 5
 _FETCH_BYTES = 128 << 10
-_POLL_MS = 100
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,30 +86,25 @@ class KafkaProbe:
             with suppress(KafkaError):
                 self._clients.popitem()[1].close()
 
-    def _client(self, name: str, make: Callable[..., Any], **arguments: object) -> Any:
-        if name not in self._clients:
-            self._clients[name] = make(
-                self._servers,
-                self._kafka,
-                connect_timeout_s=self._timeout_s,
-                request_timeout_ms=self._timeout_ms,
-                **arguments,
-            )
-        return self._clients[name]
-
     @property
     def _admin(self) -> KafkaAdminClient:
-        return self._client("admin", clients.admin)
+        if "admin" not in self._clients:
+            self._clients["admin"] = clients.admin(
+                self._servers, self._kafka, connect_timeout_s=self._timeout_s, request_timeout_ms=self._timeout_ms
+            )
+        return self._clients["admin"]
 
-    def _consumer(self, isolation: str) -> KafkaConsumer:
-        return self._client(
-            isolation,
-            clients.consumer,
-            isolation_level=isolation,
-            auto_offset_reset="none",
-            fetch_max_wait_ms=20,
-            max_partition_fetch_bytes=_FETCH_BYTES,
-        )
+    def _reader(self, *, committed: bool) -> LogReader:
+        if (name := "committed" if committed else "uncommitted") not in self._clients:
+            self._clients[name] = LogReader(
+                self._servers,
+                self._kafka,
+                self._timeout_s,
+                max_partition_fetch_bytes=_FETCH_BYTES,
+                is_committed=committed,
+            )
+        reader: LogReader = self._clients[name]
+        return reader
 
     def brokers(self) -> frozenset[int]:
         """Returns the ids of the brokers that the cluster considers alive."""
@@ -152,11 +146,7 @@ class KafkaProbe:
 
     def records(self, spans: Ranges) -> Iterator[Record]:
         """Yields the committed records of the ranges. Those that Kafka deletes in the meantime are left out."""
-        if "reader" not in self._clients:
-            self._clients["reader"] = LogReader(
-                self._servers, self._kafka, self._timeout_s, max_partition_fetch_bytes=_FETCH_BYTES
-            )
-        yield from self._clients["reader"].records(spans, trimmed=True)
+        yield from self._reader(committed=True).records(spans, trimmed=True)
 
     def first_times(self, spans: Iterable[Span], *, committed: bool = True) -> dict[Span, int | None]:
         """Returns the timestamp of the first record in each span, or None if it has only markers and aborted records.
@@ -169,9 +159,8 @@ class KafkaProbe:
         found: dict[Span, int | None] = {}
         deadline = time.monotonic() + self._timeout_s
         while (turn := [queue.pop(0) for queue in queues.values() if queue]) and time.monotonic() < deadline:
-            consumer = self._consumer("read_committed" if committed else "read_uncommitted")
-            with suppress(OffsetOutOfRangeError):  # Retention has just deleted one of the records.
-                _read_firsts(consumer, {TopicPartition(*span[0]): span for span in turn}, deadline, found)
+            times = self._reader(committed=committed).first_times({span[0]: span[1:] for span in turn}, deadline)
+            found |= {span: times[span[0]] for span in turn if span[0] in times}
         return found
 
     def transaction(self, at: NamedPartition, offset: int) -> tuple[int | None, str | None, int | None]:
@@ -189,20 +178,3 @@ class KafkaProbe:
             name = next(listing.transactional_id for listed in listings.values() for listing in listed)
             started_ms = self._admin.describe_transactions([name])[name].transaction_start_time_ms
         return producer_id, name, started_ms if started_ms is not None and started_ms > 0 else None
-
-
-def _read_firsts(
-    consumer: KafkaConsumer, waiting: dict[TopicPartition, Span], deadline: float, found: dict[Span, int | None]
-) -> None:
-    consumer.unsubscribe()  # This also ends the pauses of the previous turn.
-    consumer.assign(list(waiting))
-    for at, (_, begin, _) in waiting.items():
-        consumer.seek(at, begin)
-    while waiting and time.monotonic() < deadline:
-        polled = consumer.poll(timeout_ms=_POLL_MS)
-        for at, span in list(waiting.items()):
-            first = next((record for record in polled.get(at, ()) if record.offset < span[2]), None)
-            if first is not None or consumer.position(at) >= span[2]:
-                found[waiting.pop(at)] = None if first is None else first.timestamp
-                consumer.pause(at)
-    consumer.unsubscribe()

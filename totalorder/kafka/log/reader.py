@@ -3,6 +3,7 @@
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Self
 
@@ -112,6 +113,17 @@ class LogReader:
                 raise self._timed_out(ranges)
             for at in [at for at, offset in buffers.next.items() if offset >= ranges[at][1]]:
                 buffers.stop(at)
+
+    def first_times(self, ranges: Ranges, deadline: float) -> dict[NamedPartition, int | None]:
+        """Returns the timestamp of each range's first record, or None if it has only markers and aborted records.
+
+        Leaves out the ranges that are unread at the monotonic `deadline`, or when a record turns out to be deleted.
+        """
+        found: dict[NamedPartition, int | None] = {}
+        with suppress(EventsLost, BrokerUnavailable):
+            for record in self.records(ranges, is_ahead=lambda at: at in found or time.monotonic() >= deadline):
+                found.setdefault(NamedPartition(record.topic, record.partition), record.timestamp_ms)
+        return {at: None for at in ranges if at not in self._buffers.flows} | found
 
     def follow(self, at: NamedPartition, offset: int) -> list[Record]:
         """Returns the next records from `offset` on, or none if none arrives within a tenth of a second."""

@@ -1,5 +1,7 @@
 """Reads ranges of an internal topic on a real broker while its oldest records are deleted."""
 
+import math
+import time
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -98,3 +100,19 @@ def test_a_range_that_cannot_be_read_is_reported(code, error, words):
         brokers.errors[SOURCE] = code
         with pytest.raises(error, match=words):
             list(reader.records({SOURCE: (0, 1)}))
+
+
+def test_first_times_distinguish_records_from_aborted_and_unread_ones(broker, new_topic, reader):
+    at = NamedPartition(new_topic("times"), 0)
+    with kafka_clients.producer(broker.bootstrap_servers, transactional_id=at.topic) as producer:
+        producer.init_transactions()
+        producer.begin_transaction()
+        producer.send(at.topic, value=b"aborted", partition=0, timestamp_ms=(time_ms := int(time.time() * 1000))).get(
+            30
+        )
+        assert reader.first_times({at: (0, 1)}, time.monotonic() + 0.3) == {}
+        with LogReader(broker.bootstrap_servers, {}, 30, is_committed=False) as uncommitted:
+            assert uncommitted.first_times({at: (0, 1)}, math.inf) == {at: time_ms}
+        producer.abort_transaction()
+    assert reader.first_times({at: (0, 2)}, math.inf) == {at: None}
+    assert reader.first_times({at: (5, 6)}, math.inf) == {}

@@ -1,11 +1,10 @@
-"""Every kafka-python consumer limits the decompressed size of a batch."""
+"""The decoder limits the decompressed size of a batch."""
 
 import re
 import subprocess
 import sys
 import tracemalloc
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,19 +12,23 @@ from builders import packed_batches
 from builders.packed_batches import CODECS, MB
 from kafka import TopicPartition
 from kafka.consumer.fetcher import Fetcher
-from kafka.errors import UnsupportedCodecError
 from kafka.record import MemoryRecords, MemoryRecordsBuilder
 
 from totalorder.config import make_settings
 from totalorder.errors import Error
 from totalorder.kafka.decoding import compression as decompression
+from totalorder.kafka.decoding.batches import Part, decode
 from totalorder.kafka.decoding.compression import MAX_UNPACKED_BYTES
-from totalorder.kafka.kafka_python.decompression import bounded
 from totalorder.kafka.log.reader import LogReader
+from totalorder.kafka.transport import Partition
 from totalorder.local.broker import LocalBroker
 
 NewTopic = Callable[..., str]
 AT = TopicPartition("orders", 3)
+
+
+class UnreadableError(Exception):
+    """The decoder has reported a fault."""
 
 
 @pytest.fixture
@@ -33,9 +36,10 @@ def read() -> Callable[[bytes], list[Any]]:
     """Returns a function that decodes a fetch response."""
 
     def all_of(content: bytes) -> list[Any]:
-        consumer = bounded(SimpleNamespace(_fetcher=SimpleNamespace()))
-        found: list[Any] = consumer._fetcher.PartitionRecords(0, AT, MemoryRecords(content)).take(1_000)
-        return found
+        ((block, _, _, fault),) = decode(content, [Part(0, len(content), 0)], None)
+        if fault:
+            raise UnreadableError(fault)
+        return block.records(Partition(*AT))
 
     return all_of
 
@@ -53,11 +57,12 @@ def built(compression: int, values: list[bytes]) -> bytes:
 def test_decompressed_records_match_kafka_python(
     read: Callable[[bytes], list[Any]], compression: int, count: int
 ) -> None:
-    content = built(compression, [b"%d" % number * 50 for number in range(count)]) * 2
+    content = built(compression, [b"%d" % number * 50 for number in range(count)])
+    content += count.to_bytes(8) + content[8:]
     expected = Fetcher.PartitionRecords(0, AT, MemoryRecords(content)).take(1_000)
     assert len(expected) == 2 * count
     found = read(content)
-    assert [(one.offset, one.key, one.value, tuple(one.headers), one.timestamp) for one in found] == [
+    assert [(one.offset, one.key, one.value, tuple(one.headers), one.timestamp_ms) for one in found] == [
         (one.offset, one.key, one.value, tuple(one.headers), one.timestamp) for one in expected
     ]
 
@@ -72,7 +77,7 @@ def test_a_batch_may_have_so_many_bytes_unpacked_and_no_more(
     beside = 9  # The lengths and other fields around the value.
     monkeypatch.setattr(decompression, "MAX_UNPACKED_BYTES", 5_000 + beside)
     assert read(content) == [whole]
-    with pytest.raises(UnsupportedCodecError, match=r"orders\[3\]@0 has more than 5,009 bytes when decompressed"):
+    with pytest.raises(UnreadableError, match=r"has more than 5,009 bytes when decompressed"):
         read(packed_batches.zeros(5_001, codec))
 
 
@@ -100,7 +105,7 @@ def test_oversized_batch_is_refused_with_bounded_memory(
     content = packed_batches.zeros(64 * MB, codec)
     tracemalloc.start()
     try:
-        with pytest.raises(UnsupportedCodecError):
+        with pytest.raises(UnreadableError, match="when decompressed"):
             read(content)
         most = tracemalloc.get_traced_memory()[1]
     finally:
@@ -111,9 +116,8 @@ def test_oversized_batch_is_refused_with_bounded_memory(
 @pytest.mark.parametrize("codec", sorted(CODECS))
 def test_damaged_batch_raises_instead_of_being_skipped(read: Callable[[bytes], list[Any]], codec: str) -> None:
     for content in (b"", b"rubbish", CODECS[codec][1](bytes(5_000))[:-9]):
-        with pytest.raises(Exception, match=r"cannot be decompressed|invalid record|invalid number") as told:
+        with pytest.raises(UnreadableError, match=r"cannot be decompressed|lengths do not add up"):
             read(packed_batches.packed(content, CODECS[codec][0]))
-        assert type(told.value).__module__ == "kafka.errors"
 
 
 # --- on a broker ------------------------------------------------------------------------------------------------------
