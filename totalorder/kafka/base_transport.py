@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import NamedTuple, Protocol, TypeVar
 
 from kafka import KafkaAdminClient, TopicPartition
-from kafka.admin import ConfigResource, ConfigResourceType, OffsetSpec
+from kafka.admin import OffsetSpec
 from kafka.errors import (
     BrokerResponseError,
     CorruptRecordError,
@@ -28,6 +28,7 @@ from totalorder.kafka import losses
 from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.errors import ANSWER_S, TAKES, UNREACHABLE, OutageTimer, is_outage, with_offset
 from totalorder.kafka.kafka_python import clients as kafka_clients
+from totalorder.kafka.kafka_python.admin import topic_configs
 from totalorder.kafka.log.partitions import PartitionWriters
 from totalorder.kafka.topic_ids import AssignedConsumer, NamedPartition, TopicIdGuard
 from totalorder.kafka.transport import Partition, Record
@@ -142,7 +143,7 @@ class KafkaTransport(ABC):
 
     def cleanup(self, topic: str) -> frozenset[str] | None:
         """See Transport."""
-        policy = self._with_retries(lambda: self._policy(topic))
+        policy = self._with_retries(lambda: topic_configs(self._admin, [topic], [_POLICY]))[topic].get(_POLICY)
         return None if policy is None else frozenset(policy.split(","))
 
     def beginning_offsets(self, partitions: Collection[Partition]) -> dict[Partition, int]:
@@ -171,12 +172,6 @@ class KafkaTransport(ABC):
         asked = {TopicPartition(*at): spec for at in partitions}
         found = self._admin.list_partition_offsets(asked, "read_committed")
         return {NamedPartition(*at): (place.offset, place.leader_epoch) for at, place in found.items()}
-
-    def _policy(self, topic: str) -> str | None:
-        """Returns the topic's cleanup.policy, or None if ACLs hide it, which kafka-python 3.0.12 does not report."""
-        resource = ConfigResource(ConfigResourceType.TOPIC, topic, [_POLICY])
-        found = self._admin.describe_configs([resource], config_filter="all")["topic"][topic]
-        return str(found[_POLICY]["value"]) if _POLICY in found else None
 
     def _with_retries(self, ask: Callable[[], T]) -> T:
         """Sends a request, and retries until the outage timeout while the broker is unreachable."""

@@ -62,7 +62,7 @@ class Slow(KafkaTransport):
     def _ends(self, *_: Any, **__: Any) -> Any:
         raise NotImplementedError
 
-    _policy = poll = _check_answers = close = _ends
+    poll = _check_answers = close = _ends
 
 
 def test_slow_write_is_logged_and_continues(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
