@@ -422,12 +422,12 @@ def test_offsets_of_release_0_4_0_are_replayed_and_continued(shop, caplog):
 
 
 def test_arrow_batches_are_bounded_in_bytes(shop, monkeypatch):
-    monkeypatch.setattr("totalorder.spark.task._BYTES", 25_000, raising=False)
+    monkeypatch.setattr("totalorder.subscriber.delivery.budget.BATCH_BYTES", 12_500)
     every = shop.send(0, 7, bytes(10_000)) + shop.send(1, 1, bytes(60_000)) + shop.send(0, 7, bytes(10_000))
     reader = OrderSource(shop.options).reader(None)
     batches = [batch for partition in reader.partitions() for batch in reader.read(partition)]
     assert [g for batch in batches for g in batch["g"].to_pylist()] == every
-    assert all(len(batch) == 1 or batch.nbytes < 25_000 for batch in batches)
+    assert all(sum(map(len, batch["value"].to_pylist()[:-1])) < 25_000 for batch in batches)
 
 
 @pytest.mark.long

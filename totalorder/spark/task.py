@@ -11,7 +11,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from totalorder.errors import EventsLost, SequencerUnavailable
-from totalorder.kafka.block import END_AT, KEY_AT
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.kafka_python.admin import topic_configs
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE
@@ -22,8 +21,6 @@ from totalorder.subscriber.batch import columns_of
 
 _LOG = logging.getLogger("totalorder.spark")
 _ROWS, _POLL_S = 10_000, 0.5
-_BYTES = 8 << 20
-"""The most bytes of keys, values and headers in an Arrow batch of several events. The JVM holds a batch as a whole."""
 
 
 def schema_of(*, has_headers: bool) -> str:
@@ -51,9 +48,9 @@ def read_range(options: SourceOptions, start: Position, end: Position) -> Iterat
                     remedy="Increase the topic's retention. To continue without such events, set failOnDataLoss=false",
                 )
             losses += len(batch.lost)
-            for piece in _pieces(batch):
-                kinds = _timestamp_types(piece, types, options)
-                yield from _table(piece, start, kinds, has_headers=options.has_headers).to_batches()
+            if columns_of(batch):  # The JVM holds an Arrow batch as a whole, and poll_batch limits its bytes.
+                kinds = _timestamp_types(batch, types, options)
+                yield from _table(batch, start, kinds, has_headers=options.has_headers).to_batches()
             if batch or reader.frontier != reached:
                 reached, moved_s = reader.frontier, time.monotonic()
             elif time.monotonic() > moved_s + options.timeout_s:
@@ -63,17 +60,6 @@ def read_range(options: SourceOptions, start: Position, end: Position) -> Iterat
                 )
     if losses:
         _LOG.warning("skipped %d losses between %s and g %d, because failOnDataLoss is false", losses, start, end.g)
-
-
-def _pieces(batch: EventBatch[Any]) -> Iterator[EventBatch[Any]]:
-    if not (tables := [part.records.table for part in columns_of(batch)]):
-        return
-    totals = np.concatenate([[0], *(table[:, END_AT] - table[:, KEY_AT] for table in tables)]).cumsum()
-    begin = 0
-    while begin < len(totals) - 1:
-        end = max(begin + 1, int(totals.searchsorted(totals[begin] + _BYTES, side="right")) - 1)
-        yield batch[begin:end]
-        begin = end
 
 
 def _timestamp_types(batch: EventBatch[Any], known: dict[str, int | None], options: SourceOptions) -> pa.Array:
