@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, cast
 
 import typer
 
-from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings, printable
+from totalorder.cli.options import (
+    DEFAULT_BOOTSTRAP_SERVERS,
+    BootstrapServers,
+    ClientName,
+    Json,
+    Kafka,
+    kafka_settings,
+    printable,
+)
 from totalorder.errors import Error, SettingsError, WireError
 from totalorder.text import did_you_mean
 
@@ -104,14 +112,7 @@ def replay(
             help="Publish to this Kafka topic instead, such as one that only the failed subscriber reads.",
         ),
     ] = None,
-    client: Annotated[
-        str,
-        typer.Option(
-            "--client",
-            metavar="kafka-python|confluent",
-            help='The Kafka client. "confluent" (an extra) can also write headers that have no value.',
-        ),
-    ] = "kafka-python",
+    client: ClientName = "kafka-python",
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
 ) -> None:
@@ -119,8 +120,6 @@ def replay(
     _check_chosen(places, everything=everything)
     with _transport(topic, bootstrap_servers, kafka, client) as transport:
         for entry, parked in _with_payloads(transport, _chosen(transport, topic, places)):
-            if client == "kafka-python":
-                _require_writable(parked)
             target = _target(transport, parked, to)
             offset = transport.send(target, parked.key, parked.value, headers=parked.headers)
             transport.send(entry.at, entry.about.key, None)
@@ -268,16 +267,6 @@ def _read(record: "Record") -> "ParkedEvent | WireError | None":
         return ParkedEvent.read(record)
     except WireError as error:
         return error
-
-
-def _require_writable(parked: "ParkedEvent") -> None:
-    """Raises for the rare records that kafka-python 3.0.12 cannot write."""
-    if (parked.key is None and parked.value is None) or any(value is None for _, value in parked.headers):
-        raise Error(
-            f"{_event(parked.about)} has a header without a value, or neither key nor value, which kafka-python "
-            "cannot write",
-            remedy="Give --client confluent (the extra `confluent`)",
-        )
 
 
 def _is_internal(transport: "Transport", topic: str) -> bool:

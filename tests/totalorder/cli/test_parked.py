@@ -107,15 +107,10 @@ def test_replay_publishes_a_new_event_and_takes_the_parked_one_back(kafka: SimKa
     assert places(run) == []
 
 
-def test_replaying_a_null_header_requires_the_confluent_client(kafka: SimKafka, run: Run) -> None:
+def test_a_null_header_is_replayed(kafka: SimKafka, run: Run) -> None:
     headers: Headers = (("h", None),)
     park(kafka, 0, headers=headers)
-    code, out, err = run("replay", PARKING, "--all")
-    assert (code, out) == (1, "")
-    assert "orders#1 (orders[1]@0, g 2) has a header without a value" in err
-    assert "--client confluent" in err
-    assert places(run) == ["0@0"]
-    assert run("replay", PARKING, "--all", "--client", "confluent")[0] == 0
+    assert run("replay", PARKING, "--all")[0] == 0
     assert [record.headers for record in kafka.ever(Partition("orders", 1))] == [headers]
     assert places(run) == []
 
