@@ -153,7 +153,7 @@ print(len(LOADER.compiled.scan.stats.cache_hits), len(kernel.gather_into.stats.c
     assert [run(program, NUMBA_CACHE_DIR=tmp_path).stdout for _ in range(2)] == ["0 0\n", "1 1\n"]
 
 
-@pytest.mark.parametrize("first", ["totalorder.local.domain", "totalorder.monitoring.probe"])
+@pytest.mark.parametrize("first", ["totalorder.local.domain", "totalorder.kafka.kafka_python.probe"])
 def test_kafka_python_is_imported_without_warnings_and_the_filters_stay(first):
     run(f"""
 import numpy, warnings
