@@ -43,7 +43,17 @@ from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.start import Start
 from totalorder.subscriber.validation import check_count, check_deserializer, check_positions, check_timeout
 
-_REFUSED = ("topics", "pattern", "where", "on_lost", "max_wait_ms", "max_buffered_events", "federation", "wait_for")
+_REFUSED = (
+    "topics",
+    "pattern",
+    "where",
+    "on_lost",
+    "max_wait_ms",
+    "max_buffered_events",
+    "federation",
+    "wait_for",
+    "initial",
+)
 """The Subscriber's arguments that would omit or reorder records."""
 _FEED = 2_000
 _FEW = 100

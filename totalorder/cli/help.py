@@ -42,7 +42,7 @@ _FLAG_GROUPS = {
     "Ordering": "topic-by topic-order min-subscriptions shards stamps-partitions keyframe-every",
     "Offset sampling": "sample-interval-ms idle-sample-interval-ms sample-warn-ms sample-timeout-ms heartbeat-ms "
     "topic-poll-s",
-    "Subscription": "new end standby lease start-timeout receipts",
+    "Subscription": "initial new end standby lease start-timeout receipts",
     "Failures": "on-lost on-data-loss on-topic-deleted unroutable broker-timeout-s stall-timeout-s",
     "Sites": "federation site home",
     "Spark": "master spark trigger-ms max-events-per-batch reading-tasks fast-checkpoint-fs",

@@ -82,6 +82,14 @@ def run(
             'since 1970. Any value other than "saved" discards undelivered events before the new start position.',
         ),
     ] = "saved",
+    initial: Annotated[
+        str,
+        typer.Option(
+            "--initial",
+            metavar="now|earliest|POSITION|TIME",
+            help="Where to start if this id has no saved position. Unlike --start, it has no effect on later runs.",
+        ),
+    ] = "now",
     new: Annotated[bool, typer.Option("--new", help="The same as --start now.")] = False,
     where: Where = None,
     on_lost: OnLost = "fail",
@@ -150,6 +158,7 @@ def run(
                 where=where,
                 id=id,
                 start=place_of("--start", start, "saved", "now", "earliest"),
+                initial=place_of("--initial", initial, "now", "earliest"),
                 on_lost=cast("Literal['fail', 'skip']", on_lost),  # Subscriber validates this and `client`.
                 standby=standby,
                 live=live,

@@ -96,8 +96,8 @@ class FederationSource(StreamSource):
                 f"Position belongs to one domain: {name} = {point}",
                 remedy="Use a FederationPosition, such as event.position of a reader of this federation",
             )
-        elif name == "start" or isinstance(point, datetime):
-            check_start(point, *words)
+        elif name != "until" or isinstance(point, datetime):
+            check_start(point, *words, name=name)
         else:
             check_choice(name, point, *words)
 

@@ -42,6 +42,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         if len(options.id) > _MAX_ID_CHARS:
             raise SettingsError(f"Subscriber id too long: the limit is {_MAX_ID_CHARS} characters with federation=")
         self._check_point("start", options.start, "saved", "now", "earliest")
+        self._check_point("initial", options.initial, "now", "earliest")
         if store is not None and options.late_limits:
             raise SettingsError(
                 "Not available with positions=: max_wait_ms and max_buffered_events",

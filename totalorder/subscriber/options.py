@@ -52,6 +52,7 @@ class Options:
     warn_unseen: bool = True
     # Only for a Subscriber.
     id: str = ""
+    initial: Any = "now"
     standby: bool = False
     lease_s: int = 86_400
     save_interval_s: float = 0.0

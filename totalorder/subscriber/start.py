@@ -13,9 +13,9 @@ Until = AnyPosition | datetime | Literal["now"] | None
 """Where reading ends; see Reader. None means never."""
 
 
-def check_start(value: object, *words: str) -> None:
+def check_start(value: object, *words: str, name: str = "start") -> None:
     """Raise SettingsError unless the value is a position, a datetime with a time zone, or one of `words`."""
-    _check("start", value, words)
+    _check(name, value, words)
 
 
 def check_until(value: object) -> None:
@@ -38,12 +38,12 @@ def _check(name: str, value: object, words: tuple[str, ...]) -> None:
         )
 
 
-def check_start_point(start: object, origin: Position, *, now_ms: int) -> None:
+def check_start_point(start: object, origin: Position, *, now_ms: int, name: str = "start") -> None:
     """Raise SettingsError if `start` is a position in another order than `origin`, or a time in the future."""
     if isinstance(start, AnyPosition):
         start.check_order(origin)
     if isinstance(start, datetime) and ms_of(start) > now_ms:
-        raise SettingsError(f"start = {start} is in the future", remedy='Use start="now" to start with new events')
+        raise SettingsError(f"{name} = {start} is in the future", remedy=f'Use {name}="now" to start with new events')
 
 
 def ms_of(time: datetime) -> int:

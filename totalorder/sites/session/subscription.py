@@ -98,7 +98,7 @@ class Subscription:
         elif not resumes or position is None:
             if resumes and (skipped := sorted(topics.keys() - self.ownership.claimed)):
                 raise position_unknown(skipped[0])
-            position = self.stream.locate(topics, "now" if start == "saved" else start)
+            position = self.stream.locate(topics, self._options.initial if resumes else start)
         self._position = position
         self.stream.begin(position, self._schedule)
         if resumes and self._passed_ms:

@@ -112,7 +112,8 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
             park: The dead-letter topic for events that still fail.
             signals: Whether SIGTERM and SIGINT stop the loop gracefully.
         """
-        await HandlerLoop(self, handler, FailurePolicy(retry=retry, park=park), is_async=True).run(signals=signals)
+        with self._started._guard.handling():
+            await HandlerLoop(self, handler, FailurePolicy(retry=retry, park=park), is_async=True).run(signals=signals)
 
     async def _rest(self, timeout_s: float) -> None:
         """As Subscriber._rest."""

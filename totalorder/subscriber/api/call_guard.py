@@ -4,6 +4,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from types import TracebackType
 from typing import TypeVar
 
@@ -21,6 +22,7 @@ class Interrupted(Error):
 
 
 T = TypeVar("T")
+_handling: ContextVar[tuple["CallGuard", ...]] = ContextVar("handling", default=())
 
 
 class _Here:
@@ -101,6 +103,20 @@ class CallGuard:
             else f"Concurrent calls: two threads called one {self._kind} at the same time",
             remedy=f"Use a {self._kind} from one thread. Only stop() may be called from elsewhere",
         )
+
+    @contextmanager
+    def handling(self) -> Iterator[None]:
+        """Mark a block that runs handlers or callbacks. Tasks, and threads with a copy of the context, inherit it."""
+        token = _handling.set((*_handling.get(), self))
+        try:
+            yield
+        finally:
+            _handling.reset(token)
+
+    @property
+    def is_handling(self) -> bool:
+        """Whether the caller is within `handling`, so that delivery may be waiting for it."""
+        return self in _handling.get()
 
     @contextmanager
     def sparing(self) -> Iterator[None]:

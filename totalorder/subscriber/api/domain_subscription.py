@@ -54,6 +54,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def _check(self, options: Options) -> None:
         check_start(options.start, "saved", "now", "earliest")
+        check_start(options.initial, "now", "earliest", name="initial")
         check_standby(options.standby, options.start, has_transport=options.transport is not None)
         check_name(options.id, options.domain)
         check_lease(options.lease_s)

@@ -169,6 +169,9 @@ class SubscriptionSource(StreamSource):
     def write_position(self, connection: Any, item: Delivered) -> None:
         """Acknowledge likewise in the application's transaction. After most errors, the source remains usable."""
 
+    def note_finished(self, sequence: int) -> None:
+        """Note for `sync` that all deliveries through this number have taken effect. Safe in any thread."""
+
     def position_after(self, event: Event) -> Any:
         """Return a position that `position` reaches when the event is acknowledged, or None. Safe in any thread."""
         return None if event.origin is None else event.position

@@ -73,6 +73,9 @@ class Subscriber(EventStream[Handed]):
             delivered after all stamps since that point have been read; the lease is not renewed during that read. Later
             processes should use "saved" or a position stored since. If a process is killed while it applies such a
             start, the next one starts the same way. "new" is an alias of "now".
+        initial: Where an id starts that has no saved position, like Kafka's `auto.offset.reset`: "now", "earliest", a
+            position or a datetime. It has no effect once a process of the id has started, even after `unsubscribe`,
+            or if `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
         where: A content filter (docs/reference/filters.md). Only matching events, and every Lost, are returned. The
             others count as delivered in receipts and are acknowledged automatically, never ahead of a returned event.
             With `positions`, the next `ack` covers them.
@@ -160,6 +163,7 @@ class Subscriber(EventStream[Handed]):
         domain: str = "",
         bootstrap_servers: str = "localhost:9092",
         start: Start | Literal["saved", "new"] = "saved",
+        initial: Start = "now",
         where: str | None = None,
         on_lost: Literal["fail", "skip"] = "fail",
         live: bool = False,
@@ -322,7 +326,8 @@ class Subscriber(EventStream[Handed]):
             SettingsError: The `park` topic is unsuitable, or the handler does not take or has ended its transaction.
             StoreUnavailable: The position store failed, and no retries are left.
         """
-        run(self, handler, FailurePolicy(retry=retry, park=park), signals=signals)
+        with self._guard.handling():
+            run(self, handler, FailurePolicy(retry=retry, park=park), signals=signals)
 
     def _rest(self, timeout_s: float) -> None:
         """Do the background work of `poll` without delivering events, until the timeout or `stop`."""

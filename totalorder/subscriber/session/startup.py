@@ -115,19 +115,25 @@ class Takeover:
         saved, reserved_g = self._saved_before(self._subscription.subscribe(topics, self._ends), positions)
         grant = self._subscription.grant
         assert grant is not None
-        progress = None if start in ("saved", "now") else self._progress_at(start, grant, choice)
+        is_initial = start == "saved" and saved is None and self._options.initial != "now"
+        name, point = ("initial", self._options.initial) if is_initial else ("start", start)
+        check_start_point(point, origin, now_ms=round(self._options.wall_clock() * 1000), name=name)
+        progress = None if point in ("saved", "now") else self._progress_at(name, point, grant, choice)
         answers = history.answers if progress is None else history.without_former(grant)
         position, resets_store = progress, self._stored is not None and start != "saved"
-        if start == "saved":
+        if is_initial:
+            # Once the position is saved, `initial` no longer applies, so a withdrawal would leave a gap after it.
+            self._subscription.started()
+        elif start == "saved":
             granted = history.never_saved()
             if saved is not None:
                 position = saved.position
                 resets_store = saved.anew
             elif granted is not None:
                 position = Progress.at(granted, if_all_match(choice.pattern, granted.topics))
-        resumed = start if isinstance(start, LivePosition) else None
+        resumed = point if isinstance(point, LivePosition) else None
         if self._stored is not None and not resets_store and grant.min_subscriptions == 1:
-            resumed = self._resolve_stored(self._stored, origin.at(grant.g), grant, position)
+            resumed = self._resolve_stored(self._stored, origin.at(grant.g), grant, position) or resumed
         if start == "saved" and saved is not None:
             position = self._with_new_topics(saved.position, grant, choice)
         self._receipt_log.after_g = before_subscription(position, grant)
@@ -247,7 +253,7 @@ class Takeover:
         return StartLocator(self._transport, domain, choice, partitions, self._waiting.meanwhile)
 
     def _progress_at(
-        self, point: AnyPosition | datetime | Literal["earliest"], grant: Grant, choice: TopicFilter
+        self, name: str, point: AnyPosition | datetime | Literal["earliest"], grant: Grant, choice: TopicFilter
     ) -> Progress | None:
         """Return the progress from which events between `point` and the grant are delivered too, using stored stamps.
 
@@ -256,9 +262,9 @@ class Takeover:
         """
         if grant.min_subscriptions != 1:
             raise SettingsError(
-                f"start = {point} needs min_subscriptions = 1: this domain does not record the order in which other "
+                f"{name} = {point} needs min_subscriptions = 1: this domain does not record the order in which other "
                 "subscribers received events before a subscription",
-                remedy='Use start="now" to start with new events',
+                remedy=f'Use {name}="now" to start with new events',
             )
         if isinstance(point, LivePosition):
             listed = () if choice.pattern is None else (grant.topics, grant.former)  # earlier releases issued these
@@ -267,7 +273,7 @@ class Takeover:
         marks, after = locator.find(point, self._history.answers)
         if isinstance(point, Position) and after > grant.g:
             raise SettingsError(
-                f"start = {point} is after the latest stamp, at g {grant.g}", remedy='Use start="now" to start there'
+                f"{name} = {point} is after the latest stamp, at g {grant.g}", remedy=f'Use {name}="now" to start there'
             )
         if after >= grant.g:  # there is no history; the job's clock may lag the given time
             return None

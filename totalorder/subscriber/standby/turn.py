@@ -48,7 +48,8 @@ def check_standby(standby: object, start: object, *, has_transport: bool) -> Non
     if standby and start != "saved":
         raise SettingsError(
             f"A standby cannot have start={start!s}: every takeover would start there again",
-            remedy="Apply the start once with a single process, and then run the replicas without it",
+            remedy="Use initial= (--initial) for a new id. Otherwise apply the start once with a single process, and "
+            "then run the replicas without it",
         )
     if standby and has_transport:
         raise SettingsError("A standby needs a Kafka client of its own", remedy="Omit transport")

@@ -310,6 +310,16 @@ def test_the_next_process_resumes_after_the_ack_and_fences_this_one(system):
     assert {event.tag for event in again} == {"redelivered"}
 
 
+def test_initial_applies_only_to_a_new_id(system):
+    system.publish("ab")
+    with system.subscriber(initial="earliest") as first:
+        first.ack((events := take(first, 2))[-1])
+        assert first.poll(system.quiet_s) is None
+    system.publish("a")
+    with system.subscriber(initial="earliest") as second:
+        assert names([*events, *take(second, 1)]) == "a1 b1 a2"
+
+
 def test_ack_refuses_what_the_subscriber_did_not_deliver(system):
     with system.subscriber() as one, system.subscriber(id="other") as other:
         system.publish("a")

@@ -69,6 +69,14 @@ def test_a_slow_handler_keeps_its_turn_and_a_failed_subscriber_does_not(job):
         standby.result(60).close()
 
 
+def test_only_the_first_active_process_starts_at_initial(job):
+    domain.publish(job.servers, job.event_topics[0], 2)
+    for value in (b"0", b"1"):
+        with Subscriber(**arguments(job, initial="earliest")) as active:
+            active.ack(event := active.poll(60))
+            assert event.value == value
+
+
 def test_other_topics_are_refused_while_the_active_process_lives(job):
     with Subscriber(**arguments(job)) as active:
         with pytest.raises(SettingsError, match=f"Standby has other topics.*topics refunds.*{job.event_topics[0]}"):
