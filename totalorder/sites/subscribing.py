@@ -1,5 +1,6 @@
 """The source of `Subscriber(federation=...)`."""
 
+from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -35,6 +36,9 @@ _MAX_ID_CHARS = 80
 class FederationSubscriptionSource(FederationSource, SubscriptionSource):
     """Delivers the events of several sites to a subscriber id, in the federation's order."""
 
+    _held: deque[SitePart] | None = None
+    """With concurrent handlers, the deliveries whose receipts wait for their acknowledgement."""
+
     def __init__(self, options: Options, guard: CallGuard) -> None:
         super().__init__(options)
         chosen, store, self._guard = self._topics_of(options.topics), options.positions, guard
@@ -55,6 +59,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         except BaseException:
             self.stream.close()
             raise
+        self.marks = None if self.subscription.stored is None else self.subscription.stored.marks
         process = self.subscription.ownership.process, self.subscription.restart
         self._receipts = SiteReceipts(self._federation, self.links, options.id, *process) if options.receipts else None
         self._in_force = self.stream.merge.schedule[0].topics
@@ -88,8 +93,25 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
 
     def _note(self, part: SitePart) -> None:
         self.subscription.last_delivered = self._delivered
-        if self._receipts is not None:
+        if self._held is not None:
+            self._held.append(part)
+        elif self._receipts is not None:
             self._receipts.note(part)
+
+    def _release_receipts(self, through: int) -> None:
+        while self._held and (part := self._held[0]).first <= through:
+            count = through - part.first + 1
+            self._held.popleft()
+            if count < len(part.items):
+                self._held.appendleft(part._replace(items=part.items[count:], first=through + 1))
+            if self._receipts is not None:
+                self._receipts.note(part._replace(items=part.items[:count]))
+
+    def set_concurrent(self, *, is_concurrent: bool) -> None:
+        """See SubscriptionSource."""
+        self._release_receipts(self._delivered)
+        self._held = deque() if is_concurrent else None
+        self.subscription.set_concurrent(is_concurrent=is_concurrent)
 
     def rest(self, timeout_s: float) -> None:
         """See SubscriptionSource."""
@@ -115,7 +137,14 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
 
     def write_position(self, connection: Any, item: Delivered) -> None:
         """See SubscriptionSource."""
+        self._release_receipts(item.sequence)
         self.subscription.acknowledge(item.sequence, last_delivery(item), connection)
+
+    def committed_sequence(self) -> int:
+        """See SubscriptionSource."""
+        assert self.subscription.stored is not None
+        self.subscription.stored.refresh()
+        return self.subscription.stored.sequence
 
     def position_after(self, event: Any) -> FederationPosition:
         """See SubscriptionSource."""

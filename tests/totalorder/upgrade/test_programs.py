@@ -141,8 +141,8 @@ def test_the_position_table_records_its_version_and_a_later_one_is_refused(kind,
     sim.subscriber("a", positions=store).close()
     with contextlib.closing(sqlite3.connect(path)) as database, database:
         assert database.execute("SELECT * FROM totalorder_schema").fetchall() == [("totalorder_positions", 1)]
-        database.execute("UPDATE totalorder_schema SET version = 2")
-    with pytest.raises(to.StateError, match="has schema version 2, but this release reads 1"):
+        database.execute("UPDATE totalorder_schema SET version = 3")
+    with pytest.raises(to.StateError, match="has schema version 3, but this release reads 1 and 2"):
         sim.subscriber("a", positions=store)
     engine.dispose()
 

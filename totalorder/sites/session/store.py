@@ -14,6 +14,7 @@ from typing import Any
 from totalorder.errors import AlreadyDone, NotCommitted, SettingsError, StateError, StoreUnavailable
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.saved import KEY_PREFIX, Process
+from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.store import Holder, PositionStore, check_held
 
 MAX_CHARS = 300
@@ -50,13 +51,13 @@ class StoredPosition:
             raise StateError(f"Stored position is invalid, in {self._store}: {error.what}") from None
         return self._claimed
 
-    def begin(self, position: FederationPosition) -> None:
+    def begin(self, position: FederationPosition, start: object = "saved") -> None:
         """Set the position from which this process starts. Raises Fenced if another one has just created the row."""
-        if self._claimed is None:
-            if not self._store.begin(self._holder, _fitting(position)):
-                check_held(self._holder, self._store.read(self._holder))
-        elif self._claimed != position:
-            self._store.move(self._holder, self._claimed, _fitting(position), waits=True, forward=False)
+        if self._claimed is None and not self._store.begin(self._holder, _fitting(position)):
+            check_held(self._holder, self._store.read(self._holder))
+        self.marks = Marks(self._store, self._holder)
+        move = None if self._claimed is None or self._claimed == position else (self._claimed, _fitting(position))
+        self.marks.take_over(discards=start not in ("saved", self._claimed), move=move)
         self.done = position
 
     def write(self, connection: Any, sequence: int, position: FederationPosition) -> None:

@@ -51,7 +51,7 @@ class Subscription:
         self.stream, self._options = stream, options
         self.stored = None if store is None else StoredPosition(store, federation.name, options.id)
         self._home = None if options.home is None else federation.site(options.home).name
-        self._save_interval_s = options.save_interval_s or (_LIVE_SAVE_S if options.live else 0.0)
+        self.set_concurrent(is_concurrent=False)
         self._directory, self._links = stream.directory, stream.directory.links
         self.ownership = Ownership(stream.directory, options.id, options.nonce)
         self.last_delivered = self.acknowledged = 0
@@ -105,7 +105,7 @@ class Subscription:
             self.stream.merge.pass_over(self._passed_ms)
         self._passed_ms = self._passed_ms if resumes else 0
         if self.stored is not None:
-            self.stored.begin(position)
+            self.stored.begin(position, start)
         if self._schedule[-1].topics != topics:
             self._append(topics)
         self._publish()
@@ -278,6 +278,11 @@ class Subscription:
         return delivery, items, is_redelivered
 
     # --- positions ----------------------------------------------------------------------------------------------------
+
+    def set_concurrent(self, *, is_concurrent: bool) -> None:
+        """With concurrent handlers, acknowledgements are saved in the background, as with `live`."""
+        is_later = is_concurrent or self._options.live
+        self._save_interval_s = self._options.save_interval_s or (_LIVE_SAVE_S if is_later else 0.0)
 
     def acknowledge(self, sequence: int, delivery: Delivery, within: Any = None) -> None:
         """Acknowledge the delivery with this number and all earlier ones."""

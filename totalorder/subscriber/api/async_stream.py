@@ -5,7 +5,8 @@ import inspect
 import math
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
@@ -201,6 +202,11 @@ class AsyncStream(Generic[S, Handed]):
     async def _take(
         self, max_events: int, timeout_s: float, has_moved: Callable[[], bool] | None = None
     ) -> EventBatch[Handed]:
+        with self._polling():
+            return await self._taken(max_events, self._clock() + timeout_s, has_moved)
+
+    @contextmanager
+    def _polling(self) -> Iterator[None]:
         if self._taking:
             raise Error(
                 f"Concurrent polls: two tasks are waiting for events from one {self._kind}",
@@ -208,7 +214,7 @@ class AsyncStream(Generic[S, Handed]):
             )
         self._taking = True
         try:
-            return await self._taken(max_events, self._clock() + timeout_s, has_moved)
+            yield
         finally:
             self._taking = False
 

@@ -1,16 +1,16 @@
 """`AsyncSubscriber`: a Subscriber for asyncio."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from functools import partial
 from typing import Any
 
 from totalorder.subscriber.api.async_stream import SLICE_S, AsyncStream, with_arguments_of
 from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
-from totalorder.subscriber.api.handler_loop import HandlerLoop
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, position_of
+from totalorder.subscriber.handlers.concurrent_loop import loop_of
 from totalorder.subscriber.position import Position
 
 
@@ -100,10 +100,12 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
         retry: Retry | None = None,
         park: str | None = None,
         signals: bool = True,
+        concurrency: int | None = None,
+        keys: Callable[[Handed], Iterable[Hashable] | None] | None = None,
     ) -> None:
         """Await `handler` for each event and acknowledge the event afterwards. See `Subscriber.run`.
 
-        If the call is cancelled, the current event stays unacknowledged.
+        If the call is cancelled, so are the running handlers, and their events stay unacknowledged.
 
         Args:
             handler: An `async def` function that takes an event. With `positions`, it also takes the connection of the
@@ -111,9 +113,13 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
             retry: How to retry an event whose handler fails. None disables retries.
             park: The dead-letter topic for events that still fail.
             signals: Whether SIGTERM and SIGINT stop the loop gracefully.
+            concurrency: How many handlers may run at once, each in a task. With `positions`, more than one needs a
+                store with an `async_engine`.
+            keys: A plain function that returns the keys which an event touches.
         """
+        plan = FailurePolicy(retry=retry, park=park)
         with self._started._guard.handling():
-            await HandlerLoop(self, handler, FailurePolicy(retry=retry, park=park), is_async=True).run(signals=signals)
+            await loop_of(self, handler, plan, concurrency, keys, is_async=True).run(signals=signals)
 
     async def _rest(self, timeout_s: float) -> None:
         """As Subscriber._rest."""

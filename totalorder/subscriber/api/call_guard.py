@@ -51,7 +51,7 @@ class CallGuard:
         self._spared: Error | None = None
         self._vacancy = [None]
         """It is empty during a call. Taking its item is atomic, and much cheaper than taking a lock."""
-        self._thread = 0
+        self._thread = self._owner = 0
         self._process = _Here.id
 
     @property
@@ -59,8 +59,24 @@ class CallGuard:
         """Whether this is a copy inherited through a fork, whose connections and threads belong to the parent."""
         return self._process != _Here.id
 
+    @contextmanager
+    def owned(self) -> Iterator[None]:
+        """Admit only the current thread during a block, even between its calls."""
+        if self._owner:
+            raise self._misused()
+        self._owner = threading.get_ident()
+        try:
+            yield
+        finally:
+            self._owner = 0
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether another thread is within `owned`."""
+        return self._owner not in (0, threading.get_ident())
+
     def __enter__(self) -> None:
-        if self._process != _Here.id:
+        if self._process != _Here.id or (self._owner and self.is_elsewhere):
             raise self._misused()
         try:
             self._vacancy.pop()
@@ -74,7 +90,7 @@ class CallGuard:
 
     def attempt(self, step: Callable[[], T]) -> T | None:
         """Run a step as `with` would, with fewer calls. Return None instead if `with` would raise, or has."""
-        if self.failure is not None or self._process != _Here.id:
+        if self.failure is not None or self._process != _Here.id or self._owner:
             return None
         try:
             self._vacancy.pop()

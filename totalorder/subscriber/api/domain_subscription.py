@@ -72,6 +72,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         transport = self.transport = self._connect()
         self._delivery = self.session = Session(transport, options)
         self.news, self.on_tick = self.session.reporter.news, self.session.reporter.on_tick
+        self.marks = None if self.session.stored is None else self.session.stored.marks
         self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=options.id, wall_clock=options.wall_clock)
         try:
             if options.live:
@@ -167,6 +168,16 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         """See SubscriptionSource."""
         assert self.session.stored is not None
         self.session.stored.write(connection, item.sequence, item.position)
+
+    def committed_sequence(self) -> int:
+        """See SubscriptionSource."""
+        return self.session.committed_sequence()
+
+    def set_concurrent(self, *, is_concurrent: bool) -> None:
+        """See SubscriptionSource."""
+        if self._live is not None:
+            self._live.record_taken()
+        self.session.set_concurrent(is_concurrent=is_concurrent)
 
     def position_after(self, event: Event) -> Any:
         """See SubscriptionSource. With `live`, the position waits for the event's stamp."""

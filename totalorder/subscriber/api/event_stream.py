@@ -126,12 +126,24 @@ class EventStream(ABC, Generic[Handed]):
         found = self._await(take, timeout_s, watched) or source.empty_batch()
         return found if self._deserializer is None else found.with_deserializer(self._deserializer)
 
-    def _await(self, take: Callable[[], T], timeout_s: float, progress: Callable[[], object] | None = None) -> T | None:
-        """Return the first true result of `take`, or None at the timeout, at the end, or when `progress` changes."""
+    def _await(
+        self,
+        take: Callable[[], T],
+        timeout_s: float,
+        progress: Callable[[], object] | None = None,
+        *,
+        callbacks: bool = True,
+    ) -> T | None:
+        """Return the first true result of `take`, or None at the timeout, at the end, or when `progress` changes.
+
+        Without `callbacks`, it also returns None when one is due.
+        """
         source, was_closed, pumped = self._source, self._closed, False
         deadline, before = source.clock() + timeout_s, progress and progress()
         while True:
             if source.news:
+                if not callbacks:
+                    return None
                 self._run_callbacks()
                 if self._closed and not was_closed:
                     return None

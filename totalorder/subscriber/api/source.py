@@ -17,6 +17,7 @@ from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import News
 from totalorder.subscriber.options import Options
+from totalorder.subscriber.positions.marks import Marks
 
 Delivered = Event | Lost | EventBatch[Any]
 
@@ -141,6 +142,11 @@ class SubscriptionSource(StreamSource):
     acknowledge_at_once: Callable[[Any], bool] | None = None
     """Acknowledges an event that needs neither checks nor I/O. For anything else it only returns False."""
 
+    marks: Marks | None = None
+    """The id's marks, if there is a position store."""
+    marked = 0
+    """The number of events that were skipped because of a previous process's marks."""
+
     def pause(self, *, is_paused: bool) -> None:
         """Suspend or resume delivery."""
         self.is_paused = is_paused
@@ -168,6 +174,14 @@ class SubscriptionSource(StreamSource):
     @abstractmethod
     def write_position(self, connection: Any, item: Delivered) -> None:
         """Acknowledge likewise in the application's transaction. After most errors, the source remains usable."""
+
+    @abstractmethod
+    def committed_sequence(self) -> int:
+        """Ask the position store, and return the last delivery number that it is known to have committed."""
+
+    @abstractmethod
+    def set_concurrent(self, *, is_concurrent: bool) -> None:
+        """With concurrent handlers, saves are periodic, and a receipt is sent only once its event is acknowledged."""
 
     def note_finished(self, sequence: int) -> None:
         """Note for `sync` that all deliveries through this number have taken effect. Safe in any thread."""

@@ -1,7 +1,8 @@
 """`Subscriber`: a subscription as a context manager and an iterator."""
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import replace
 from typing import Any, Literal
 
 from totalorder.errors import (
@@ -19,10 +20,13 @@ from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
 from totalorder.subscriber.api.event_stream import ITERATE_S, EventStream
 from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
-from totalorder.subscriber.api.handler_loop import run
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, event_label, position_of
+from totalorder.subscriber.handlers.attempts import run_blocking
+from totalorder.subscriber.handlers.concurrent_loop import loop_of
+from totalorder.subscriber.handlers.inherited import MarkedEventFilter
+from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Changed, Granted, Stalled
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
@@ -153,6 +157,8 @@ class Subscriber(EventStream[Handed]):
     _kind, _restart_hint = "Subscriber", "it resumes from the saved position"
     _closed_error = SubscriptionEnded
     _source: SubscriptionSource
+    _stopped = _has_window = False
+    """Whether `stop` was called without `drain`, and whether a concurrent `run` has unacknowledged events."""
 
     def __init__(
         self,
@@ -203,11 +209,23 @@ class Subscriber(EventStream[Handed]):
 
     def _new_source(self, options: Options) -> SubscriptionSource:
         self._id, self._store = options.id, options.positions
+        self._window_metrics: Callable[[], dict[str, Any]] = dict
+        source: SubscriptionSource
         if options.federation is None:
-            return DomainSubscriptionSource(options, self._guard)
-        from totalorder.sites.subscribing import FederationSubscriptionSource
+            source = DomainSubscriptionSource(options, self._guard)
+        else:
+            from totalorder.sites.subscribing import FederationSubscriptionSource
 
-        return FederationSubscriptionSource(options, self._guard)
+            source = FederationSubscriptionSource(options, self._guard)
+        if source.marks is not None and source.marks.inherited:
+            MarkedEventFilter(source, source.marks)
+        return source
+
+    def metrics(self) -> Metrics:
+        """Return a snapshot of the metrics."""
+        found, marked = self._source.metrics(), self._source.marked
+        counts = {"delivered": found.delivered - marked, "already_done": found.already_done + marked}
+        return replace(found, **counts | self._window_metrics())
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -262,6 +280,8 @@ class Subscriber(EventStream[Handed]):
                 f"ack() needs an event or batch from poll(), poll_batch() or the iterator, not {event!r}",
                 remedy="poll() returns None on timeout; there is nothing to acknowledge in that case",
             )
+        if self._has_window:
+            raise _while_concurrent("ack()", "run() acknowledges each event when all earlier ones are handled")
         if isinstance(event, EventBatch) and not event:
             return
         if not self._source.has_delivered(event):
@@ -298,36 +318,48 @@ class Subscriber(EventStream[Handed]):
         retry: Retry | None = None,
         park: str | None = None,
         signals: bool = True,
+        concurrency: int | None = None,
+        keys: Callable[[Handed], Iterable[Hashable] | None] | None = None,
     ) -> None:
         """Call `handler` for each event and acknowledge the event when it returns.
 
-        It runs until `stop` is called or the subscription ends. A handler that never returns blocks delivery and lease
-        renewal. The next process then starts with that event, after the lease expires or as soon as it takes over the
-        id.
+        It runs until `stop` is called or the subscription ends. A handler that never returns blocks delivery and,
+        without `concurrency`, lease renewal. The next process starts with that event as soon as it takes over the id.
 
-        If `run` ends with an unacknowledged event, because of an error or a `stop` between two attempts, only `close`
-        may be called afterwards. The next Subscriber with this id starts with that event.
+        If `run` ends with an unacknowledged event, because of an error or a `stop` before its next attempt, only
+        `close` may be called afterwards. The next Subscriber with this id starts with that event.
 
         Args:
             handler: A function that takes an event. Any Exception that it raises counts as a failure. With
                 `positions`, its second argument is a database connection. `run` saves the position in that connection's
                 transaction and commits it, or rolls it back after a failure. The handler must not end the transaction.
-            retry: How to retry a failed event; None disables retries. Between attempts no other event is delivered, and
-                the lease is renewed. Attempts are counted per process.
+            retry: How to retry a failed event; None disables retries. Between attempts the lease is renewed, and no
+                other event is handled unless `concurrency` allows it. Attempts are counted per process.
             park: A dead-letter topic. An event with no retries left is written there in full, with its location and the
                 error, and then acknowledged. The topic must have `cleanup.policy=compact`; any other topic may hold
                 ordinary events or expire the parked ones. `totalorder parked` creates such a topic, lists its events
                 and replays them.
             signals: Whether SIGTERM and SIGINT end the loop after the current event, which is logged. A second signal
                 goes to the previous signal handler. This works only in the main thread.
+            concurrency: How many handlers may run at once, each in a thread (docs/guides/handlers.md). Events that
+                share a key are handled one after the other, in the total order; all others may overlap. The position is
+                the end of the finished prefix, and up to 10,000 events or 32 MiB after it are held. After `stop` or an
+                error, no handler starts and the running ones finish. A thread may call only `stop`, `pause` and
+                `resume` on this Subscriber. With `positions`, each event still takes effect exactly once.
+            keys: A function that returns the hashable keys which an event touches, such as `[source, target]`, or None
+                to run the event alone. It is called before earlier events are handled, so it must depend only on the
+                event. If it raises, the error is logged and the event runs alone. By default the key is `event.key`,
+                and an event without one runs alone. So do a Lost and the callbacks.
 
         Raises:
             HandlerFailed: The handler failed, no retries are left, and the event cannot be parked.
-            SettingsError: The `park` topic is unsuitable, or the handler does not take or has ended its transaction.
+            SettingsError: The `park` topic is unsuitable, the handler does not take or has ended its transaction,
+                `keys` returned a bare string or an unhashable key, or `concurrency` is used with KafkaPositions.
             StoreUnavailable: The position store failed, and no retries are left.
         """
+        plan = FailurePolicy(retry=retry, park=park)
         with self._guard.handling():
-            run(self, handler, FailurePolicy(retry=retry, park=park), signals=signals)
+            run_blocking(loop_of(self, handler, plan, concurrency, keys, is_async=False).run(signals=signals))
 
     def _rest(self, timeout_s: float) -> None:
         """Do the background work of `poll` without delivering events, until the timeout or `stop`."""
@@ -401,6 +433,8 @@ class Subscriber(EventStream[Handed]):
         """
         if topics is None:
             self._check()
+            if self._has_window and not drain:
+                raise _while_concurrent("unsubscribe(drain=False)", "Call it in a callback, or leave out drain=False")
             with self._guard:
                 self._source.unsubscribe(drain=drain)
         elif drain:
@@ -475,7 +509,7 @@ class Subscriber(EventStream[Handed]):
         if drain:
             self._source.drain()
         else:
-            self._source.is_stopped = True
+            self._source.is_stopped = self._stopped = True
 
     def close(self) -> None:
         """Send receipts, save the acknowledged position and disconnect from Kafka.
@@ -486,6 +520,10 @@ class Subscriber(EventStream[Handed]):
         stamps of the last delivered events.
         """
         super().close()
+
+
+def _while_concurrent(call: str, remedy: str) -> SettingsError:
+    return SettingsError(f"{call} is not allowed while run() handles events concurrently", remedy=remedy)
 
 
 class FederationSubscriber(Subscriber[Any]):

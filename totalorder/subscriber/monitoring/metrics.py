@@ -31,6 +31,9 @@ class Metrics:
         losses: The number of Lost notices that were queued for delivery.
         live: The number of events that `live=True` delivered before their stamps.
         unconfirmed: The number of those whose stamps have not arrived yet.
+        running: The number of handlers that `run` with `concurrency` is running.
+        window: The number of events in its window: those from the oldest unfinished one on.
+        blocked_by: The location of the event that has kept that window full for over a second, or None.
     """
 
     delivered: int = 0
@@ -54,3 +57,6 @@ class Metrics:
     losses: int = 0
     live: int = 0
     unconfirmed: int = 0
+    running: int = 0
+    window: int = 0
+    blocked_by: str | None = None

@@ -97,6 +97,7 @@ class PositionCommitter:
         """Save for the last time, shrinking the reservation to the events that were actually delivered."""
         position = self._done()
         if position is not None and (position != self._positions.saved or delivered_g < self._positions.reserved_g):
+            self._receipt_log.send()  # held receipts become due when `_done` learns of the store's commits
             self._write_position(position, delivered_g, None)
 
     def _done(self, *, waits: bool = False) -> Progress | None:

@@ -1,5 +1,7 @@
 """Buffers a record of each delivery until its receipt is written to Kafka."""
 
+import math
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import Generic, NamedTuple, TypeVar
@@ -84,6 +86,29 @@ class ReceiptLog:
         self._carried: list[str] = []
         """The encoded receipts of the first `_carried_spans` spans, which position records carry until sent."""
         self._carried_spans = 0
+        self._acknowledged: Callable[[], int] | None = None
+        self._held: deque[_Span] = deque()
+
+    def hold(self, acknowledged: Callable[[], int] | None) -> None:
+        """Keep back the receipts after the delivery number that `acknowledged` returns. None sends all again.
+
+        Concurrent handlers receive an event some time after its delivery, or never if the process stops first.
+        """
+        self._close_span()
+        self._acknowledged = acknowledged
+        self._release()
+
+    def _release(self) -> None:
+        through = math.inf if self._acknowledged is None else self._acknowledged()
+        while self._held and (span := self._held[0]).first <= through:
+            count = int(min(span.columns.shape[1], through - span.first + 1))
+            self._held.popleft()
+            if count < span.columns.shape[1]:
+                self._held.appendleft(span._replace(columns=span.columns[:, count:], first=span.first + count))
+            if not self._count:
+                self._send_at = self._clock() + _SEND_AFTER_S
+            self._waiting.append(span._replace(columns=span.columns[:, :count]))
+            self._count += count
 
     def open(self, partition: Partition) -> None:
         """Start recording deliveries and sending their receipts to `partition`."""
@@ -106,6 +131,9 @@ class ReceiptLog:
             self._note(item, start, end, generation)
 
     def _note(self, item: _Item, start: int, end: int, generation: int) -> None:
+        if self._acknowledged is not None:
+            self._held.append(_Span.of(item, start, end, generation, int(self._wall_clock() * 1000)))
+            return
         if not self._count:
             self._send_at = self._clock() + _SEND_AFTER_S
         self._count += end - start
@@ -133,6 +161,7 @@ class ReceiptLog:
     @property
     def due(self) -> bool:
         """Whether the oldest unsent receipt has waited long enough."""
+        self._release()
         return bool(self._count) and self._clock() >= self._send_at
 
     @property
@@ -142,6 +171,7 @@ class ReceiptLog:
 
     def carry(self) -> bool:
         """Add all buffered receipts to `headers`, unless they are too many. Return whether they were added."""
+        self._release()
         if self._count > carried_receipts.MAX_RECEIPTS:
             return False
         self._close_span()
@@ -171,6 +201,7 @@ class ReceiptLog:
 
     def send(self, timeout_s: float | None = None) -> None:
         """Send all buffered receipts. After BrokerUnavailable they are all kept, and due again shortly."""
+        self._release()
         if self._partition is None or not self._count:
             return
         self._close_span()

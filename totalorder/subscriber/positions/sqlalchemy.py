@@ -12,7 +12,7 @@ from totalorder.subscriber.positions.store import Execute, PositionStore, Transa
 try:
     from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String, Table, inspect, text
     from sqlalchemy.exc import SQLAlchemyError
-    from sqlalchemy.pool import SingletonThreadPool, StaticPool
+    from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 except ImportError as error:
     raise EnvironmentProblem(
         "SqlAlchemyPositions needs the package sqlalchemy",
@@ -96,6 +96,21 @@ class SqlAlchemyPositions(PositionStore):
             if not inspect(self._engine).has_table(_TABLE.name):
                 raise
         check_version(self, self._own, self._failures)
+
+    def _has_marks(self, connection: Any = None) -> bool:
+        return bool(inspect(connection or self._engine).has_table("totalorder_marks"))
+
+    def _max_transactions(self, *, is_async: bool) -> tuple[int | None, str]:
+        if self._engine.dialect.name == "sqlite":
+            return 1, "SQLite has one writer"
+        if is_async and self._async_engine is None:
+            return 1, "a blocking connection would stall the other handlers. Pass async_engine= to the store"
+        pool = self._async_engine.pool if is_async and self._async_engine is not None else self._engine.pool
+        if not isinstance(pool, QueuePool) or not pool.size() or pool._max_overflow < 0:
+            return None, ""
+        size, own = pool.size() + pool._max_overflow, int(not is_async)
+        why = f"the engine's pool has {size} connections{', and the position needs one' * own}. Increase its pool_size"
+        return max(1, size - own), why
 
     @contextmanager
     def _own(self, *, waits: bool) -> Iterator[Execute]:

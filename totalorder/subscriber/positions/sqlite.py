@@ -2,7 +2,7 @@
 
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from os import PathLike, fspath
 from typing import Any
 
@@ -62,6 +62,13 @@ class SqlitePositions(PositionStore):
         with self._own(waits=True) as execute:
             execute(_CREATE, {})
         check_version(self, self._own, self._failures)
+
+    def _has_marks(self, connection: Any = None) -> bool:
+        with self._own(waits=True) if connection is None else nullcontext(_executing(connection)) as execute:
+            return bool(execute("SELECT name FROM sqlite_master WHERE name = 'totalorder_marks'", {})[1])
+
+    def _max_transactions(self, *, is_async: bool) -> tuple[int | None, str]:  # noqa: ARG002
+        return 1, "SQLite has one writer"
 
     @contextmanager
     def _own(self, *, waits: bool) -> Iterator[Execute]:

@@ -76,6 +76,7 @@ _MOVE = f"UPDATE totalorder_positions SET place = :place WHERE {_HELD} AND place
 _REPAIR = """
 UPDATE totalorder_positions SET place = :place WHERE domain = :domain AND subscriber = :id AND place = :before
 """
+_MARKS = "FROM totalorder_marks WHERE domain = :domain AND subscriber = :id"
 
 _TABLE, _ABSENT = "totalorder_positions", ("no such table", "does not exist", "doesn't exist")
 """The table name, and the phrases with which databases report a missing table."""
@@ -104,6 +105,17 @@ class PositionStore(ABC):
 
     def _end_transaction(self) -> None:  # noqa: B027
         """Commit the application's open transaction, if the store is allowed to. A new grant would wait for it."""
+
+    def _has_marks(self, connection: Any = None) -> bool:  # noqa: ARG002
+        """Return whether the table `totalorder_marks` exists. It may ask through the application's connection."""
+        return False
+
+    def _max_transactions(self, *, is_async: bool) -> tuple[int | None, str]:  # noqa: ARG002
+        """Return how many handlers can have a transaction at once, or None for any number, and the reason."""
+        raise SettingsError(
+            f"concurrency= cannot be used with {self}: it commits one transaction at a time, in order",
+            remedy="Leave out concurrency, or keep the position in a database with SqlAlchemyPositions",
+        )
 
     def _flush(self) -> None:  # noqa: B027
         """Send the position of the open transaction, if `write` only buffers it. Raises if it is refused."""
@@ -177,9 +189,13 @@ class PositionStore(ABC):
         Returns:
             False if another process inserted the row first, otherwise True.
         """
+        with self._wrapping_errors("be read", _NOT_STARTED):
+            has_marks = self._has_marks()
         try:
             with self._wrapping_errors("write a position", _NOT_STARTED), self._own(waits=True) as execute:
                 execute(_INSERT, {**vars(holder), "place": str(position)})
+                if has_marks:  # they belong to a row that was deleted
+                    execute(f"DELETE {_MARKS}", vars(holder))
         except StoreUnavailable:
             with suppress(StoreUnavailable):
                 if self.read(holder) is not None:
@@ -278,11 +294,19 @@ class PositionStore(ABC):
 
         Raises:
             NotCommitted: The stored position is not `before`.
+            StateError: `run` with `concurrency` has committed events after the stored position.
         """
         before.check_order(confirmed_of(position))
         values = {"domain": position.domain, "id": id, "place": str(position), "before": str(before)}
         with self._wrapping_errors("write a position"):
-            if self._within(connection)(_REPAIR, values)[0] != 1:
+            execute = self._within(connection)
+            if self._has_marks(connection) and execute(f"SELECT mark {_MARKS} AND mark LIKE 'done/%'", values)[1]:
+                raise StateError(
+                    f"Cannot repair: {self} has events of subscriber {id!r} that took effect after its position",
+                    remedy="Read their rows done/TOPIC_ID/PARTITION/OFFSET in totalorder_marks, and skip those events "
+                    "in the replay. Delete the rows in the transaction that calls repair(), once it has passed them",
+                )
+            if execute(_REPAIR, values)[0] != 1:
                 raise NotCommitted(
                     f"Cannot repair: {self} does not have {before} for subscriber {id!r}",
                     remedy="Read the stored position again",

@@ -13,6 +13,7 @@ from typing import Any
 from totalorder.errors import AlreadyDone, NotCommitted, SettingsError, StateError, StoreUnavailable
 from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare, confirmed_of, parse_position
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.store import Holder, PositionRow, PositionStore, already_done, check_held
 
 MISSING = "Stored position is missing"
@@ -32,8 +33,9 @@ def without_store(id: str) -> SettingsError:  # noqa: A002
 class StoreSync:
     """One process's view of a position store. Call `begin` first, and again at each grant."""
 
-    def __init__(self, store: PositionStore, *, id: str, domain: str, nonce: str) -> None:  # noqa: A002
-        self._store, self._id, self._domain, self._nonce = store, id, domain, nonce
+    def __init__(self, store: PositionStore, *, id: str, domain: str, nonce: str, start: object = "saved") -> None:  # noqa: A002
+        self._store, self._id, self._domain, self._nonce, self._start = store, id, domain, nonce, start
+        self.marks = Marks(store, Holder(id=id, domain=domain, generation=0, nonce=nonce))
         self._holder: Holder | None = None
         self.done: Position | None = None
         """The last position known to be committed. While `_is_unconfirmed`, it is a lower bound."""
@@ -77,11 +79,13 @@ class StoreSync:
             self.end_transaction()
             check_held(holder, self._store.claim(holder, kafka))
         elif resets_store:
-            self.done = kafka
+            self.done, discards = kafka, not self.marks.is_at(self._start)
             if not self._store.reset(holder, kafka) and not self._store.begin(holder, kafka):
                 self._store.reset(holder, kafka)
+            self.marks.take_over(discards=discards)  # after a crash before this, the next process repeats the reset
         else:
             self.done = self._claimed(holder, kafka, delivered_g, granted_g)
+            self.marks.take_over(discards=False)
         self._holder = holder
 
     def _claimed(self, holder: Holder, kafka: Position, delivered_g: int, granted_g: int) -> Position:
@@ -169,6 +173,11 @@ class StoreSync:
     def end_transaction(self) -> None:
         """Commit the open transaction, if the store is allowed to."""
         self._store._end_transaction()
+
+    @property
+    def sequence(self) -> int:
+        """The application's last delivery number that is known to be committed."""
+        return self._sequence
 
     @property
     def is_open(self) -> bool:

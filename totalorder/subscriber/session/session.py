@@ -54,6 +54,8 @@ _REFRESH_S = 60.0
 """
 _FOLLOW_S = 2.0
 """How often the position in Kafka catches up with a position store."""
+CONCURRENT_SAVE_S = 0.2
+"""The default save interval while handlers run concurrently."""
 _MAX_READY = 4
 """The ready queue holds up to this many times `max_buffered` events."""
 _BACKLOG = 16
@@ -70,7 +72,9 @@ class Session(StampedSession[DeliveryMachine]):
     def __init__(self, transport: Transport, options: Options) -> None:
         super().__init__(transport, options, loss_remedy=SKIP_REMEDY)
         process: dict[str, Any] = {"id": options.id, "domain": options.domain, "nonce": options.nonce}
-        self.stored = None if options.positions is None else StoreSync(options.positions, **process)
+        self.stored = (
+            None if options.positions is None else StoreSync(options.positions, **process, start=options.start)
+        )
         """The application's position store, if it has one."""
         self.resumed: LivePosition | None = None
         """The live position that this process started from, if it did."""
@@ -95,6 +99,7 @@ class Session(StampedSession[DeliveryMachine]):
         )
         """Set only until this process has its own delivery machine."""
         self._save_at = self._pump_at = 0.0
+        self._is_concurrent = False
         self._at_once_until = -math.inf
         """`at_once` may deliver events until this time."""
         self._ownership = OwnershipCheck(transport, options, self.pump, self._fetcher.given)
@@ -410,8 +415,23 @@ class Session(StampedSession[DeliveryMachine]):
     def acknowledge(self, sequence: int) -> None:
         """Acknowledge everything up to delivery number `sequence`."""
         self._machine.acknowledge(sequence)
-        if self._options.save_interval_s == 0:
+        if self._options.save_interval_s:
+            return
+        if self._is_concurrent:
+            self._save_at = min(self._save_at, self._clock() + CONCURRENT_SAVE_S)
+        else:
             self.save(carries=len(self.ready) >= _BACKLOG)
+
+    def set_concurrent(self, *, is_concurrent: bool) -> None:
+        """See SubscriptionSource."""
+        self._is_concurrent = is_concurrent
+        self._receipt_log.hold((lambda: self._machine.acknowledged_sequence) if is_concurrent else None)
+
+    def committed_sequence(self) -> int:
+        """See SubscriptionSource."""
+        assert self.stored is not None
+        self._machine.acknowledge(self.stored.committed())
+        return self.stored.sequence
 
     def acknowledge_filtered(self) -> None:
         """Acknowledge everything delivered so far. The save can wait, since a filter would drop the events again."""

@@ -1,0 +1,269 @@
+"""Runs the scheduler's jobs in threads or in tasks.
+
+A worker that finishes a job takes the next one itself, so the polling thread is not involved between two events.
+Workers start when there is work for them.
+"""
+
+import asyncio
+import contextvars
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.handlers.attempts import run_blocking
+from totalorder.subscriber.handlers.scheduler import Job, Keys, Scheduler
+
+Item = Event | Lost
+_MAX_WAKING = 4
+"""Threads wake each other, this many at a time. Waking all of them is wasted if one can keep up."""
+_BACK_OFF_S = 0.000_05
+_TURN_S = 0.002
+"""A task whose handlers never suspend lets other tasks run this often."""
+
+
+class Status(NamedTuple):
+    """The window at one moment. `finished` is what the finished prefix has gained since the previous status."""
+
+    finished: list[Item]
+    oldest: Item | None
+    events: int
+    bytes: int
+    ready: int
+    is_idle: bool
+    """Whether no handler runs, and none can start before the next call of `add` or `update`."""
+    retry_at: float
+
+
+class Workers(ABC):
+    """Up to `count` workers of a Subscriber or AsyncSubscriber. `owned` is the Subscriber itself.
+
+    `attempt` takes an event, the attempt's number and the worker's, and returns the delay before a retry, or None.
+    """
+
+    def __init__(
+        self, subscriber: Any, owned: Any, attempt: Callable[[Item, int, int], Awaitable[float | None]], count: int
+    ) -> None:
+        self._subscriber, self._guard, self._source = subscriber, owned._guard, owned._source
+        self._attempt, self._count = attempt, count
+        self.scheduler = Scheduler[Item]()
+        self.error: BaseException | None = None
+        """The first error. No handler starts after it."""
+        self._lock = threading.Lock()
+        self._is_held = False
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether no handler will start any more."""
+        return self.error is not None or self._subscriber._stopped or self._guard.failure is not None
+
+    def _may_start(self) -> bool:
+        return bool(self.scheduler.ready) and not (self._is_held or self._source.is_paused or self.is_halted)
+
+    def fail(self, error: BaseException) -> None:
+        """Start no more handlers, and make `run` raise this error unless there was an earlier one."""
+        if self.error is None:
+            self.error = error
+
+    def add(self, entries: Iterable[tuple[Item, Keys, int]]) -> None:
+        """Append events, each with its keys and its size in bytes."""
+        with self._lock:
+            add = self.scheduler.add
+            for item, keys, size in entries:
+                add(item, keys, size)
+            self._recruit()
+
+    def update(self, *, is_held: bool) -> Status:
+        """Start the retries that are due, and return the status. With `is_held`, no handler starts for now."""
+        with self._lock:
+            scheduler, self._is_held = self.scheduler, is_held
+            retry_at, window = scheduler.resume(self._source.clock()), scheduler.window
+            self._recruit()
+            is_idle = not scheduler.running and not self._may_start()
+            oldest, sizes = window[0].item if window else None, (len(window), scheduler.bytes, len(scheduler.ready))
+            return Status(scheduler.collect(), oldest, *sizes, is_idle, retry_at)
+
+    async def _run(self, job: Job[Item], worker: int) -> float | None:
+        try:
+            return await self._attempt(job.item, job.attempts, worker)
+        except BaseException as error:
+            self.fail(error)
+            return 0.0
+
+    def _exchange(self, job: Job[Item] | None, wait_s: float | None) -> Job[Item] | None:
+        """Give back a worker's job, if it has one, and return its next one."""
+        scheduler = self.scheduler
+        if job is not None:
+            if wait_s is not None:
+                scheduler.postpone(job, self._source.clock() + wait_s)
+            elif (last := scheduler.finish(job)) is not None:
+                self._source.note_finished(last.sequence)
+        if not self._may_start():
+            return None
+        job = scheduler.take()
+        if scheduler.ready:
+            self._recruit()
+        return job
+
+    @abstractmethod
+    def _recruit(self) -> None:
+        """Wake or start workers for the ready jobs."""
+
+    @abstractmethod
+    async def wait(self, timeout_s: float) -> None:
+        """Wait until a worker has nothing to do or needs the polling thread."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """End the workers. Handlers still run only if `run` was interrupted or cancelled."""
+
+
+class Threads(Workers):
+    """The workers of a Subscriber. They are daemons, so that a second signal can end the process."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._context = contextvars.copy_context()
+        self._threads: list[threading.Thread] = []
+        self._asleep: list[threading.Lock] = []
+        self._waking = 0
+        self._attention = threading.Event()
+        self._calls: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
+        self._is_closed = False
+
+    def _recruit(self) -> None:
+        while self._waking < _MAX_WAKING and self._waking < len(self.scheduler.ready) and self._may_start():
+            if self._asleep:
+                self._asleep.pop().release()
+            elif (worker := len(self._threads)) < self._count:
+                name, arguments = f"totalorder-handler-{worker}", (run_blocking, self._work(worker))
+                thread = threading.Thread(target=self._context.copy().run, args=arguments, name=name, daemon=True)
+                try:
+                    thread.start()
+                except RuntimeError as error:  # the process has reached its limit of threads
+                    self.fail(error)
+                    return
+                self._threads.append(thread)
+            else:
+                return
+            self._waking += 1
+
+    async def _work(self, worker: int) -> None:
+        lock, alarm = self._lock, threading.Lock()
+        alarm.acquire()
+        job, wait_s = None, None
+        while True:
+            # A thread that blocked here would own the lock while it waits for the GIL, and all others would queue up.
+            while not lock.acquire(False):
+                time.sleep(_BACK_OFF_S)
+            try:
+                if self._is_closed:
+                    return
+                self._waking -= job is None
+                if (job := self._exchange(job, wait_s)) is None:
+                    self._asleep.append(alarm)
+            except BaseException as error:  # for example, from the comparison of two keys
+                self.fail(error)
+                return
+            finally:
+                lock.release()
+            if job is not None:
+                wait_s = await self._run(job, worker)
+            else:
+                self._attention.set()
+                alarm.acquire()
+
+    def call(self, work: Callable[[], Any]) -> Any:
+        """Have the polling thread call a function, and wait for its result."""
+        result = Future[Any]()
+        with self._lock:
+            if self._is_closed:
+                raise CancelledError
+            self._calls.append((work, result))
+        self._attention.set()
+        return result.result()
+
+    def update(self, *, is_held: bool) -> Status:
+        """See Workers. It first makes the calls that workers are waiting for."""
+        self._attention.clear()
+        for _ in range(len(self._calls)):
+            work, result = self._calls[0]  # it stays there, so that `close` cancels it after an interrupt
+            try:
+                result.set_result(work())
+            except Exception as error:
+                result.set_exception(error)
+            self._calls.popleft()
+        return super().update(is_held=is_held)
+
+    async def wait(self, timeout_s: float) -> None:
+        """See Workers."""
+        self._attention.wait(timeout_s)
+
+    async def close(self) -> None:
+        """See Workers. A thread cannot be interrupted, so a running handler is left to end by itself."""
+        with self._lock:
+            self._is_closed = True
+            while self._asleep:
+                self._asleep.pop().release()
+        while self._calls:
+            self._calls.pop()[1].cancel()
+        for thread in () if self.scheduler.running else self._threads:
+            thread.join()
+
+
+class Tasks(Workers):
+    """The workers of an AsyncSubscriber. A task ends when it finds no job, because starting one is cheap."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._context = contextvars.copy_context()
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._free = list(range(self._count))
+        self._starting = 0
+        self._attention = asyncio.Event()
+
+    def _recruit(self) -> None:
+        while self._free and self._starting < len(self.scheduler.ready) and self._may_start():
+            worker, self._starting = self._free.pop(), self._starting + 1
+            # Not create_task: an eager task factory would run handlers in the middle of this call.
+            self._tasks[worker] = asyncio.Task(self._work(worker), context=self._context.copy())
+
+    async def _work(self, worker: int) -> None:
+        self._starting -= 1
+        job, wait_s, yield_at = None, None, time.monotonic() + _TURN_S
+        try:
+            while (job := self._exchange(job, wait_s)) is not None:
+                wait_s = await self._run(job, worker)
+                if time.monotonic() >= yield_at:
+                    await asyncio.sleep(0)
+                    yield_at = time.monotonic() + _TURN_S
+        except BaseException as error:
+            self.fail(error)
+        finally:
+            del self._tasks[worker]
+            self._free.append(worker)
+            self._attention.set()
+
+    def update(self, *, is_held: bool) -> Status:
+        """See Workers."""
+        self._attention.clear()
+        return super().update(is_held=is_held)
+
+    async def wait(self, timeout_s: float) -> None:
+        """See Workers."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._attention.wait()
+
+    async def close(self) -> None:
+        """See Workers. Running handlers are cancelled."""
+        self.fail(asyncio.CancelledError())
+        if tasks := list(self._tasks.values()):
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)

@@ -1,0 +1,167 @@
+"""Records events that have taken effect ahead of the stored position, in the table `totalorder_marks`.
+
+Concurrent handlers commit out of order, so none of them can advance the position. Each transaction inserts a mark for
+its event instead. The polling thread later advances the position over the finished prefix and deletes those marks.
+
+Each worker also has a row, which its transactions update last. A process that takes over deletes these rows. That waits
+for the transactions that are committing and makes all later ones fail, so the marks that it then reads are complete.
+"""
+
+from collections.abc import Callable, Collection
+from contextlib import closing, suppress
+from typing import Any
+
+from totalorder.errors import AlreadyDone, Fenced, StoreUnavailable
+from totalorder.subscriber.event import Event, Lost, event_label
+from totalorder.subscriber.positions.sql_version import require_marks_version
+from totalorder.subscriber.positions.store import Execute, Holder, PositionStore, Storable
+
+DONE, PARKING, _WORKER = "done/", "parking/", "worker/"
+_OWN = "domain = :domain AND subscriber = :id"
+_CREATE = """
+CREATE TABLE totalorder_marks (
+    domain VARCHAR(200) NOT NULL,
+    subscriber VARCHAR(255) NOT NULL,
+    mark VARCHAR(300) NOT NULL,
+    nonce VARCHAR(64) NOT NULL,
+    PRIMARY KEY (domain, subscriber, mark)
+)
+"""
+_INSERT = "INSERT INTO totalorder_marks (domain, subscriber, mark, nonce) VALUES (:domain, :id, :mark, :nonce)"
+_READ = f"SELECT mark FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
+_DELETE = f"DELETE FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
+_DISMISS = f"{_DELETE} AND mark LIKE '{_WORKER}%'"
+_TOUCH = f"UPDATE totalorder_marks SET nonce = :nonce WHERE {_OWN} AND mark = :mark AND nonce = :nonce"  # noqa: S608
+_LOCK = f"UPDATE totalorder_positions SET nonce = :nonce WHERE {_OWN} AND nonce = :nonce"  # noqa: S608
+_AT_ONCE = 100
+"""The number of marks that one statement deletes."""
+_NOT_CLAIMED = "Create a new Subscriber when the database is available; nothing is lost"
+_NOT_READY = (
+    "Nothing is lost; try again when the database is available. The first run with concurrency must be allowed to "
+    "create the table totalorder_marks and to write to totalorder_schema"
+)
+
+
+def name_of(event: Event | Lost) -> str:
+    """Identify an event by its record, which is the same in every process, with or without a stamp."""
+    if isinstance(event, Event):
+        offsets = f"{event.offset}"
+    else:  # the notice for one deleted event has that event's name
+        offsets = f"{event.first_offset}" if event.n else f"{event.first_offset}-{event.last_offset}"
+    name = f"{event.topic_id or event.kafka_topic}/{event.partition}/{offsets}"
+    return name if (site := getattr(event, "site", None)) is None else f"{site}/{name}"
+
+
+class Marks:
+    """The marks of one subscriber id, as seen by one process. Call `take_over` first."""
+
+    def __init__(self, store: PositionStore, holder: Holder) -> None:
+        self._store, self._holder = store, holder
+        self._values = {"domain": holder.domain, "id": holder.id, "nonce": holder.nonce}
+        self.inherited: set[str] = set()
+        """The marks that previous processes have left."""
+
+    def is_at(self, start: object) -> bool:
+        """Return whether there may be marks and `start` is the stored position, so that the marks still apply."""
+        with self._store._wrapping_errors("be read", _NOT_CLAIMED):
+            if isinstance(start, str) or not self._store._has_marks():
+                return False
+        return (row := self._store.read(self._holder)) is not None and row.position == str(start)
+
+    def take_over(self, *, discards: bool, move: tuple[Storable, Storable] | None = None) -> None:
+        """Fence the workers of previous processes, and read or discard their marks. The id's row must be claimed.
+
+        `move` has the stored position and a new one, which is written in the same transaction.
+        """
+        with self._store._wrapping_errors("be claimed", _NOT_CLAIMED):
+            if not (exists := self._store._has_marks()) and move is None:
+                return
+            with self._store._own(waits=True) as execute:
+                if move is not None:
+                    self._store._move(execute, self._holder, *move, forward=False)
+                if exists:
+                    self._dismiss_workers(execute)
+                    if discards:
+                        execute(_DELETE, self._values)
+                    self.inherited = {row[0] for row in execute(_READ, self._values)[1]}
+
+    def _dismiss_workers(self, execute: Execute) -> None:
+        if execute(_LOCK, self._values)[0] != 1:
+            raise self._fenced()
+        execute(_DISMISS, self._values)
+
+    def _fenced(self) -> Fenced:
+        return Fenced(
+            f"another process took over subscriber id {self._values['id']!r}; this process can no longer commit",
+            remedy="Give each process its own id, or run one process per id",
+        )
+
+    def set_workers(self, count: int) -> None:
+        """Create the rows of `count` workers, and delete any others. It creates the table if that is missing."""
+        store = self._store
+        with store._wrapping_errors("prepare for concurrent handlers", _NOT_READY):
+            require_marks_version(store._own)
+            if not store._has_marks():
+                try:
+                    with store._own(waits=True) as execute:
+                        execute(_CREATE, {})
+                except store._failures:
+                    if not store._has_marks():  # otherwise another process has just created it
+                        raise
+            with store._own(waits=True) as execute:
+                self._dismiss_workers(execute)
+                for worker in range(count):
+                    execute(_INSERT, {**self._values, "mark": f"{_WORKER}{worker}"})
+
+    def write(self, connection: Any, event: Event | Lost, worker: int, *, may_exist: bool) -> None:
+        """Mark an event in its handler's transaction. Safe in any thread.
+
+        Raises Fenced if another process has taken over. With `may_exist`, raises AlreadyDone if the mark is committed.
+        """
+        with self._store._wrapping_errors("mark an event"):
+            execute, values = self._store._within(connection), {**self._values, "mark": DONE + name_of(event)}
+            if execute(_TOUCH, {**self._values, "mark": f"{_WORKER}{worker}"})[0] != 1:
+                raise self._fenced()
+            if may_exist and execute(f"{_READ} AND mark = :mark", values)[1]:
+                raise AlreadyDone(f"Event already processed: {self._store} has a mark for {event_label(event)}")
+            execute(_INSERT, values)
+
+    def note_parking(self, event: Event | Lost) -> str:
+        """Commit a mark that says that the event is about to be parked, and return it."""
+        mark = PARKING + name_of(event)
+        with self._store._wrapping_errors("mark an event"), self._store._own(waits=True) as execute:
+            self._delete(execute, [mark])
+            execute(_INSERT, {**self._values, "mark": mark})
+        return mark
+
+    def was_parking(self, event: Event) -> bool:
+        """Return whether a previous process was about to park the event."""
+        return PARKING + name_of(event) in self.inherited
+
+    def replace(self, marks: list[str], write_position: Callable[[Any], None]) -> None:
+        """Advance the position and delete the marks that it covers, in one transaction. Repeat it after an error."""
+        with self._store._wrapping_errors("write a position"):
+            transaction: Any = self._store._transaction(is_async=False)
+            with closing(transaction.connection) as connection:
+                try:
+                    with suppress(AlreadyDone):  # an earlier call has committed, although it failed
+                        write_position(connection)
+                    self._delete(self._store._within(connection), marks)
+                    connection.commit()
+                finally:
+                    connection.rollback()
+
+    def forget_inherited(self) -> bool:
+        """Delete the inherited marks, which the committed position must have passed. Returns False if it cannot yet."""
+        with suppress(StoreUnavailable):
+            with self._store._wrapping_errors("delete marks"), self._store._own(waits=False) as execute:
+                if execute(_LOCK, self._values)[0] == 1:  # a successor may have reset the position
+                    self._delete(execute, self.inherited)
+            self.inherited = set()
+        return not self.inherited
+
+    def _delete(self, execute: Execute, marks: Collection[str]) -> None:
+        listed = list(marks)
+        for start in range(0, len(listed), _AT_ONCE):
+            some = {f"m{at}": mark for at, mark in enumerate(listed[start : start + _AT_ONCE])}
+            execute(f"{_DELETE} AND mark IN (:{', :'.join(some)})", self._values | some)
