@@ -41,6 +41,7 @@ if TYPE_CHECKING:
         StateError as StateError,
         StoreUnavailable as StoreUnavailable,
         SubscriptionEnded as SubscriptionEnded,
+        SyncTimeout as SyncTimeout,
         UpgradeNeeded as UpgradeNeeded,
         WireError as WireError,
     )
@@ -106,6 +107,7 @@ _ERRORS = (
     "StateError",
     "StoreUnavailable",
     "SubscriptionEnded",
+    "SyncTimeout",
     "UpgradeNeeded",
     "WireError",
 )

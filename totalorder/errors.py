@@ -98,6 +98,10 @@ class SequencerUnavailable(Error):
     """The sequencer job did not respond to a control request before the timeout."""
 
 
+class SyncTimeout(Error):
+    """`sync`, `catch_up` or `until="end"` did not reach the end in time. The message names what it waited for."""
+
+
 class EventsLost(Error):
     """Kafka removed records, by retention or deletion, before they were read.
 

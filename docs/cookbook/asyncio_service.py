@@ -4,7 +4,7 @@
     echo apple | nc localhost 8080
 
 The state is in memory, so every start replays the topic from the earliest event. The service responds "not yet" until
-it has caught up with the events that existed at startup. Keys are product names, and values are JSON: {"number": 5}.
+it has caught up with the existing events. Keys are product names, and values are JSON: {"number": 5}.
 """
 
 import argparse
@@ -28,12 +28,10 @@ async def main(port: str, servers: str) -> None:
     async with to.AsyncSubscriber(
         ["prices"], id="price-service", domain="shop", bootstrap_servers=servers, start="earliest", save_interval_s=1
     ) as subscriber:
-        present = subscriber.granted_g
 
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             good = (await reader.readline()).decode().strip()
-            is_current = subscriber.position.g >= present
-            writer.write(f"{prices.get(good)}\n".encode() if is_current else b"not yet\n")
+            writer.write(f"{prices.get(good)}\n".encode() if subscriber.caught_up else b"not yet\n")
             writer.close()
 
         for each in (signal.SIGTERM, signal.SIGINT):

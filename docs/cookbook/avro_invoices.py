@@ -41,7 +41,7 @@ def main(registry: str, servers: str) -> None:
         id="invoices",
         domain="shop",
         bootstrap_servers=servers,
-        start="earliest",
+        initial="earliest",
         deserializer=deserializer,
     ) as subscriber:
         subscriber.run(handle, retry=to.Retry(times=8))

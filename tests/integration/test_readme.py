@@ -96,7 +96,7 @@ def test_the_documented_commands_and_programs_run_on_dev(tmp_path: Path) -> None
                 consumer.kill()
         assert "orders" in run(*command("inspect")).stdout
         # The library and the command both read the delivered events again.
-        read = run(sys.executable, "-c", block_with("Reader(").replace(DEFAULT_SERVERS, servers))
+        read = run(sys.executable, "-c", block_with("event.position").replace(DEFAULT_SERVERS, servers))
         position = r"shop/[\w-]{36}/\d+"
         lines = [rf"{position} orders {n} b'{value}'\n" for n, value in enumerate(("hello", "second", "third"), 1)]
         assert re.fullmatch("".join(lines), read.stdout), read.stdout
@@ -106,3 +106,10 @@ def test_the_documented_commands_and_programs_run_on_dev(tmp_path: Path) -> None
         printed = run(*words[:-1])
         assert [line.split()[1] for line in printed.stdout.splitlines()] == ["orders#2", "orders#3"]
         assert re.fullmatch(rf"read through {position}\n", printed.stderr.splitlines(keepends=True)[-1])
+
+
+@pytest.mark.long
+def test_the_example_of_a_test_passes(tmp_path: Path) -> None:
+    (tmp_path / "test_orders.py").write_text(block_with("LocalDomain"), encoding="utf-8")
+    done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, timeout=500)
+    assert done.returncode == 0, done.stdout

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _POLL_S = 0.5
+_ENDS = ("now", "end")
 
 
 def register(app: typer.Typer) -> None:
@@ -67,8 +68,9 @@ def run(
         str | None,
         typer.Option(
             "--until",
-            metavar="now|POSITION|TIME",
-            help='Where to end: at a position (inclusive) or a time (exclusive). Default without --follow: "now".',
+            metavar="now|end|POSITION|TIME",
+            help='Where to end: at a position (inclusive) or a time (exclusive). Default without --follow: "now", the '
+            'last stamped event. "end" also waits for the stamps of all events that Kafka already has.',
         ),
     ] = None,
     follow: Annotated[
@@ -130,7 +132,7 @@ def run(
     from totalorder.subscriber import Reader
 
     is_endless = until is None and (follow or live)
-    end = None if is_endless else place_of("--until", "now" if until is None else until, "now")
+    end = None if is_endless else place_of("--until", "now" if until is None else until, *_ENDS)
     with printing_warnings(as_json=as_json) as log:
         log.setLevel(logging.INFO)
         first = place_of("--start", start, "earliest", "now")
@@ -185,7 +187,7 @@ def _print_all(
     while (most is None or printed < most) and not reader.stopped:
         event = reader.poll(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
         if event is not None:
-            print(event_line(event, as_json=as_json), flush=end != "now")
+            print(event_line(event, as_json=as_json), flush=end not in _ENDS)
             printed, last = printed + 1, time.monotonic()
             continue
         silent_s = time.monotonic() - last
@@ -193,9 +195,9 @@ def _print_all(
             return
         if timeout_s is not None and silent_s >= timeout_s:
             raise Error(
-                f"No event arrived for {timeout_s:g} s, and {'the end' if end == 'now' else end} is not reached",
+                f"No event arrived for {timeout_s:g} s, and {'the end' if end in _ENDS else end} is not reached",
                 remedy="Continue later from the last position with --start, or use a longer --timeout",
             )
-        if not reported and end not in (None, "now") and silent_s >= wait_notice.LONG_S:
+        if not reported and end not in (None, *_ENDS) and silent_s >= wait_notice.LONG_S:
             reported = True
             _LOG.info("waiting for new events until the order reaches %s … (Ctrl-C stops)", end)

@@ -10,7 +10,7 @@ from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.subscriber.api.source import ReadingSource
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.start import ms_of
+from totalorder.subscriber.start import ms_of, refuse_end
 
 Until = FederationPosition | datetime | Literal["now"] | None
 
@@ -22,6 +22,7 @@ class FederationReadingSource(FederationSource, ReadingSource):
         super().__init__(options)
         chosen, start, until = self._topics_of(options.topics), options.start, options.until
         self._check_point("start", start, "earliest", "now")
+        refuse_end(until, "federation=")
         if until is not None:
             self._check_point("until", until, "now")
         self._last = until.key if isinstance(until, FederationPosition) else None

@@ -9,7 +9,7 @@ from totalorder.subscriber.position import Position
 
 Start = AnyPosition | datetime | Literal["earliest", "now"]
 """Where reading starts; see Reader."""
-Until = AnyPosition | datetime | Literal["now"] | None
+Until = AnyPosition | datetime | Literal["now", "end"] | None
 """Where reading ends; see Reader. None means never."""
 
 
@@ -19,9 +19,18 @@ def check_start(value: object, *words: str, name: str = "start") -> None:
 
 
 def check_until(value: object) -> None:
-    """Raise SettingsError unless the value is None, "now", a position or a datetime with a time zone."""
+    """Raise SettingsError unless the value is None, "now", "end", a position or a datetime with a time zone."""
     if value is not None:
-        _check("until", value, ("now",))
+        _check("until", value, ("now", "end"))
+
+
+def refuse_end(until: object, source: str) -> None:
+    """Raise SettingsError for `until="end"`, which this source cannot provide."""
+    if until == "end":
+        raise SettingsError(
+            f'until="end" is not available with {source}: it needs the end offsets of one Kafka cluster',
+            remedy='Use until="now", which can lack the newest events, or read one domain from Kafka',
+        )
 
 
 def _check(name: str, value: object, words: tuple[str, ...]) -> None:

@@ -23,10 +23,11 @@ from totalorder.sequencer.engine import EngineConfig, initial_state, step
 from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.state import State
 from totalorder.sequencer.wire.control import Retire, answer_key, encode_answer, encode_request
+from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import Slice, SliceLog
 from totalorder.sequencer.wire.slices.records import Layout
-from totalorder.sequencer.wire.stamps import KafkaTopic
+from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
 from totalorder.subscriber.fetch.topic_names import topic_of
 
@@ -52,6 +53,9 @@ class ThreadSequencer:
         self.stamping.set()
         self.topic_order: tuple[str, ...] = ()
         self.heartbeat_ms = 200
+        self.publishes_cuts = False
+        """Set it before the start for patterns and `until="end"`. Every cut is then a key cut."""
+        self._cut, self._cut_ends = 0, dict[Source, int]()
         self._author, self._log = SliceAuthor(), SliceLog()
         self._slices: deque[Slice] = deque()
         self._fetched: dict[TopicPartition, deque[Any]] = defaultdict(deque)
@@ -92,6 +96,12 @@ class ThreadSequencer:
         request = Retire(id="thread", nonce="n", topic=topic, topic_id=former, seen=seen)
         with kafka_clients.producer(self.servers) as producer:
             producer.send(self.names.control, value=encode_request(request), partition=0).get(10)
+        self._ask(self.event_topics)
+        assert self._reading.wait(30)
+
+    def admit(self, *topics: str) -> None:
+        """Also read these topics, and any partitions that were added to the others."""
+        self.event_topics += topics
         self._ask(self.event_topics)
         assert self._reading.wait(30)
 
@@ -196,7 +206,8 @@ class ThreadSequencer:
         return rows
 
     def _stamp(self, state: State, rows: list[Row], producer: Any) -> State:
-        batch = Batch.of(time.time_ns() // 1_000_000, rows, topic_order=self.topic_order, by_slice=True)
+        cut = self._publish_cut(rows, producer) if self.publishes_cuts else 1
+        batch = Batch.of(time.time_ns() // 1_000_000, rows, cut=cut, topic_order=self.topic_order, by_slice=True)
         state, effects = step(state, batch, {})
         for answer in effects.answers:
             producer.send(self.names.grants, key=answer_key(answer), value=encode_answer(answer), partition=0)
@@ -207,6 +218,25 @@ class ThreadSequencer:
                 )
         producer.flush(60)
         return state
+
+    def _publish_cut(self, rows: list[Row], producer: Any) -> int:
+        sources, self._cut = self._layout.sources, self._cut + 1
+        begins = [self._cut_ends.get(source, 0) for source in sources]
+        self._cut_ends |= {Source(row[0], self._ids[row[0]], row.partition): row.offset + 1 for row in rows}
+        ends = [self._cut_ends.get(source, 0) for source in sources]
+        cut = Cut.of(
+            domain=self.domain,
+            incarnation=self.config.incarnation,
+            cut=self._cut,
+            sources=sources,
+            begins=begins,
+            ends=ends,
+            looks=[],
+            times=[self._log.time_ms],
+        )
+        record = encode_cut(cut, is_key=True)
+        producer.send(self.names.cuts, value=record.value, headers=list(record.headers), partition=0).get(60)
+        return self._cut
 
     def _row(self, record: Any) -> Row:
         control = record.topic == self.names.control

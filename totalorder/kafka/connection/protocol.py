@@ -300,10 +300,16 @@ def merged(known: Cluster | None, reported: Cluster) -> Cluster:
     return Cluster(brokers=brokers, topics=topics, errors=reported.errors)
 
 
+ALL_TOPICS = frozenset("*")
+"""Requests the metadata of every topic that the client may describe. No topic can have this name."""
+
+
 def metadata_request(topics: Iterable[str], version: int, client_id: str = CLIENT_ID) -> bytes:
     """Encodes a request for the ids, partitions and leaders of these topics, with automatic creation disabled."""
     form = Form(METADATA, version)
     flags = bytes(3 if version == METADATA.lowest else 2)  # No creation, and no lists of authorized operations.
+    if topics is ALL_TOPICS:
+        return form.framed(uvarint(0) + flags, client_id)  # a null array
     return form.framed(form.array([_NO_ID + form.text(name) for name in sorted(set(topics))]) + flags, client_id)
 
 

@@ -36,8 +36,11 @@ class DomainTopicList:
     kafka: Mapping[str, str]
     broker_timeout_s: float = 5.0
 
-    def look_up(self, transport: Transport) -> TopicList | None:
-        """Return the topics that the sequencer reads, or None if neither log shows them."""
+    def look_up(self, transport: Transport | None) -> TopicList | None:
+        """Return the topics that the sequencer reads, or None if neither log shows them.
+
+        A `transport` detects a missing or empty log without new connections.
+        """
         own = DomainTopics(domain=self.domain)
         for topic, find in ((own.slices, _in_slices), (own.cuts, self._in_cuts)):
             try:
@@ -48,9 +51,11 @@ class DomainTopicList:
         return None
 
     def _search(
-        self, transport: Transport, log: Partition, find: Callable[[_Read, int, int], TopicList | None]
+        self, transport: Transport | None, log: Partition, find: Callable[[_Read, int, int], TopicList | None]
     ) -> TopicList | None:
-        if not transport.partitions(log.topic, once=True) or not transport.end_offsets([log], once=True)[log]:
+        if transport is not None and not (
+            transport.partitions(log.topic, once=True) and transport.end_offsets([log], once=True)[log]
+        ):
             return None
         # Imported here because importing the subscriber package must not load a Kafka client.
         from totalorder.kafka.log.reader import LogReader

@@ -1,7 +1,9 @@
 """`AsyncSubscriber`: a Subscriber for asyncio."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable, Iterable
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
@@ -12,6 +14,7 @@ from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, position_of
 from totalorder.subscriber.handlers.concurrent_loop import loop_of
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.sync.tracker import CHECK_S
 
 
 class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
@@ -126,6 +129,37 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
         deadline = self._clock() + timeout_s
         while not self._stopped and (remaining := deadline - self._clock()) > 0:
             await self._do(partial(self._started._rest, min(remaining, SLICE_S)))
+
+    # --- catching up --------------------------------------------------------------------------------------------------
+
+    async def sync(self, timeout_s: float = 30.0) -> None:
+        """Wait until every event that Kafka had made visible before the call is acknowledged. See `Subscriber.sync`."""
+        loop, woken = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
+                loop.call_soon_threadsafe(woken.set)
+
+        with closing(self._started._sync_call(timeout_s, wake, needs_acks=True)) as call:
+            while not call.is_done(is_stopped=self.stopped or self._closed):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(call.pause_s()):
+                        await woken.wait()
+
+    async def catch_up(self, timeout_s: float = 60.0) -> AsyncIterator[Handed]:
+        """Yield every event that Kafka had made visible before the iteration began. See `Subscriber.catch_up`."""
+        with closing(self._started._sync_call(timeout_s, lambda: None, needs_acks=False)) as call:
+            # The thread may have taken events for a cancelled poll, which the application has yet to receive.
+            while not self.stopped and (not call.is_done(is_stopped=False) or self._kept or self._slice is not None):
+                began, event = time.monotonic(), await self.poll(CHECK_S)
+                call.polled(began)
+                if event is not None:
+                    yield event
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether this process has caught up once. It is false before the start. See `Subscriber.caught_up`."""
+        return self._stream is not None and not self.stopped and self._stream.caught_up
 
     # --- the subscription ---------------------------------------------------------------------------------------------
 

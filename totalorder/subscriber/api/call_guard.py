@@ -51,6 +51,7 @@ class CallGuard:
         self._spared: Error | None = None
         self._vacancy = [None]
         """It is empty during a call. Taking its item is atomic, and much cheaper than taking a lock."""
+        self._loan = threading.RLock()
         self._thread = self._owner = 0
         self._process = _Here.id
 
@@ -81,8 +82,38 @@ class CallGuard:
         try:
             self._vacancy.pop()
         except IndexError:
-            raise self._misused() from None
+            self._enter_after_loan()
         self._thread = threading.get_ident()
+
+    def _enter_after_loan(self) -> None:
+        with self._loan:
+            try:
+                self._vacancy.pop()
+            except IndexError:
+                raise self._misused() from None
+
+    def borrow(self, step: Callable[[], None]) -> None:
+        """Run a short step from any thread, unless a call is in progress. A call that begins meanwhile waits."""
+        with self._loan:
+            try:
+                self._vacancy.pop()
+            except IndexError:
+                return
+            try:
+                if self.failure is None:
+                    step()
+            finally:
+                self._vacancy.append(None)
+
+    @property
+    def is_last_thread(self) -> bool:
+        """Whether this thread made the last call."""
+        return self._thread == threading.get_ident()
+
+    def check_process(self) -> None:
+        """Raise Misused in a forked process."""
+        if self.is_forked:
+            raise self._misused()
 
     def is_free(self) -> bool:
         """Return whether a call would be admitted. A step that makes a single assignment needs no more than that."""
@@ -117,7 +148,7 @@ class CallGuard:
             f"Reentrant call: a signal handler called a {self._kind} during another call"
             if here
             else f"Concurrent calls: two threads called one {self._kind} at the same time",
-            remedy=f"Use a {self._kind} from one thread. Only stop() may be called from elsewhere",
+            remedy=f"Use a {self._kind} from one thread. Only stop() and sync() may be called from elsewhere",
         )
 
     @contextmanager

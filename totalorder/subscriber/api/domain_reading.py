@@ -16,6 +16,8 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.session.reader_session import ReaderSession
 from totalorder.subscriber.start import check_start, check_until
+from totalorder.subscriber.sync.reading import ReadingTracker
+from totalorder.subscriber.sync.tracker import CHECK_S
 from totalorder.subscriber.validation import checked_choice
 
 
@@ -23,6 +25,7 @@ class DomainReadingSource(DomainSource, ReadingSource):
     """Reads a domain by its stamps. With `live`, it delivers the session's events before their stamps arrive."""
 
     live: LiveReading | None = None
+    _end: ReadingTracker | None = None
 
     def __init__(self, options: Options) -> None:
         super().__init__(options)
@@ -38,7 +41,10 @@ class DomainReadingSource(DomainSource, ReadingSource):
             if (live := self._open_live()) is not None:
                 self._delivery = self.live = live
             self.has_fast_path = self.selection is None
+            self._end = ReadingTracker(self.session, options) if options.until == "end" else None
             self.session.start()
+            if self._end is not None:
+                self._end.start()
             if (topics := self.session.machine.kafka_topics) and options.warn_unseen and self._topic_list is not None:
                 warn_of_unread(topics, self._topic_list, self.transport)
         except BaseException:
@@ -79,7 +85,12 @@ class DomainReadingSource(DomainSource, ReadingSource):
 
     def pump(self, timeout_s: float) -> None:
         """See StreamSource."""
-        self._delivery.pump(timeout_s)
+        if self._end is None:
+            self._delivery.pump(timeout_s)
+        else:
+            began = self.clock()
+            self._delivery.pump(min(timeout_s, CHECK_S))
+            self._end.waited(self.clock() - began)
         self._reporter.check(self.session.waits)
 
     @property
@@ -156,6 +167,8 @@ class DomainReadingSource(DomainSource, ReadingSource):
 
     def close(self, failure: Error | None) -> None:  # noqa: ARG002
         """See StreamSource."""
+        if self._end is not None:
+            self._end.close()
         try:
             self.transport.close()
         finally:

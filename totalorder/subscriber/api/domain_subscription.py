@@ -23,6 +23,7 @@ from totalorder.subscriber.session.session import Session
 from totalorder.subscriber.standby.election import Candidate
 from totalorder.subscriber.standby.turn import Turn, check_standby
 from totalorder.subscriber.start import check_start
+from totalorder.subscriber.sync.subscribing import SubscriptionTracker
 from totalorder.subscriber.validation import check_lease, check_name, checked_choice
 
 _LIVE = (LiveEvent, LiveBatch)
@@ -79,6 +80,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
                 self._delivery = self._live = LiveSubscription(self.session, self._connect_live(), self.options)
                 if self.selection is None and options.positions is None:
                     self.acknowledge_at_once = self._live.acknowledge_newest
+            self._tracker = SubscriptionTracker(self.session, self._live, options, self._last_returned)
             self.has_fast_path = self.selection is None
             self.take_at_once = self._delivery.at_once  # type: ignore[method-assign]
             self.session.start(choice)
@@ -98,6 +100,8 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
     def _is_ready(self) -> bool:
         """See DomainSource. Raises if the subscription has ended."""
         self._delivery.tick()
+        if self._tracker.requests:
+            self._tracker.polls()
         if self.is_draining and self._is_drained():
             self.is_stopped = True
             return False
@@ -120,7 +124,9 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
             self._delivery.acknowledge_filtered()
 
     def pump(self, timeout_s: float) -> None:
-        """See StreamSource."""
+        """See StreamSource. Before it sleeps, it records its progress for calls of `sync` that have yet to begin."""
+        if self._tracker.horizon.is_used:
+            self._tracker.polls()
         self._delivery.pump(timeout_s)
 
     def check_successor(self) -> None:
@@ -130,7 +136,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
     def rest(self, timeout_s: float) -> None:
         """See SubscriptionSource."""
         self.session.follow()
-        self._delivery.pump(timeout_s)
+        self.pump(timeout_s)
 
     def pause(self, *, is_paused: bool) -> None:
         """See SubscriptionSource."""
@@ -178,6 +184,18 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         if self._live is not None:
             self._live.record_taken()
         self.session.set_concurrent(is_concurrent=is_concurrent)
+
+    @property
+    def tracker(self) -> SubscriptionTracker:
+        """See SubscriptionSource."""
+        return self._tracker
+
+    def _last_returned(self) -> int:
+        return self._delivery.last_delivered if self.selection is None else self.selection.returned
+
+    def note_finished(self, sequence: int) -> None:
+        """See SubscriptionSource."""
+        self._tracker.note_finished(sequence)
 
     def position_after(self, event: Event) -> Any:
         """See SubscriptionSource. With `live`, the position waits for the event's stamp."""
@@ -305,6 +323,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def close(self, failure: Error | None) -> None:
         """See StreamSource."""
+        self._tracker.close()
         try:
             if isinstance(failure, Interrupted | Defect):
                 self.transport.close()  # the last saved position remains valid

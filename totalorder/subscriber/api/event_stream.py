@@ -170,7 +170,8 @@ class EventStream(ABC, Generic[Handed]):
             news = self._source.news.popleft()
             if (callback := self._callbacks[type(news)]) is not None:
                 try:
-                    callback(news)
+                    with self._guard.handling():
+                        callback(news)
                 except (StopIteration, StopAsyncIteration) as error:  # these would end the caller's loop silently
                     raise RuntimeError(f"a callback raised {type(error).__name__}") from error
 

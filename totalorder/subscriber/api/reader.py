@@ -38,7 +38,11 @@ class Reader(EventStream[Handed]):
       time or a Position.
     - "earliest" (`start` only): after the last event that Kafka has deleted from these topics, so that there are no
       gaps. Finding this point reads all stamps once.
-    - "now": after everything that is stamped when reading starts.
+    - "now": after everything that is stamped when reading starts. That can lack a write which Kafka has just
+      acknowledged.
+    - "end" (`until` only): after every event that Kafka had made visible before the constructor was called, and
+      possibly a few newer ones. It waits for their stamps, and raises SyncTimeout if it gets no closer for
+      `outage_timeout_s`. It is not available with `federation`.
 
     Use a Reader from one thread; only `stop` may be called from another. It logs what it waits for to the logger
     "totalorder.subscriber". After an error it cannot be used again: create a new one from your stored position.

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from totalorder.errors import Error
+from totalorder.errors import Error, SettingsError
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
@@ -18,6 +18,7 @@ from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import News
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.positions.marks import Marks
+from totalorder.subscriber.sync.subscribing import SubscriptionTracker
 
 Delivered = Event | Lost | EventBatch[Any]
 
@@ -182,6 +183,14 @@ class SubscriptionSource(StreamSource):
     @abstractmethod
     def set_concurrent(self, *, is_concurrent: bool) -> None:
         """With concurrent handlers, saves are periodic, and a receipt is sent only once its event is acknowledged."""
+
+    @property
+    def tracker(self) -> SubscriptionTracker:
+        """What `sync` and `catch_up` wait with. Raises SettingsError if this source has none."""
+        raise SettingsError(
+            "Not available with federation=: sync(), catch_up() and caught_up",
+            remedy="Subscribe to one site's domain, or use stop(drain=True) to receive what the sites have ordered",
+        )
 
     def note_finished(self, sequence: int) -> None:
         """Note for `sync` that all deliveries through this number have taken effect. Safe in any thread."""

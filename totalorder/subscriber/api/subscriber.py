@@ -1,7 +1,9 @@
 """`Subscriber`: a subscription as a context manager and an iterator."""
 
+import threading
 import time
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -32,6 +34,8 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.start import Start
+from totalorder.subscriber.sync.call import SyncCall
+from totalorder.subscriber.sync.tracker import CHECK_S
 from totalorder.subscriber.validation import checked_topics
 
 _ACKNOWLEDGED = (Event, Lost, EventBatch)
@@ -51,8 +55,8 @@ class Subscriber(EventStream[Handed]):
     again, tagged "redelivered". If the constructor fails, it withdraws its request: a new id starts with the events
     that are new at its next attempt, and an existing id keeps its position.
 
-    Use a Subscriber from one thread; only `stop` may be called from another. After an error it cannot be used again
-    unless the method says otherwise. Create a new one, which resumes after the last acknowledged event.
+    Use a Subscriber from one thread; others may use only `stop`, `sync` and `caught_up`. After an error it cannot be
+    used again unless the method says otherwise. Create a new one, which resumes after the last acknowledged event.
 
     The logger "totalorder.subscriber" reports grants, waits of more than a few seconds, outages, skipped losses and the
     reason for stopping. It also warns about topics that the domain has never seen, in case a name is mistyped.
@@ -344,7 +348,7 @@ class Subscriber(EventStream[Handed]):
             concurrency: How many handlers may run at once, each in a thread (docs/guides/handlers.md). Events that
                 share a key are handled one after the other, in the total order; all others may overlap. The position is
                 the end of the finished prefix, and up to 10,000 events or 32 MiB after it are held. After `stop` or an
-                error, no handler starts and the running ones finish. A thread may call only `stop`, `pause` and
+                error, no handler starts and the running ones finish. A handler may call only `stop`, `pause` and
                 `resume` on this Subscriber. With `positions`, each event still takes effect exactly once.
             keys: A function that returns the hashable keys which an event touches, such as `[source, target]`, or None
                 to run the event alone. It is called before earlier events are handled, so it must depend only on the
@@ -395,6 +399,63 @@ class Subscriber(EventStream[Handed]):
                 f"run() ended without acknowledging {event_label(event)}",
                 remedy="Create a new Subscriber with this id; it starts with that event",
             )
+
+    # --- catching up --------------------------------------------------------------------------------------------------
+
+    def sync(self, timeout_s: float = 30.0) -> None:
+        """Wait until the application has acknowledged every event that Kafka had made visible before this call.
+
+        State that is read afterwards includes every earlier write to the subscribed topics, from any producer
+        (docs/guides/sync.md). With `positions`, an event counts once its transaction has committed. Any thread may
+        call it while another one receives the events. Concurrent calls share their requests to Kafka.
+
+        Args:
+            timeout_s: How many seconds to wait.
+
+        Raises:
+            SyncTimeout: The time is up. The message names what is pending, and the Subscriber remains usable.
+            SubscriptionEnded: The Subscriber is stopped, closed or unsubscribed.
+            SettingsError: It uses `federation`, or the domain has `min_subscriptions = 2`.
+            Error: The caller is a handler or callback, or the Subscriber is paused or has failed, as with Fenced.
+        """
+        woken = threading.Event()
+        with closing(self._sync_call(timeout_s, woken.set, needs_acks=True)) as call:
+            while not call.is_done(is_stopped=self.stopped):
+                woken.wait(call.pause_s())
+
+    def catch_up(self, timeout_s: float = 60.0) -> Iterator[Handed]:
+        """Return an iterator that ends after every event that Kafka had made visible before this call.
+
+        It is `sync` for a program with one thread. Acknowledge the events as usual. A few newer events may be
+        included, and `stop` ends the iteration early. Both the call and the iterator raise the errors of `sync`.
+
+        Args:
+            timeout_s: How many seconds to wait for events without getting closer to the end.
+        """
+        call = self._sync_call(timeout_s, lambda: None, needs_acks=False)
+        call.await_target()
+        return self._catching_up(call)
+
+    def _catching_up(self, call: SyncCall) -> Iterator[Handed]:
+        with closing(call):
+            while not self.stopped and not call.is_done(is_stopped=False):
+                began, event = time.monotonic(), self.poll(CHECK_S)
+                call.polled(began)
+                if event is not None:
+                    yield event
+
+    def _sync_call(self, timeout_s: float, wake: Callable[[], object], *, needs_acks: bool) -> SyncCall:
+        return SyncCall(self._source, self._guard, self._check, timeout_s, wake, needs_acks=needs_acks)
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether this process has caught up once, for a readiness probe. It never blocks, and any thread may read it.
+
+        The first access starts a `sync` in the background. It is true once that, another `sync` or a `catch_up` has
+        finished, and false again when the Subscriber is stopped, is closed or has failed.
+        """
+        is_running = not (self.stopped or self._closed or self._guard.failure or self._guard.is_forked)
+        return is_running and self._source.tracker.has_caught_up
 
     # --- the subscription ---------------------------------------------------------------------------------------------
 

@@ -175,12 +175,12 @@ class StampsScanner:
         The very last record may be a stale duplicate from a replaced job, so the newest batch in any partition counts
         as the end. Parts of that batch or earlier ones that other partitions receive later are ignored.
         """
-        newest = self._newest()
+        newest = self.newest()
         after_batch = newest.batch if newest else UNKNOWN if any(self.ends.values()) else 0
         marks = {number: StampsMark(offset=self.ends[number], batch=after_batch) for number in self.searched}
         return marks, newest.g if newest else 0
 
-    def _newest(self) -> StampsProbe | None:
+    def newest(self) -> StampsProbe | None:
         """Return the record of the newest batch among the last records of each partition."""
         numbers = self.searched if all(self.ends[at] for at in self.searched) else self._with_parents()
         searches = self._carried_out({at: Search(self.begins[at], self.ends[at], lambda _: True) for at in numbers})

@@ -344,6 +344,11 @@ class LiveMachine:
         return self._passed_ms, (source.topic_id, source.partition, begin), self._g_bound
 
     @property
+    def passed(self) -> dict[Source, int]:
+        """While `is_following`, the offsets below which all events have been taken, except late ones."""
+        return {source: self._passed[source] for source in self._concerned}
+
+    @property
     def is_following(self) -> bool:
         """Whether the machine knows the stamps' place in the log, so that it can get ahead of them."""
         return self._is_located and not self._ahead and self._selects is not None

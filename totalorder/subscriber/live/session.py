@@ -183,6 +183,11 @@ class LiveSession(Observer, ABC, Generic[S]):
             self._prepared = PreparedEvents()  # their positions start from the earlier key
         return found
 
+    @property
+    def passed(self) -> dict[Source, int]:
+        """The offsets below which every event is delivered, as far as the slice log shows that."""
+        return self.machine.passed if self.machine.is_following and not self._is_tolerant and self._is_live() else {}
+
     def _is_live(self) -> bool:
         unconfirmed = self.ledger.pending
         if not unconfirmed:

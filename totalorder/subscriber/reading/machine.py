@@ -156,9 +156,9 @@ class ReaderMachine:
         self._deliver_what_may_go()
         return self._flush()
 
-    def end_here(self) -> list[Effect]:
-        """End reading after the batches that are complete now."""
-        self._through = min(self._through, max(self._batches.g, self._after))
+    def end_here(self, g: int = 0) -> list[Effect]:
+        """End reading after the batches that are complete now, or at `g` if that is later."""
+        self._through = min(self._through, max(self._batches.g, self._after, g))
         self._advance()
         return self._flush()
 

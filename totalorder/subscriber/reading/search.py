@@ -20,12 +20,19 @@ class StampsProbe:
     g: int
     time_ms: int
     partitions: int
+    cut: int = 0
 
     @classmethod
     def at(cls, offset: int, part: int, batch: StampedBatch) -> "StampsProbe":
         """Create the probe for the record at `offset`."""
         return cls(
-            offset=offset, part=part, batch=batch.batch, g=batch.g, time_ms=batch.time_ms, partitions=batch.partitions
+            offset=offset,
+            part=part,
+            batch=batch.batch,
+            g=batch.g,
+            time_ms=batch.time_ms,
+            partitions=batch.partitions,
+            cut=batch.cut,
         )
 
     @property

@@ -50,6 +50,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
         """Responses that arrived before the machine was created."""
         self._ends: dict[Partition, int] | None = None
         """The end offsets of stamps and grants at the start. None once they have been reached."""
+        self.newest = 0, 0
+        """With `until="end"`, the g and the cut of the last batch at the start."""
 
     # --- start --------------------------------------------------------------------------------------------------------
 
@@ -79,6 +81,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
         marks, after = locator.find(start, self._answers)
         if isinstance(start, Position):
             self._check_there(start, log)
+        if until == "end" and (newest := log.newest()) is not None:
+            self.newest = newest.g, newest.cut
         self._ends = {Partition(self._names.stamps, number): end for number, end in log.ends.items()}
         self._ends |= self._transport.end_offsets([self._grants])
         self.delivered_g = after
@@ -192,6 +196,10 @@ class ReaderSession(StampedSession[ReaderMachine]):
             if until == "now" or (isinstance(until, datetime) and ms_of(until) <= self._now_ms):
                 self._apply(self.machine.end_here())
 
+    def end_at(self, g: int) -> None:
+        """End reading with the batch that ends at `g`, or after those that are complete now if that is later."""
+        self._apply(self.machine.end_here(g))
+
     def _warn_of_unseen(self) -> None:
         """Warn about topics without events, because a mistyped name looks like an idle topic."""
         if not self.warns_of_unseen:
@@ -209,6 +217,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
     def take_answer(self, answer: Answer, /) -> None:
         """See FetchListener."""
         self.observer.take_answer(answer)
+        self.watcher.take_answer(answer)
         if not self._has_machine:
             self._answers.append(answer)
         else:
@@ -224,6 +233,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         """See FetchListener."""
         self.reporter.stamped(batch, self._wall_clock())
         self.observer.take_stamps(batch)
+        self.watcher.take_stamps(batch)
         self._apply(self.machine.stamped(batch))
 
     def take_events(self, blocks: list[EventBlock], /) -> None:

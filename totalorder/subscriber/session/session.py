@@ -502,6 +502,7 @@ class Session(StampedSession[DeliveryMachine]):
         """See FetchListener."""
         self.subscription.note(answer)
         self.observer.take_answer(answer)
+        self.watcher.take_answer(answer)
         if self._takeover is None:
             warn_of_retired(answer, lambda topic: topic in self._machine.topics, self._options.domain)
             self._apply(self._machine.answer(answer))
@@ -516,6 +517,7 @@ class Session(StampedSession[DeliveryMachine]):
         """See FetchListener."""
         self.reporter.stamped(batch, self._wall_clock())
         self.observer.take_stamps(batch)
+        self.watcher.take_stamps(batch)
         self._apply(self._machine.stamped(batch, offset=offsets.start, next_offset=offsets.stop))
 
     def take_events(self, blocks: list[EventBlock], /) -> None:

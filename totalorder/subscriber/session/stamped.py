@@ -38,7 +38,8 @@ class StampedSession(FetchListener, Generic[M]):
         self._fetcher = DomainFetcher(transport, options.domain, self)
         self._unread = UnstampedPartitions(transport)
         self.ready = ReadyQueue(skips_lost=options.on_lost == "skip", loss_remedy=loss_remedy)
-        self.observer = Observer()
+        self.observer = self.watcher = Observer()
+        """Live delivery, and the tracker of a wait for the end. The latter gets only responses and stamps."""
         monitor = Monitor(id=options.id or None, domain=options.domain, stalled_after_s=options.stalled_after_s)
         self.reporter = Reporter(monitor, options.clock, lambda: transport.silent_s)
         self.delivered_g = 0

@@ -1,0 +1,102 @@
+"""A Subscriber's `sync`, `catch_up` and `caught_up`."""
+
+import time
+from collections.abc import Callable
+
+from totalorder.errors import SettingsError
+from totalorder.sequencer.wire.control import Answer, Grant
+from totalorder.subscriber.live.subscribing import LiveSubscription
+from totalorder.subscriber.options import Options
+from totalorder.subscriber.session.session import Session
+from totalorder.subscriber.sync.tracker import EndTracker, Request, Scope
+
+
+class SubscriptionTracker(EndTracker):
+    """Tracks how far a subscription is delivered and acknowledged. Create it before the session is started.
+
+    `live` is the session's live delivery. `returned` gives the number of the last delivery that passed the filter.
+    """
+
+    def __init__(
+        self, session: Session, live: LiveSubscription | None, options: Options, returned: Callable[[], int]
+    ) -> None:
+        super().__init__(options, self._current_scope)
+        self._session, self._live, self._returned, session.watcher = session, live, returned, self
+        self.polled_at = 0.0
+        """When the polling thread last called `observe`."""
+        self._finished = 0
+        self._grant: Grant | None = None
+        self._has_caught_up = False
+        self._readiness: Request | None = None
+
+    def take_answer(self, answer: Answer, /) -> None:
+        """See Observer."""
+        super().take_answer(answer)
+        if isinstance(answer, Grant) and answer is self._session.subscription.grant:
+            with self.lock:
+                self.horizon.started(answer.g, answer.next_offsets)
+                self._grant = answer
+
+    def _current_scope(self) -> Scope:
+        """Events of earlier sets of topics precede the latest grant, so reaching it covers them."""
+        grant = self._grant
+        assert grant is not None
+        return Scope(frozenset(grant.topics), self._session.subscription.selector.pattern, grant.topic_by, grant.g)
+
+    def open(self, wake: Callable[[], object], *, needs_acks: bool) -> Request:
+        """See EndTracker."""
+        if not self._session.machine.follows_order:
+            raise SettingsError(
+                "sync(), catch_up() and caught_up need min_subscriptions = 1: with 2, events do not follow one order",
+                remedy="Use stop(drain=True) to receive what is stamped",
+            )
+        return super().open(wake, needs_acks=needs_acks)
+
+    def observe(self, *, reads_store: bool) -> None:
+        """Pass the session's progress to the horizon. Hold the call guard, and call it only between deliveries."""
+        session, live, horizon = self._session, self._live, self.horizon
+        if session.subscription.is_over:
+            return  # pending events may have been discarded
+        with self.lock:
+            horizon.deliver(session.frontier_g, self._returned(), {} if live is None else live.passed)
+            horizon.acknowledge(self._finished)
+        if reads_store and session.stored is not None and horizon.has_unacknowledged:
+            session.committed_sequence()
+        with self.lock:
+            acknowledged = session.machine.acknowledged_sequence if live is None else live.ledger.acknowledged
+            horizon.acknowledge(acknowledged)
+            self.settle()
+
+    def polls(self) -> None:
+        """Observe in the polling thread."""
+        self.polled_at = time.monotonic()
+        self.observe(reads_store=True)
+
+    def note_finished(self, sequence: int) -> None:
+        """See SubscriptionSource."""
+        self._finished = max(self._finished, sequence)
+        if self.horizon.is_used:
+            with self.lock:
+                if self.horizon.acknowledge(sequence):
+                    self.settle()
+
+    def check_subscription(self) -> None:
+        """Raise SubscriptionEnded if later events will not be delivered."""
+        if self._session.subscription.is_over:
+            raise self._session.subscription.ended()
+
+    def note_caught_up(self) -> None:
+        """Note that a wait has succeeded."""
+        self._has_caught_up = True
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether any wait has succeeded. The first access starts one without a timeout."""
+        with self.lock:
+            if not self._has_caught_up:
+                request = self._readiness = self._readiness or self.open(lambda: None, needs_acks=True)
+                if request.error is not None:
+                    self._readiness = None
+                    raise request.error
+                self._has_caught_up |= request.is_done
+        return self._has_caught_up
