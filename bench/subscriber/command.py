@@ -15,6 +15,7 @@ from totalorder.bench.harness.latency import READY_TIMEOUT_S
 from totalorder.bench.harness.load import fill
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
 from totalorder.bench.harness.worker import Task
+from totalorder.bench.subscriber import sync
 from totalorder.bench.subscriber.readers import (
     COMMITTING,
     OWN_LOOPS,
@@ -26,11 +27,13 @@ from totalorder.bench.subscriber.readers import (
     subscribe,
 )
 from totalorder.errors import Error
+from totalorder.subscriber.validation import check_choice
 
 LAYOUTS = {"even": ("a", "b", "c", "d"), "skewed": ("e", "f", "g", "h"), "faces": ("i", "j", "k", "l")}
 """The topics of each layout, with one partition each. In "skewed", the first topic has nearly all events. "faces" is an
 even layout that is read through every API, so its backlog is shorter.
 """
+_TOPICS = tuple(topic for topics in LAYOUTS.values() for topic in topics)
 _SHORTER = 10
 _DOMAIN = "subscriber"
 _SKEW = 32
@@ -80,16 +83,29 @@ Found = Mapping[str, Mapping[Reader, Sequence[ReadResult]]]
 
 
 def run(request: Request) -> Outcome:
-    """Runs alternating trials of all readers on the same backlogs."""
-    plan = PLANS[request.size]
+    """Runs the parts that `--only` names, or all, on one broker."""
+    parts = {"readers": (_TOPICS, _readers), "sync": (sync.TOPICS, sync.run)}
+    for name in (only := request.flags.get("only") or list(parts)):
+        check_choice("--only", name, *parts)
+    chosen = [part for name, part in parts.items() if name in only]
     progress("Starting a broker and Spark")
-    with Cluster([topic for topics in LAYOUTS.values() for topic in topics]) as cluster:
-        found = _measured(cluster, plan)
+    with Cluster([topic for topics, _ in chosen for topic in topics]) as cluster:
+        outcomes = [measure(cluster, request.size) for _, measure in chosen]
+    return Outcome(
+        data={key: value for each in outcomes for key, value in each.data.items()},
+        tables=[table for each in outcomes for table in each.tables],
+        broken=[claim for each in outcomes for claim in each.broken],
+    )
+
+
+def _readers(cluster: Cluster, size: Size) -> Outcome:
+    """Runs alternating trials of all readers on the same backlogs."""
+    found = _measured(cluster, PLANS[size])
     return Outcome(data=summary(found), tables=tables(found))
 
 
 def _measured(cluster: Cluster, plan: SubscriberPlan) -> Found:
-    with cluster.sequencing(cluster.settings(_DOMAIN)) as query:
+    with cluster.sequencing(cluster.settings(_DOMAIN, topics=_TOPICS)) as query:
         for layout in plan.layouts:
             topics = LAYOUTS[layout]
             ordered = [reader for reader in plan.readers_of(layout) if reader.is_ordered]

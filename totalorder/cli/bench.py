@@ -33,7 +33,7 @@ _BENCHMARKS = {
     "peers": "The same load on other ways of ordering events.",
     "figures": "The paper's figures, measured on this machine.",
     "partitions": "Latency and memory of the job as the partition count grows, compared with a copy query.",
-    "subscriber": "A Subscriber reading a backlog, compared with its underlying Kafka clients.",
+    "subscriber": "A Subscriber reading a backlog, compared with its Kafka clients; concurrent handlers; sync().",
     "start": "Latency in the first minute after a cold start, compared with a plain consumer.",
     "order": "How often an event is ordered before its cause, by the time between the two.",
     "relay": "Fan-out, memory, latency and failover of relays, compared with a bare aiohttp server and NATS.",
@@ -61,6 +61,10 @@ Beside = Annotated[
         help="Compare with the job of the installation that has this Python, instead of with copy queries.",
     ),
 ]
+Only = Annotated[
+    list[str] | None,
+    typer.Option("--only", metavar="PART", help="Run only this part: readers, handlers or sync. Repeatable."),
+]
 Out = Annotated[Path, typer.Option("--out", metavar="DIR", help="Directory for plots and data.")]
 
 
@@ -84,8 +88,11 @@ def _command(name: str) -> Callable[..., None]:
     def run_beside(quick: Quick = False, smoke: Smoke = False, as_json: Json = False, beside: Beside = None) -> None:
         _measure(name, Path(), quick=quick, smoke=smoke, as_json=as_json, beside=beside)
 
-    if name == "job":
-        return run_beside
+    def run_parts(quick: Quick = False, smoke: Smoke = False, as_json: Json = False, only: Only = None) -> None:
+        _measure(name, Path(), quick=quick, smoke=smoke, as_json=as_json, flags={"only": only})
+
+    if name in ("job", "subscriber"):
+        return run_beside if name == "job" else run_parts
     return run_writing if name in _WRITING else run
 
 

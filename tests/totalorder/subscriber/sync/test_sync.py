@@ -13,11 +13,13 @@ from typer.testing import CliRunner
 from waiting import wait_until
 
 import totalorder as to
+from totalorder.cli.app import build_app
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.log.ends import DomainEnds
 
 pytestmark = pytest.mark.broker
 both = pytest.mark.parametrize("live", [False, True], ids=["stamped", "live"])
+live_is_long = pytest.mark.parametrize("live", [False, pytest.param(True, marks=pytest.mark.long)])
 
 
 class Shop:
@@ -81,21 +83,21 @@ def waiting(pool, subscriber):
 
 @both
 def test_sync_sees_each_earlier_write_and_passes_what_is_never_delivered(shop, live):
-    shop.write(b'"before the subscription"')
-    subscriber = shop.subscriber(live=live, where="_value != 'filtered'", initial="now")
+    shop.write(b"before the subscription")
+    subscriber = shop.subscriber(live=live, where="_key IS NULL")
     with running(subscriber) as (seen, _):
         subscriber.sync()
         for number in range(5):
             shop.write(b"%d" % number, partition=number % 2)
             subscriber.sync()
             assert seen[-1] == b"%d" % number
-        shop.write(b'"filtered"')
+        shop.write(b"filtered", key=b"k")
         subscriber.sync()
         assert seen[-1] == b"4"
 
 
 @pytest.mark.slow
-@both
+@live_is_long
 def test_markers_aborted_records_and_an_open_transaction_do_not_hold_it_up(shop, live):
     with running(subscriber := shop.subscriber(live=live)) as (seen, _):
         shop.transaction(b"committed").commit_transaction(30)
@@ -130,7 +132,7 @@ def test_a_live_sync_needs_no_job_and_a_timeout_names_the_partition(shop):
 
 
 @pytest.mark.slow
-@both
+@live_is_long
 def test_it_waits_for_a_partition_and_a_matching_topic_that_the_job_does_not_know_yet(shop, kafka_admin, live):
     subscriber = shop.subscriber(topics=None, pattern=f"{shop.topic}.*", live=live)
     with running(subscriber) as (seen, _), ThreadPoolExecutor() as pool:
@@ -184,8 +186,6 @@ def test_one_thread_catches_up_and_a_store_counts_once_it_has_committed(shop, tm
 
 
 def test_a_reader_ends_with_the_last_write_from_any_start(shop):
-    from totalorder.cli.app import app
-
     assert shop.read() == []
     shop.write(b"1", partition=1)
     assert shop.read() == [b"1"]
@@ -197,9 +197,9 @@ def test_a_reader_ends_with_the_last_write_from_any_start(shop):
     assert shop.read(start=reader.position, live=True) == [b"2", b"3"]
     shop.write(b"4")
     options = ["--until", "end", "--domain", shop.job.domain, "--bootstrap-servers", shop.job.servers]
-    assert [line[-1] for line in CliRunner().invoke(app, ["read", shop.topic, *options]).stdout.splitlines()] == [
-        *"1234"
-    ]
+    assert [
+        line[-1] for line in CliRunner().invoke(build_app(), ["read", shop.topic, *options]).stdout.splitlines()
+    ] == [*"1234"]
 
 
 def test_a_later_call_does_not_share_a_request_that_was_already_sent(shop, monkeypatch):
