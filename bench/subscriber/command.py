@@ -15,7 +15,7 @@ from totalorder.bench.harness.latency import READY_TIMEOUT_S
 from totalorder.bench.harness.load import fill
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
 from totalorder.bench.harness.worker import Task
-from totalorder.bench.subscriber import sync
+from totalorder.bench.subscriber import handlers, sync
 from totalorder.bench.subscriber.readers import (
     COMMITTING,
     OWN_LOOPS,
@@ -84,7 +84,11 @@ Found = Mapping[str, Mapping[Reader, Sequence[ReadResult]]]
 
 def run(request: Request) -> Outcome:
     """Runs the parts that `--only` names, or all, on one broker."""
-    parts = {"readers": (_TOPICS, _readers), "sync": (sync.TOPICS, sync.run)}
+    parts = {
+        "readers": (_TOPICS, _readers),
+        "handlers": (handlers.TOPICS, handlers.run),
+        "sync": (sync.TOPICS, sync.run),
+    }
     for name in (only := request.flags.get("only") or list(parts)):
         check_choice("--only", name, *parts)
     chosen = [part for name, part in parts.items() if name in only]

@@ -28,6 +28,8 @@ _GAUGES = {
     "lag_seconds": ("lag_s", "The age of the oldest fetched event that is not delivered."),
     "unacknowledged_events": ("unacknowledged", "Delivered events that are not acknowledged."),
     "unconfirmed_events": ("unconfirmed", "Live deliveries whose stamps have not arrived."),
+    "running_handlers": ("running", "Concurrent handlers that are running."),
+    "window_events": ("window", "Events from the oldest unfinished one on, with concurrent handlers."),
     "stalled": ("stalled", "1 while delivery is stalled."),
     "broker_silence_seconds": ("silent_s", "For how long no broker has responded."),
     "position": ("g", "The global sequence number that delivery has reached."),
@@ -103,6 +105,9 @@ class SubscriberCollector:
         waits = {(*key, hold.wait.kind): hold.for_s for key, each in active.items() if (hold := each.metrics.hold)}
         text = "The longest current wait, by what the subscriber waits for."
         yield families.gauge("subscriber_wait_seconds", text, waits, *labels, "waits_for")
+        blocked = {(*key, event): 1 for key, each in active.items() if (event := each.metrics.blocked_by)}
+        text = "1 for the event that keeps the window of concurrent handlers full."
+        yield families.gauge("subscriber_window_blocked", text, blocked, *labels, "event")
         ages = {key: now - each.taken_at for key, each in active.items()}
         text = "The age of the other values. It rises while the application does not poll."
         yield families.gauge("subscriber_poll_age_seconds", text, ages, *labels)

@@ -1,70 +1,97 @@
 """Skips the events that a previous process has committed ahead of the stored position (see `positions.marks`)."""
 
-from collections.abc import Callable
+from collections import deque
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from typing import Any
 
 from totalorder.errors import StoreUnavailable
-from totalorder.subscriber.api.source import SubscriptionSource
+from totalorder.subscriber.api.source import Delivered, SubscriptionSource
+from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.handlers.feeder import WINDOW_EVENTS
 from totalorder.subscriber.positions.marks import DONE, PARKING, Marks, name_of
 
 _SETTLE_S = 0.1
+_REACH = 2 * WINDOW_EVENTS
+"""A marked event may never come, because of compaction or a filter. Its mark is deleted after this many events, and
+only once an event has come that no process has received before."""
 
 
 class MarkedEventFilter:
-    """Replaces a source's `take` and `take_batch` until the position has passed the inherited marks.
+    """Stands in for three methods of a source until the position has passed the inherited marks.
 
     It therefore serves every way of reading: `run` with or without `concurrency`, and polling by hand. The
-    application's next acknowledgement covers a skipped event. If none is due, this class advances the position.
+    application's next acknowledgement covers a skipped event and deletes its mark. If none is due, this class does.
     """
 
     def __init__(self, source: SubscriptionSource, marks: Marks) -> None:
         self._source, self._marks = source, marks
-        self._unseen = {mark.removeprefix(DONE).removeprefix(PARKING) for mark in marks.inherited}
-        self._through = self._returned = 0
-        """The delivery numbers of the last event that was compared with the marks, and of the last one returned."""
+        self._unseen = set(marks.inherited)
+        self._seen: deque[tuple[int, str]] = deque()
+        """The marks whose events have come but are not known to be committed, with their delivery numbers."""
+        self._compared = self._through = self._returned = 0
+        """How many events were compared with marks, and the delivery numbers of the last one and the last returned."""
         self._skipped: Event | Lost | None = None
         self._settle_at = 0.0
         self._had_fast_path, source.has_fast_path = source.has_fast_path, False
-        take, take_batch = source.take, source.take_batch
-        vars(source).update(
-            take=lambda: self._next(take, lambda event: event),
-            take_batch=lambda most: self._next(
-                lambda: take_batch(1 if self._unseen else most), lambda batch: next(iter(batch))
-            ),
-        )
+        self._take, self._take_batch, self._write_position = source.take, source.take_batch, source.write_position
+        vars(source).update(take=self.take, take_batch=self.take_batch, write_position=self.write_position)
 
-    def _next(self, take: Callable[[], Any], first_of: Callable[[Any], Event | Lost]) -> Any:
-        if self._marks.inherited and self._source.clock() >= self._settle_at:
-            self._settle()
-            self._settle_at = self._source.clock() + _SETTLE_S
-        while (found := take()) and self._unseen and self._is_done(event := first_of(found)):
-            self._skipped = event
-            self._source.marked += 1
+    def take(self) -> Event | Lost | None:
+        """See StreamSource."""
+        self._settle()
+        while (event := self._take()) and not self._passes(event):
             if self._source.news:
                 return None
-        if found:
-            self._returned = found.sequence
-        return found
+        return event
 
-    def _is_done(self, event: Event | Lost) -> bool:
-        name, self._through = name_of(event), event.sequence
-        self._unseen.discard(name)
-        if DONE + name in self._marks.inherited:
-            return True
-        if event.tag is None:  # No process has got this far. The other marked events were compacted or filtered out.
-            self._unseen.clear()
-        return False
+    def take_batch(self, max_events: int) -> EventBatch[Any] | None:
+        """See StreamSource."""
+        self._settle()
+        while batch := self._take_batch(max_events):
+            if all(passes := list(map(self._passes, batch))):
+                break
+            batch, lost = batch.select(passes[len(batch.lost) :]), tuple(compress(batch.lost, passes))
+            batch.lost = lost
+            if batch or self._source.news:
+                break
+        return batch
+
+    def write_position(self, connection: Any, item: Delivered) -> None:
+        """See SubscriptionSource."""
+        self._write_position(connection, item)
+        self._marks.delete(connection, [mark for sequence, mark in self._seen if sequence <= item.sequence])
+
+    def _passes(self, event: Event | Lost) -> bool:
+        if self._unseen:
+            name, self._through, self._compared = name_of(event), event.sequence, self._compared + 1
+            found = self._unseen & {DONE + name, PARKING + name}
+            self._unseen -= found
+            self._seen += ((event.sequence, mark) for mark in found)
+            if DONE + name in found:
+                self._skipped = event
+                self._source.marked += 1
+                return False
+            if event.tag is None and self._compared > _REACH:
+                self._unseen.clear()
+        self._returned = event.sequence
+        return True
 
     def _settle(self) -> None:
         source, skipped = self._source, self._skipped
+        if not self._marks.inherited or source.clock() < self._settle_at:
+            return
         committed = source.committed_sequence()
         if skipped is not None and self._returned <= committed < skipped.sequence:
             with suppress(StoreUnavailable):  # the next call tries again
-                self._marks.replace([], partial(source.write_position, item=skipped))
+                self._marks.replace([], partial(self.write_position, item=skipped))
                 source.note_finished(committed := skipped.sequence)
+        while self._seen and self._seen[0][0] <= committed:
+            self._seen.popleft()
+        self._settle_at = source.clock() + _SETTLE_S
         if not self._unseen and committed >= self._through and self._marks.forget_inherited():
-            del vars(source)["take"], vars(source)["take_batch"]
+            for name in ("take", "take_batch", "write_position"):
+                delattr(source, name)
             source.has_fast_path = self._had_fast_path and not source.is_draining

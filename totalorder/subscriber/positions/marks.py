@@ -146,7 +146,7 @@ class Marks:
                 try:
                     with suppress(AlreadyDone):  # an earlier call has committed, although it failed
                         write_position(connection)
-                    self._delete(self._store._within(connection), marks)
+                    self.delete(connection, marks)
                     connection.commit()
                 finally:
                     connection.rollback()
@@ -159,6 +159,11 @@ class Marks:
                     self._delete(execute, self.inherited)
             self.inherited = set()
         return not self.inherited
+
+    def delete(self, connection: Any, marks: list[str]) -> None:
+        """Delete marks in the transaction that advances the position past their events."""
+        with self._store._wrapping_errors("delete marks"):
+            self._delete(self._store._within(connection), marks)
 
     def _delete(self, execute: Execute, marks: Collection[str]) -> None:
         listed = list(marks)
