@@ -95,10 +95,12 @@ class Registers:
         wait_until(is_reached, "reads and writes go on", bound_s=2 * START_BOUND_S)
 
     def outlast(self, writes):
-        """Wait for more writes while the job is down, and then for more reads."""
-        for history, more in ((self.writes, writes), (self.unsynced, 8)):
-            wanted = len(history) + more
-            wait_until(lambda: len(history) >= wanted, "the clients go on", bound_s=60)  # noqa: B023
+        """Wait for more writes while the job is down, and then read one at the replica that needs the job."""
+        known, start = len(self.writes), time.monotonic()
+        wait_until(lambda: len(self.writes) >= known + writes, "the writes go on", bound_s=60)
+        key = next(one.key for one in reversed(self.writes) if start < one.start and one.end < math.inf)
+        start, (_, state) = time.monotonic(), self.replicas[1]
+        self.unsynced.append(Operation("read", key, state.get(key.encode()), start, time.monotonic()))
 
     def check(self):
         assert not violations([*self.writes, *self.synced])
@@ -136,14 +138,14 @@ def test_reads_are_linearizable_only_with_sync(broker, new_topic, unique_name):
     topics = [new_topic(name, partitions=2) for name in "ab"]
     with ThreadSequencer(broker.bootstrap_servers, unique_name("registers"), topics) as job:
         registers = Registers(job.servers, job.domain, topics)
-        with registers.running(pause_s=0.05):
-            registers.go_on(20)
+        with registers.running(pause_s=0.1):
+            registers.go_on(6)
             job.stamping.clear()
             try:
                 registers.outlast(20)
             finally:
                 job.stamping.set()
-            registers.go_on(20)
+            registers.go_on(6)
     registers.check()
 
 

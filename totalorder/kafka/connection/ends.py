@@ -69,11 +69,11 @@ class EndsClient(MetadataClient):
             try:
                 wire.send_request(self._encode(names, wire.version(METADATA), self.client_id))
                 ends = self._request_planned(plan, left_s)
-                answer = self._answered(receive_all([wire], time.monotonic() + left_s).get(wire), plan.broker)
+                outcome = wire.receive() or receive_all([wire], time.monotonic() + left_s).get(wire)
             finally:
                 if not wire.is_usable:
                     self._second.close()
-            if self._decode(answer, wire.version(METADATA)) == plan.reported:
+            if self._decode(self._answered(outcome, plan.broker), wire.version(METADATA)) == plan.reported:
                 return ends
         self._turn += self._refresh_at_s > 0  # A deposed leader may keep responding, and only others can reveal that.
         self._plan = plan = self._planned(selection, *self._request_any(names, left_s))

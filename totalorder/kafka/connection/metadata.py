@@ -422,5 +422,5 @@ def refused(topic: str, kind: type[BrokerResponseError]) -> Error:
     """Returns the error that reports a permanent error code."""
     return Error(
         f"The Kafka brokers refused to return the offsets of topic {topic}: {kind.__name__}",
-        remedy="Allow the sequencer's user to read and describe it.",
+        remedy="Allow this process's Kafka user to read and describe it.",
     )

@@ -150,7 +150,7 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
         """Yield every event that Kafka had made visible before the iteration began. See `Subscriber.catch_up`."""
         with closing(self._started._sync_call(timeout_s, lambda: None, needs_acks=False)) as call:
             # The thread may have taken events for a cancelled poll, which the application has yet to receive.
-            while not self.stopped and (not call.is_done(is_stopped=False) or self._kept or self._slice is not None):
+            while not self.stopped and (not call.is_done() or self._kept or self._slice is not None):
                 began, event = time.monotonic(), await self.poll(CHECK_S)
                 call.polled(began)
                 if event is not None:

@@ -99,9 +99,9 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def _is_ready(self) -> bool:
         """See DomainSource. Raises if the subscription has ended."""
-        self._delivery.tick()
         if self._tracker.requests:
             self._tracker.polls()
+        self._delivery.tick()
         if self.is_draining and self._is_drained():
             self.is_stopped = True
             return False

@@ -420,7 +420,7 @@ class Subscriber(EventStream[Handed]):
         """
         woken = threading.Event()
         with closing(self._sync_call(timeout_s, woken.set, needs_acks=True)) as call:
-            while not call.is_done(is_stopped=self.stopped):
+            while not call.is_done(is_stopped=self.stopped, may_block=True):
                 woken.wait(call.pause_s())
 
     def catch_up(self, timeout_s: float = 60.0) -> Iterator[Handed]:
@@ -438,7 +438,7 @@ class Subscriber(EventStream[Handed]):
 
     def _catching_up(self, call: SyncCall) -> Iterator[Handed]:
         with closing(call):
-            while not self.stopped and not call.is_done(is_stopped=False):
+            while not self.stopped and not call.is_done():
                 began, event = time.monotonic(), self.poll(CHECK_S)
                 call.polled(began)
                 if event is not None:

@@ -54,11 +54,11 @@ class SyncCall:
         """Block until Kafka has returned the end offsets. If that fails, the call is closed."""
         with ExitStack() as failing:
             failing.callback(self.close)
-            while self._request.rest is None and not self.is_done(is_stopped=False):
+            while self._request.rest is None and not self.is_done():
                 time.sleep(self.pause_s() / 50)
             failing.pop_all()
 
-    def is_done(self, *, is_stopped: bool) -> bool:
+    def is_done(self, *, is_stopped: bool = False, may_block: bool = False) -> bool:
         """Return whether the wait is over. Raises if the subscriber will not get there."""
         request = self._request
         self._check()
@@ -71,7 +71,7 @@ class SyncCall:
             raise Error(f"{self._name} cannot finish: the subscriber is paused", remedy="Call resume() first")
         if not request.is_done:
             # The application may not poll again soon. Only its own thread may use its store.
-            self._guard.borrow(lambda: self._tracker.observe(reads_store=self._guard.is_last_thread))
+            self._guard.borrow(lambda: self._tracker.observe(reads_store=may_block and self._guard.is_last_thread))
         if request.is_done:
             self._tracker.note_caught_up()
         return request.is_done

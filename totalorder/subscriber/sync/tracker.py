@@ -82,12 +82,12 @@ class EndTracker(Observer):
 
     def open(self, wake: Callable[[], object], *, needs_acks: bool) -> Request:
         """Start to wait for the end offsets that Kafka returns to a request which is sent from now on."""
-        from totalorder.kafka.log.ends import DomainEnds  # importing the library must not import a client
-
         if (options := self._options).transport is not None:
             raise SettingsError("Waiting for the end needs a Kafka client of its own", remedy="Omit transport")
         with self.lock:
             if not self.horizon.is_used:
+                from totalorder.kafka.log.ends import DomainEnds  # importing the library must not import a client
+
                 kafka = DomainEnds(options.domain, options.bootstrap_servers, options.kafka or {})
                 threading.Thread(target=self._serve, args=[kafka], name="totalorder-sync", daemon=True).start()
                 self.horizon.is_used = True

@@ -320,6 +320,15 @@ def test_initial_applies_only_to_a_new_id(system):
         assert names([*events, *take(second, 1)]) == "a1 b1 a2"
 
 
+@pytest.mark.parametrize("system", ["federation", "relay"], indirect=True)
+def test_waiting_for_the_end_is_refused_without_one_cluster(system):
+    with pytest.raises(to.SettingsError, match='until="end" is not available with'):
+        system.reader(until="end")
+    if isinstance(system, Federation):
+        with system.subscriber() as subscriber, pytest.raises(to.SettingsError, match="Not available with federation"):
+            subscriber.sync()
+
+
 def test_ack_refuses_what_the_subscriber_did_not_deliver(system):
     with system.subscriber() as one, system.subscriber(id="other") as other:
         system.publish("a")

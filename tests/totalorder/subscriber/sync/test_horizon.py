@@ -5,6 +5,7 @@ import random
 import pytest
 from live_delivery.domain import LiveSimulation
 
+from totalorder.errors import SettingsError
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.sync import horizon as module
@@ -130,3 +131,32 @@ def test_a_subscribers_horizon_never_passes_an_unacknowledged_event(seed, live):
         done = {(event.topic, event.partition, event.offset, True) for event in received[:acknowledged]}
         assert {one for one in written if one[3]} <= done.union(pending)
     assert not pending
+
+
+@pytest.mark.parametrize("live", [False, True])
+def test_a_compacted_event_needs_no_acknowledgement(live):
+    sim, at = LiveSimulation(), Partition("a", 0)
+    sim.kafka.policies["a"] = "compact"
+    sim.subscriber("a").close()
+    for value in "123":
+        sim.write("a", value, key=b"same")
+        sim.tick(1)
+    sim.kafka.compact(at)
+    subscriber = sim.subscriber("a", live=live, live_transport=sim.transport())
+    tracker, event = subscriber._source.tracker, subscriber.poll(60)
+    horizon, target = tracker.horizon, {Source("a", event.topic_id, 0): 3}
+    assert subscriber.poll(1) is None
+    tracker.observe(reads_store=False)
+    assert horizon.rest(target, horizon.acknowledged)
+    subscriber.ack(event)
+    tracker.observe(reads_store=False)
+    assert (event.value, horizon.rest(target, horizon.acknowledged)) == (b"3", {})
+
+
+@pytest.mark.parametrize(("m", "message"), [(1, "a Kafka client of its own"), (2, "need min_subscriptions = 1")])
+def test_sync_is_refused_where_it_cannot_work_and_the_subscriber_continues(m, message):
+    subscriber = LiveSimulation(min_subscriptions=m).subscriber("a")
+    for call in (subscriber.sync, subscriber.catch_up, lambda: subscriber.caught_up):
+        with pytest.raises(SettingsError, match=message):
+            call()
+    assert subscriber.poll() is None

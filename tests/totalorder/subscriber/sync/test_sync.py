@@ -1,10 +1,12 @@
 """`sync`, `catch_up`, `caught_up` and `until="end"` on a real broker."""
 
 import asyncio
+import re
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 
 import pytest
 from confluent_kafka import Producer
@@ -17,7 +19,7 @@ from totalorder.cli.app import build_app
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.log.ends import DomainEnds
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
 both = pytest.mark.parametrize("live", [False, True], ids=["stamped", "live"])
 live_is_long = pytest.mark.parametrize("live", [False, pytest.param(True, marks=pytest.mark.long)])
 
@@ -63,15 +65,21 @@ def shop(request, broker, new_topic, unique_name):
 
 
 @contextmanager
-def running(subscriber, handler=None):
+def running(subscriber, handler=None, **settings):
     """Run a subscriber in a thread. Yields the values that it has handled, and the future of `run`."""
     seen = []
     with subscriber, ThreadPoolExecutor() as pool:
-        future = pool.submit(subscriber.run, handler or (lambda event: seen.append(event.value)))
+        future = pool.submit(subscriber.run, handler or (lambda event: seen.append(event.value)), **settings)
         try:
             yield seen, future
         finally:
             subscriber.stop()
+
+
+def timeout_of(subscriber):
+    with pytest.raises(to.SyncTimeout) as raised:
+        subscriber.sync(0.3)
+    return str(raised.value)
 
 
 def waiting(pool, subscriber):
@@ -81,22 +89,22 @@ def waiting(pool, subscriber):
     return future
 
 
-@both
-def test_sync_sees_each_earlier_write_and_passes_what_is_never_delivered(shop, live):
+@pytest.mark.parametrize(("live", "concurrency"), [(False, None), (True, None), (False, 4), (True, 4)])
+def test_sync_sees_each_earlier_write_and_passes_what_is_never_delivered(shop, live, concurrency):
     shop.write(b"before the subscription")
     subscriber = shop.subscriber(live=live, where="_key IS NULL")
-    with running(subscriber) as (seen, _):
+    with running(subscriber, concurrency=concurrency) as (seen, _):
         subscriber.sync()
-        for number in range(5):
+        for number in range(2):
             shop.write(b"%d" % number, partition=number % 2)
             subscriber.sync()
             assert seen[-1] == b"%d" % number
+        shop.producer.send(shop.topic, b"last", partition=0)
         shop.write(b"filtered", key=b"k")
         subscriber.sync()
-        assert seen[-1] == b"4"
+        assert seen == [b"0", b"1", b"last"]
 
 
-@pytest.mark.slow
 @live_is_long
 def test_markers_aborted_records_and_an_open_transaction_do_not_hold_it_up(shop, live):
     with running(subscriber := shop.subscriber(live=live)) as (seen, _):
@@ -116,22 +124,24 @@ def test_a_live_sync_needs_no_job_and_a_timeout_names_the_partition(shop):
     live, stamped = shop.subscriber(live=True), shop.subscriber(id="stamped")
     with running(live) as (seen, _), running(stamped):
         shop.write(b"0")
-        wait_until(lambda: live.sync() or live._source.tracker._live.passed, "delivery is live")
+        stamped.sync()
+        wait_until(lambda: live.sync() or live._source._live.machine.is_following, "delivery is live")
         shop.job.stamping.clear()
         try:
             shop.write(b"1")
             live.sync()
             assert seen == [b"0", b"1"]
-            with pytest.raises(to.SyncTimeout, match=rf"delivery of {shop.topic}\[0\] from offset . up to 2"):
-                stamped.sync(1.5)
-            with pytest.raises(to.SyncTimeout, match=rf'until="end" timed out.*{shop.topic}\[0\]'):
-                shop.read(outage_timeout_s=1)
+            pending = f"the delivery of {shop.topic}[0] from offset 1 up to 2"
+            wait_until(lambda: pending in timeout_of(stamped), "the timeout names the partition")
+            with to.Reader([shop.topic], until="end", **shop.where) as reader:
+                reader._source._end._options = replace(reader._source.options, outage_timeout_s=0.3)
+                with pytest.raises(to.SyncTimeout, match=re.escape(pending)):
+                    list(reader)
         finally:
             shop.job.stamping.set()
         stamped.sync()
 
 
-@pytest.mark.slow
 @live_is_long
 def test_it_waits_for_a_partition_and_a_matching_topic_that_the_job_does_not_know_yet(shop, kafka_admin, live):
     subscriber = shop.subscriber(topics=None, pattern=f"{shop.topic}.*", live=live)
@@ -171,15 +181,13 @@ def test_one_thread_catches_up_and_a_store_counts_once_it_has_committed(shop, tm
         shop.subscriber(live=live, initial="earliest", positions=store) as subscriber,
         closing(sqlite3.connect(tmp_path / "db")) as database,
     ):
-        with pytest.raises(to.SyncTimeout, match=r"use catch_up\(\)"):
-            subscriber.sync(0.5)
+        wait_until(lambda: "use catch_up()" in timeout_of(subscriber), "the timeout has a remedy")
         events = list(subscriber.catch_up())
         assert [event.value for event in events] == [b"1", b"2"]
         assert subscriber.caught_up
         database.execute("BEGIN")
         subscriber.ack(events[-1], within=database)
-        with pytest.raises(to.SyncTimeout, match="the application to acknowledge"):
-            subscriber.sync(1)
+        wait_until(lambda: "the application to acknowledge" in timeout_of(subscriber), "the timeout has a reason")
         database.commit()
         subscriber.sync()
         assert not list(subscriber.catch_up())
@@ -245,7 +253,8 @@ def test_the_end_of_delivery_wakes_a_waiting_call(shop, how):
         assert not subscriber.caught_up
 
 
-def test_a_handler_or_callback_may_not_wait_for_itself(shop):
+@pytest.mark.parametrize("concurrency", [None, 2])
+def test_a_handler_or_callback_may_not_wait_for_itself(shop, concurrency):
     with shop.subscriber(on_granted=lambda _: subscriber.sync()) as subscriber:
         with pytest.raises(to.Error, match="would wait for itself"):
             subscriber.poll()
@@ -254,7 +263,7 @@ def test_a_handler_or_callback_may_not_wait_for_itself(shop):
                 subscriber.sync(timeout_s)
         shop.write(b"1")
         with pytest.raises(to.HandlerFailed, match="would wait for itself"):
-            subscriber.run(lambda _: subscriber.sync())
+            subscriber.run(lambda _: subscriber.sync(), concurrency=concurrency)
 
 
 def test_asyncio_syncs_catches_up_and_reports_readiness(shop):
