@@ -148,7 +148,7 @@ class CallGuard:
             f"Reentrant call: a signal handler called a {self._kind} during another call"
             if here
             else f"Concurrent calls: two threads called one {self._kind} at the same time",
-            remedy=f"Use a {self._kind} from one thread. Only stop() and sync() may be called from elsewhere",
+            remedy=f"Use a {self._kind} from one thread. Only stop() and a Subscriber's sync() work from elsewhere",
         )
 
     @contextmanager

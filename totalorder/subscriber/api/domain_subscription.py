@@ -100,7 +100,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
     def _is_ready(self) -> bool:
         """See DomainSource. Raises if the subscription has ended."""
         if self._tracker.requests:
-            self._tracker.polls()
+            self._tracker.polls(is_idle=False)
         self._delivery.tick()
         if self.is_draining and self._is_drained():
             self.is_stopped = True
@@ -126,7 +126,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
     def pump(self, timeout_s: float) -> None:
         """See StreamSource. Before it sleeps, it records its progress for calls of `sync` that have yet to begin."""
         if self._tracker.horizon.is_used:
-            self._tracker.polls()
+            self._tracker.polls(is_idle=True)
         self._delivery.pump(timeout_s)
 
     def check_successor(self) -> None:

@@ -52,7 +52,7 @@ class SubscriptionTracker(EndTracker):
             )
         return super().open(wake, needs_acks=needs_acks)
 
-    def observe(self, *, reads_store: bool) -> None:
+    def observe(self, *, reads_store: bool, is_idle: bool = True) -> None:
         """Pass the session's progress to the horizon. Hold the call guard, and call it only between deliveries."""
         session, live, horizon = self._session, self._live, self.horizon
         if session.subscription.is_over:
@@ -60,17 +60,20 @@ class SubscriptionTracker(EndTracker):
         with self.lock:
             horizon.deliver(session.frontier_g, self._returned(), {} if live is None else live.passed)
             horizon.acknowledge(self._finished)
-        if reads_store and session.stored is not None and horizon.has_unacknowledged:
+            reads_store &= session.stored is not None and horizon.has_unacknowledged
+            if reads_store and not is_idle:  # otherwise a backlog would cost one query per event
+                reads_store = any(one.rest and not horizon.rest(one.rest, horizon.delivered) for one in self.requests)
+        if reads_store:
             session.committed_sequence()
         with self.lock:
             acknowledged = session.machine.acknowledged_sequence if live is None else live.ledger.acknowledged
             horizon.acknowledge(acknowledged)
             self.settle()
 
-    def polls(self) -> None:
+    def polls(self, *, is_idle: bool) -> None:
         """Observe in the polling thread."""
         self.polled_at = time.monotonic()
-        self.observe(reads_store=True)
+        self.observe(reads_store=True, is_idle=is_idle)
 
     def note_finished(self, sequence: int) -> None:
         """See SubscriptionSource."""
