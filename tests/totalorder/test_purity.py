@@ -78,6 +78,10 @@ def test_pure_package_uses_no_clock_randomness_or_io(package: str) -> None:
     assert not {name: found for name, found in wrong.items() if found}
 
 
+def test_the_scheduler_of_concurrent_handlers_is_pure() -> None:
+    assert not impurities((ROOT / "totalorder/subscriber/handlers/scheduler.py").read_text(encoding="utf-8"), set())
+
+
 @pytest.mark.parametrize(
     "source",
     [

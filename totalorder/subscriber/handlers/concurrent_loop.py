@@ -139,9 +139,9 @@ class ConcurrentLoop(Attempts):
                 continue
             if self._invalid is not None and not status.events:
                 workers.fail(self._invalid)
-            is_over = (workers.is_halted and status.is_idle) or (feeder.is_exhausted and not status.events)
+            is_over = (workers.is_halted() and status.is_idle) or (feeder.is_exhausted and not status.events)
             room = feeder.room(status)
-            if workers.is_halted or self._invalid is not None or status.ready >= max(_MIN_READY, 2 * self._count):
+            if workers.is_halted() or self._invalid is not None or status.ready >= max(_MIN_READY, 2 * self._count):
                 room = 0
             if is_over or is_held:
                 timeout_s = 0.0
@@ -183,20 +183,20 @@ class ConcurrentLoop(Attempts):
         try:
             if (found := keys(event)) is None:
                 return None
-            is_plain = type(found) is tuple or type(found) is list
-            is_collection = is_plain or (isinstance(found, Iterable) and not isinstance(found, _ONE_KEY))
-            listed = found if is_plain or not is_collection else tuple(found)
+            is_collection = type(found) is list or (isinstance(found, Iterable) and not isinstance(found, _ONE_KEY))
+            listed = tuple(found) if is_collection else ()
         except Exception as error:
             LOG.error("keys failed on %s: %s; the event runs alone", event_label(event), describe_error(error))
             return None
-        problem = "is not a collection of keys"
-        if is_collection:
-            try:
-                return set(listed)
-            except TypeError as error:
-                problem = f"has a key that cannot be hashed ({error})"
+        try:
+            hash(listed)
+            if is_collection:
+                return listed
+            problem = "is not a collection of keys"
+        except TypeError as error:
+            problem = f"has a key that cannot be hashed ({error})"
         self._invalid = SettingsError(
-            f"Invalid keys for {event_label(event)}: {listed!r:.100} {problem}",
+            f"Invalid keys for {event_label(event)}: {found!r:.100} {problem}",
             remedy="Return a list of hashable keys, such as [account], or None to run the event alone. The event is "
             "not acknowledged, and the next Subscriber with this id starts with it",
         )

@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 Keys = Collection[Hashable] | None
-"""Distinct keys, or None for an event that runs alone."""
+"""The keys of an event, or None if it runs alone."""
 
 
 class Job(Generic[T]):
@@ -71,7 +71,7 @@ class Scheduler(Generic[T]):
         self._admitted += 1
         latest = self._latest
         for key in keys:
-            if (earlier := latest.get(key)) is not None:
+            if key in latest and (earlier := latest[key]) is not job:
                 earlier.followers.append(job)
                 job.waits += 1
             latest[key] = job
@@ -93,7 +93,7 @@ class Scheduler(Generic[T]):
         self._admitted -= 1
         latest, window, last = self._latest, self.window, None
         for key in job.keys or ():
-            if latest[key] is job:
+            if latest.get(key) is job:
                 del latest[key]
         for follower in job.followers:
             follower.waits -= 1

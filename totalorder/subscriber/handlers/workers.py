@@ -6,6 +6,7 @@ Workers start when there is work for them.
 
 import asyncio
 import contextvars
+import math
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -20,8 +21,6 @@ from totalorder.subscriber.handlers.attempts import run_blocking
 from totalorder.subscriber.handlers.scheduler import Job, Keys, Scheduler
 
 Item = Event | Lost
-_MAX_WAKING = 4
-"""Threads wake each other, this many at a time. Waking all of them is wasted if one can keep up."""
 _BACK_OFF_S = 0.000_05
 _TURN_S = 0.002
 """A task whose handlers never suspend lets other tasks run this often."""
@@ -46,6 +45,8 @@ class Workers(ABC):
     `attempt` takes an event, the attempt's number and the worker's, and returns the delay before a retry, or None.
     """
 
+    _max_waking = math.inf
+
     def __init__(
         self, subscriber: Any, owned: Any, attempt: Callable[[Item, int, int], Awaitable[float | None]], count: int
     ) -> None:
@@ -56,14 +57,16 @@ class Workers(ABC):
         """The first error. No handler starts after it."""
         self._lock = threading.Lock()
         self._is_held = False
+        self._waking = 0
+        """The number of workers that were woken or started and have not looked for a job yet."""
+        self._context = contextvars.copy_context()
 
-    @property
     def is_halted(self) -> bool:
-        """Whether no handler will start any more."""
+        """Return whether no handler will start any more."""
         return self.error is not None or self._subscriber._stopped or self._guard.failure is not None
 
     def _may_start(self) -> bool:
-        return bool(self.scheduler.ready) and not (self._is_held or self._source.is_paused or self.is_halted)
+        return not (not self.scheduler.ready or self._is_held or self._source.is_paused or self.is_halted())
 
     def fail(self, error: BaseException) -> None:
         """Start no more handlers, and make `run` raise this error unless there was an earlier one."""
@@ -106,7 +109,7 @@ class Workers(ABC):
         if not self._may_start():
             return None
         job = scheduler.take()
-        if scheduler.ready:
+        if scheduler.ready and self._waking < self._max_waking and scheduler.running + self._waking < self._count:
             self._recruit()
         return job
 
@@ -126,18 +129,19 @@ class Workers(ABC):
 class Threads(Workers):
     """The workers of a Subscriber. They are daemons, so that a second signal can end the process."""
 
+    _max_waking = 4
+    """Threads wake each other, this many at a time. Waking all of them is wasted if one can keep up."""
+
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._context = contextvars.copy_context()
         self._threads: list[threading.Thread] = []
         self._asleep: list[threading.Lock] = []
-        self._waking = 0
         self._attention = threading.Event()
         self._calls: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         self._is_closed = False
 
     def _recruit(self) -> None:
-        while self._waking < _MAX_WAKING and self._waking < len(self.scheduler.ready) and self._may_start():
+        while self._waking < min(self._max_waking, len(self.scheduler.ready)) and self._may_start():
             if self._asleep:
                 self._asleep.pop().release()
             elif (worker := len(self._threads)) < self._count:
@@ -221,20 +225,18 @@ class Tasks(Workers):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._context = contextvars.copy_context()
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._free = list(range(self._count))
-        self._starting = 0
         self._attention = asyncio.Event()
 
     def _recruit(self) -> None:
-        while self._free and self._starting < len(self.scheduler.ready) and self._may_start():
-            worker, self._starting = self._free.pop(), self._starting + 1
+        while self._free and self._waking < len(self.scheduler.ready) and self._may_start():
+            worker, self._waking = self._free.pop(), self._waking + 1
             # Not create_task: an eager task factory would run handlers in the middle of this call.
             self._tasks[worker] = asyncio.Task(self._work(worker), context=self._context.copy())
 
     async def _work(self, worker: int) -> None:
-        self._starting -= 1
+        self._waking -= 1
         job, wait_s, yield_at = None, None, time.monotonic() + _TURN_S
         try:
             while (job := self._exchange(job, wait_s)) is not None:

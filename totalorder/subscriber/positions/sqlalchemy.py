@@ -3,6 +3,7 @@
 import sqlite3
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from totalorder.errors import EnvironmentProblem, SettingsError
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 _WAIT_S = 5.0
+_parsed = lru_cache(maxsize=256)(text)
 METADATA = MetaData()
 _TABLE = Table(
     "totalorder_positions",
@@ -168,7 +170,7 @@ def _commits_at_once(connection: Connection) -> bool:
 
 def _executing(connection: Connection) -> Execute:
     def execute(statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
-        done = connection.execute(text(statement), dict(values))
+        done = connection.execute(_parsed(statement), dict(values))
         return done.rowcount, [tuple(row) for row in done] if done.returns_rows else []
 
     return execute

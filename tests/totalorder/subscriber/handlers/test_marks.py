@@ -86,8 +86,17 @@ def shop(monkeypatch, tmp_path):
     return Shop(monkeypatch, tmp_path)
 
 
-@pytest.mark.parametrize("source", SOURCES)
-@pytest.mark.parametrize("successor", ["threads", "tasks", "sequential", "poll", "poll_batch"])
+SUCCESSORS = ("threads", "tasks", "sequential", "poll", "poll_batch")
+
+
+@pytest.mark.parametrize(
+    ("source", "successor"),
+    [
+        pytest.param(source, successor, marks=[pytest.mark.long] * ((at + other) % 5 not in (0, 2)))
+        for at, source in enumerate(SOURCES)
+        for other, successor in enumerate(SUCCESSORS)
+    ],
+)
 def test_any_successor_skips_the_marked_events(monkeypatch, tmp_path, source, successor):
     shop = Shop(monkeypatch, tmp_path, source, is_async=successor == "tasks")
     shop.leave_marks()

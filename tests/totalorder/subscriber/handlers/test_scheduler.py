@@ -39,7 +39,7 @@ def simulate(rng):
         now += 1
         step = rng.choice(["add", "add", "take", "take", "finish", "fail", "resume"])
         if step == "add" and added < EVENTS:
-            scheduler.add(added, events[added], added)
+            scheduler.add(added, events[added] and [*events[added]] * rng.randint(1, 2), added)
             unfinished.append(added)
             added += 1
         elif step == "take" and scheduler.ready and len(running) < workers:
