@@ -32,6 +32,11 @@ _READ = f"SELECT mark FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
 _DELETE = f"DELETE FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
 _DISMISS = f"{_DELETE} AND mark LIKE '{_WORKER}%'"
 _TOUCH = f"UPDATE totalorder_marks SET nonce = :nonce WHERE {_OWN} AND mark = :mark AND nonce = :nonce"  # noqa: S608
+_TOUCH_AND_INSERT = f"""
+WITH worker AS ({_TOUCH.replace(":mark", ":worker")} RETURNING domain, subscriber, nonce)
+INSERT INTO totalorder_marks (domain, subscriber, mark, nonce) SELECT domain, subscriber, :mark, nonce FROM worker
+RETURNING 1
+"""  # noqa: S608
 _LOCK = f"UPDATE totalorder_positions SET nonce = :nonce WHERE {_OWN} AND nonce = :nonce"  # noqa: S608
 _AT_ONCE = 100
 """The number of marks that one statement deletes."""
@@ -120,6 +125,10 @@ class Marks:
         """
         with self._store._wrapping_errors("mark an event"):
             execute, values = self._store._within(connection), {**self._values, "mark": DONE + name_of(event)}
+            if self._store._has_writable_with and not may_exist:  # this saves a round trip
+                if not execute(_TOUCH_AND_INSERT, {**values, "worker": f"{_WORKER}{worker}"})[1]:
+                    raise self._fenced()
+                return
             if execute(_TOUCH, {**self._values, "mark": f"{_WORKER}{worker}"})[0] != 1:
                 raise self._fenced()
             if may_exist and execute(f"{_READ} AND mark = :mark", values)[1]:

@@ -82,6 +82,7 @@ class SqlAlchemyPositions(PositionStore):
                 remedy="Create the engine without poolclass",
             )
         self._engine, self._async_engine, self.adopt = engine, async_engine, adopt
+        self._has_writable_with = engine.dialect.name == "postgresql"
 
     def __str__(self) -> str:
         return f"the position store {self._engine.url.render_as_string(hide_password=True)}"

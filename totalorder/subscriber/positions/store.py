@@ -102,6 +102,8 @@ class PositionStore(ABC):
     """
 
     adopt: bool
+    _has_writable_with = False
+    """Whether a WITH clause may hold an UPDATE, as in PostgreSQL."""
 
     def _end_transaction(self) -> None:  # noqa: B027
         """Commit the application's open transaction, if the store is allowed to. A new grant would wait for it."""
