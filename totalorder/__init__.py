@@ -41,6 +41,7 @@ if TYPE_CHECKING:
         StateError as StateError,
         StoreUnavailable as StoreUnavailable,
         SubscriptionEnded as SubscriptionEnded,
+        SyncTimeout as SyncTimeout,
         UpgradeNeeded as UpgradeNeeded,
         WireError as WireError,
     )
@@ -83,7 +84,7 @@ if TYPE_CHECKING:
     )
     from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions as SqlAlchemyPositions
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 _ERRORS = (
     "AlreadyDone",
@@ -106,6 +107,7 @@ _ERRORS = (
     "StateError",
     "StoreUnavailable",
     "SubscriptionEnded",
+    "SyncTimeout",
     "UpgradeNeeded",
     "WireError",
 )

@@ -9,19 +9,28 @@ from totalorder.subscriber.position import Position
 
 Start = AnyPosition | datetime | Literal["earliest", "now"]
 """Where reading starts; see Reader."""
-Until = AnyPosition | datetime | Literal["now"] | None
+Until = AnyPosition | datetime | Literal["now", "end"] | None
 """Where reading ends; see Reader. None means never."""
 
 
-def check_start(value: object, *words: str) -> None:
+def check_start(value: object, *words: str, name: str = "start") -> None:
     """Raise SettingsError unless the value is a position, a datetime with a time zone, or one of `words`."""
-    _check("start", value, words)
+    _check(name, value, words)
 
 
 def check_until(value: object) -> None:
-    """Raise SettingsError unless the value is None, "now", a position or a datetime with a time zone."""
+    """Raise SettingsError unless the value is None, "now", "end", a position or a datetime with a time zone."""
     if value is not None:
-        _check("until", value, ("now",))
+        _check("until", value, ("now", "end"))
+
+
+def refuse_end(until: object, source: str) -> None:
+    """Raise SettingsError for `until="end"`, which this source cannot provide."""
+    if until == "end":
+        raise SettingsError(
+            f'until="end" is not available with {source}: it needs the end offsets of one Kafka cluster',
+            remedy='Use until="now", which can lack the newest events, or read one domain from Kafka',
+        )
 
 
 def _check(name: str, value: object, words: tuple[str, ...]) -> None:
@@ -38,12 +47,12 @@ def _check(name: str, value: object, words: tuple[str, ...]) -> None:
         )
 
 
-def check_start_point(start: object, origin: Position, *, now_ms: int) -> None:
+def check_start_point(start: object, origin: Position, *, now_ms: int, name: str = "start") -> None:
     """Raise SettingsError if `start` is a position in another order than `origin`, or a time in the future."""
     if isinstance(start, AnyPosition):
         start.check_order(origin)
     if isinstance(start, datetime) and ms_of(start) > now_ms:
-        raise SettingsError(f"start = {start} is in the future", remedy='Use start="now" to start with new events')
+        raise SettingsError(f"{name} = {start} is in the future", remedy=f'Use {name}="now" to start with new events')
 
 
 def ms_of(time: datetime) -> int:

@@ -4,6 +4,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from types import TracebackType
 from typing import TypeVar
 
@@ -21,6 +22,7 @@ class Interrupted(Error):
 
 
 T = TypeVar("T")
+_handling: ContextVar[tuple["CallGuard", ...]] = ContextVar("handling", default=())
 
 
 class _Here:
@@ -49,7 +51,8 @@ class CallGuard:
         self._spared: Error | None = None
         self._vacancy = [None]
         """It is empty during a call. Taking its item is atomic, and much cheaper than taking a lock."""
-        self._thread = 0
+        self._loan = threading.RLock()
+        self._thread = self._owner = 0
         self._process = _Here.id
 
     @property
@@ -57,14 +60,60 @@ class CallGuard:
         """Whether this is a copy inherited through a fork, whose connections and threads belong to the parent."""
         return self._process != _Here.id
 
+    @contextmanager
+    def owned(self) -> Iterator[None]:
+        """Admit only the current thread during a block, even between its calls."""
+        if self._owner:
+            raise self._misused()
+        self._owner = threading.get_ident()
+        try:
+            yield
+        finally:
+            self._owner = 0
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether another thread is within `owned`."""
+        return self._owner not in (0, threading.get_ident())
+
     def __enter__(self) -> None:
-        if self._process != _Here.id:
+        if self._process != _Here.id or (self._owner and self.is_elsewhere):
             raise self._misused()
         try:
             self._vacancy.pop()
         except IndexError:
-            raise self._misused() from None
+            self._enter_after_loan()
         self._thread = threading.get_ident()
+
+    def _enter_after_loan(self) -> None:
+        with self._loan:
+            try:
+                self._vacancy.pop()
+            except IndexError:
+                raise self._misused() from None
+
+    def borrow(self, step: Callable[[], None]) -> None:
+        """Run a short step from any thread, unless a call is in progress. A call that begins meanwhile waits."""
+        with self._loan:
+            try:
+                self._vacancy.pop()
+            except IndexError:
+                return
+            try:
+                if self.failure is None:
+                    step()
+            finally:
+                self._vacancy.append(None)
+
+    @property
+    def is_last_thread(self) -> bool:
+        """Whether this thread made the last call."""
+        return self._thread == threading.get_ident()
+
+    def check_process(self) -> None:
+        """Raise Misused in a forked process."""
+        if self.is_forked:
+            raise self._misused()
 
     def is_free(self) -> bool:
         """Return whether a call would be admitted. A step that makes a single assignment needs no more than that."""
@@ -72,7 +121,7 @@ class CallGuard:
 
     def attempt(self, step: Callable[[], T]) -> T | None:
         """Run a step as `with` would, with fewer calls. Return None instead if `with` would raise, or has."""
-        if self.failure is not None or self._process != _Here.id:
+        if self.failure is not None or self._process != _Here.id or self._owner:
             return None
         try:
             self._vacancy.pop()
@@ -99,8 +148,22 @@ class CallGuard:
             f"Reentrant call: a signal handler called a {self._kind} during another call"
             if here
             else f"Concurrent calls: two threads called one {self._kind} at the same time",
-            remedy=f"Use a {self._kind} from one thread. Only stop() may be called from elsewhere",
+            remedy=f"Use a {self._kind} from one thread. Only stop() and a Subscriber's sync() work from elsewhere",
         )
+
+    @contextmanager
+    def handling(self) -> Iterator[None]:
+        """Mark a block that runs handlers or callbacks. Tasks, and threads with a copy of the context, inherit it."""
+        token = _handling.set((*_handling.get(), self))
+        try:
+            yield
+        finally:
+            _handling.reset(token)
+
+    @property
+    def is_handling(self) -> bool:
+        """Whether the caller is within `handling`, so that delivery may be waiting for it."""
+        return self in _handling.get()
 
     @contextmanager
     def sparing(self) -> Iterator[None]:

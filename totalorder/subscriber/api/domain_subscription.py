@@ -23,6 +23,7 @@ from totalorder.subscriber.session.session import Session
 from totalorder.subscriber.standby.election import Candidate
 from totalorder.subscriber.standby.turn import Turn, check_standby
 from totalorder.subscriber.start import check_start
+from totalorder.subscriber.sync.subscribing import SubscriptionTracker
 from totalorder.subscriber.validation import check_lease, check_name, checked_choice
 
 _LIVE = (LiveEvent, LiveBatch)
@@ -54,6 +55,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def _check(self, options: Options) -> None:
         check_start(options.start, "saved", "now", "earliest")
+        check_start(options.initial, "now", "earliest", name="initial")
         check_standby(options.standby, options.start, has_transport=options.transport is not None)
         check_name(options.id, options.domain)
         check_lease(options.lease_s)
@@ -71,12 +73,14 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         transport = self.transport = self._connect()
         self._delivery = self.session = Session(transport, options)
         self.news, self.on_tick = self.session.reporter.news, self.session.reporter.on_tick
+        self.marks = None if self.session.stored is None else self.session.stored.marks
         self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=options.id, wall_clock=options.wall_clock)
         try:
             if options.live:
                 self._delivery = self._live = LiveSubscription(self.session, self._connect_live(), self.options)
                 if self.selection is None and options.positions is None:
                     self.acknowledge_at_once = self._live.acknowledge_newest
+            self._tracker = SubscriptionTracker(self.session, self._live, options, self._last_returned)
             self.has_fast_path = self.selection is None
             self.take_at_once = self._delivery.at_once  # type: ignore[method-assign]
             self.session.start(choice)
@@ -95,6 +99,8 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def _is_ready(self) -> bool:
         """See DomainSource. Raises if the subscription has ended."""
+        if self._tracker.requests:
+            self._tracker.polls(is_idle=False)
         self._delivery.tick()
         if self.is_draining and self._is_drained():
             self.is_stopped = True
@@ -118,7 +124,9 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
             self._delivery.acknowledge_filtered()
 
     def pump(self, timeout_s: float) -> None:
-        """See StreamSource."""
+        """See StreamSource. Before it sleeps, it records its progress for calls of `sync` that have yet to begin."""
+        if self._tracker.horizon.is_used:
+            self._tracker.polls(is_idle=True)
         self._delivery.pump(timeout_s)
 
     def check_successor(self) -> None:
@@ -128,7 +136,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
     def rest(self, timeout_s: float) -> None:
         """See SubscriptionSource."""
         self.session.follow()
-        self._delivery.pump(timeout_s)
+        self.pump(timeout_s)
 
     def pause(self, *, is_paused: bool) -> None:
         """See SubscriptionSource."""
@@ -166,6 +174,28 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         """See SubscriptionSource."""
         assert self.session.stored is not None
         self.session.stored.write(connection, item.sequence, item.position)
+
+    def committed_sequence(self) -> int:
+        """See SubscriptionSource."""
+        return self.session.committed_sequence()
+
+    def set_concurrent(self, *, is_concurrent: bool) -> None:
+        """See SubscriptionSource."""
+        if self._live is not None:
+            self._live.record_taken()
+        self.session.set_concurrent(is_concurrent=is_concurrent)
+
+    @property
+    def tracker(self) -> SubscriptionTracker:
+        """See SubscriptionSource."""
+        return self._tracker
+
+    def _last_returned(self) -> int:
+        return self._delivery.last_delivered if self.selection is None else self.selection.returned
+
+    def note_finished(self, sequence: int) -> None:
+        """See SubscriptionSource."""
+        self._tracker.note_finished(sequence)
 
     def position_after(self, event: Event) -> Any:
         """See SubscriptionSource. With `live`, the position waits for the event's stamp."""
@@ -293,6 +323,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def close(self, failure: Error | None) -> None:
         """See StreamSource."""
+        self._tracker.close()
         try:
             if isinstance(failure, Interrupted | Defect):
                 self.transport.close()  # the last saved position remains valid

@@ -126,12 +126,24 @@ class EventStream(ABC, Generic[Handed]):
         found = self._await(take, timeout_s, watched) or source.empty_batch()
         return found if self._deserializer is None else found.with_deserializer(self._deserializer)
 
-    def _await(self, take: Callable[[], T], timeout_s: float, progress: Callable[[], object] | None = None) -> T | None:
-        """Return the first true result of `take`, or None at the timeout, at the end, or when `progress` changes."""
+    def _await(
+        self,
+        take: Callable[[], T],
+        timeout_s: float,
+        progress: Callable[[], object] | None = None,
+        *,
+        callbacks: bool = True,
+    ) -> T | None:
+        """Return the first true result of `take`, or None at the timeout, at the end, or when `progress` changes.
+
+        Without `callbacks`, it also returns None when one is due.
+        """
         source, was_closed, pumped = self._source, self._closed, False
         deadline, before = source.clock() + timeout_s, progress and progress()
         while True:
             if source.news:
+                if not callbacks:
+                    return None
                 self._run_callbacks()
                 if self._closed and not was_closed:
                     return None
@@ -158,7 +170,8 @@ class EventStream(ABC, Generic[Handed]):
             news = self._source.news.popleft()
             if (callback := self._callbacks[type(news)]) is not None:
                 try:
-                    callback(news)
+                    with self._guard.handling():
+                        callback(news)
                 except (StopIteration, StopAsyncIteration) as error:  # these would end the caller's loop silently
                     raise RuntimeError(f"a callback raised {type(error).__name__}") from error
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from totalorder.errors import Error
+from totalorder.errors import Error, SettingsError
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
@@ -17,6 +17,8 @@ from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import News
 from totalorder.subscriber.options import Options
+from totalorder.subscriber.positions.marks import Marks
+from totalorder.subscriber.sync.subscribing import SubscriptionTracker
 
 Delivered = Event | Lost | EventBatch[Any]
 
@@ -141,6 +143,11 @@ class SubscriptionSource(StreamSource):
     acknowledge_at_once: Callable[[Any], bool] | None = None
     """Acknowledges an event that needs neither checks nor I/O. For anything else it only returns False."""
 
+    marks: Marks | None = None
+    """The id's marks, if there is a position store."""
+    marked = 0
+    """The number of events that were skipped because of a previous process's marks."""
+
     def pause(self, *, is_paused: bool) -> None:
         """Suspend or resume delivery."""
         self.is_paused = is_paused
@@ -168,6 +175,25 @@ class SubscriptionSource(StreamSource):
     @abstractmethod
     def write_position(self, connection: Any, item: Delivered) -> None:
         """Acknowledge likewise in the application's transaction. After most errors, the source remains usable."""
+
+    @abstractmethod
+    def committed_sequence(self) -> int:
+        """Ask the position store, and return the last delivery number that it is known to have committed."""
+
+    @abstractmethod
+    def set_concurrent(self, *, is_concurrent: bool) -> None:
+        """With concurrent handlers, saves are periodic, and a receipt is sent only once its event is acknowledged."""
+
+    @property
+    def tracker(self) -> SubscriptionTracker:
+        """What `sync` and `catch_up` wait with. Raises SettingsError if this source has none."""
+        raise SettingsError(
+            "Not available with federation=: sync(), catch_up() and caught_up",
+            remedy="Subscribe to one site's domain, or use stop(drain=True) to receive what the sites have ordered",
+        )
+
+    def note_finished(self, sequence: int) -> None:
+        """Note for `sync` that all deliveries through this number have taken effect. Safe in any thread."""
 
     def position_after(self, event: Event) -> Any:
         """Return a position that `position` reaches when the event is acknowledged, or None. Safe in any thread."""

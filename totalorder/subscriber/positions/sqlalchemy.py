@@ -3,6 +3,7 @@
 import sqlite3
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from totalorder.errors import EnvironmentProblem, SettingsError
@@ -12,7 +13,7 @@ from totalorder.subscriber.positions.store import Execute, PositionStore, Transa
 try:
     from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String, Table, inspect, text
     from sqlalchemy.exc import SQLAlchemyError
-    from sqlalchemy.pool import SingletonThreadPool, StaticPool
+    from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 except ImportError as error:
     raise EnvironmentProblem(
         "SqlAlchemyPositions needs the package sqlalchemy",
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 _WAIT_S = 5.0
+_parsed = lru_cache(maxsize=256)(text)
 METADATA = MetaData()
 _TABLE = Table(
     "totalorder_positions",
@@ -80,6 +82,7 @@ class SqlAlchemyPositions(PositionStore):
                 remedy="Create the engine without poolclass",
             )
         self._engine, self._async_engine, self.adopt = engine, async_engine, adopt
+        self._has_writable_with = engine.dialect.name == "postgresql"
 
     def __str__(self) -> str:
         return f"the position store {self._engine.url.render_as_string(hide_password=True)}"
@@ -96,6 +99,21 @@ class SqlAlchemyPositions(PositionStore):
             if not inspect(self._engine).has_table(_TABLE.name):
                 raise
         check_version(self, self._own, self._failures)
+
+    def _has_marks(self, connection: Any = None) -> bool:
+        return bool(inspect(connection or self._engine).has_table("totalorder_marks"))
+
+    def _max_transactions(self, *, is_async: bool) -> tuple[int | None, str]:
+        if self._engine.dialect.name == "sqlite":
+            return 1, "SQLite has one writer"
+        if is_async and self._async_engine is None:
+            return 1, "a blocking connection would stall the other handlers. Pass async_engine= to the store"
+        pool = self._async_engine.pool if is_async and self._async_engine is not None else self._engine.pool
+        if not isinstance(pool, QueuePool) or not pool.size() or pool._max_overflow < 0:
+            return None, ""
+        size, own = pool.size() + pool._max_overflow, int(not is_async)
+        why = f"the engine's pool has {size} connections{', and the position needs one' * own}. Increase its pool_size"
+        return max(1, size - own), why
 
     @contextmanager
     def _own(self, *, waits: bool) -> Iterator[Execute]:
@@ -153,7 +171,7 @@ def _commits_at_once(connection: Connection) -> bool:
 
 def _executing(connection: Connection) -> Execute:
     def execute(statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
-        done = connection.execute(text(statement), dict(values))
+        done = connection.execute(_parsed(statement), dict(values))
         return done.rowcount, [tuple(row) for row in done] if done.returns_rows else []
 
     return execute
