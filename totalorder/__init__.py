@@ -117,7 +117,7 @@ _OF_EXTRAS = {
     **dict.fromkeys(("AccessDenied", "AsyncRelayReader", "RelayReader", "RelayUnavailable"), "totalorder.relay"),
     **dict.fromkeys(("EdgeEvent", "EdgeGroup", "Missed", "Place", "Uplink"), "totalorder.edge"),
 }
-"""Names that need an extra. `from totalorder import *` leaves them out."""
+"""Names that need an extra or load a Kafka client. `from totalorder import *` leaves them out."""
 _HOMES = {
     **_OF_EXTRAS,
     "AsyncReader": "totalorder.subscriber",

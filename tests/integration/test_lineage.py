@@ -41,7 +41,7 @@ from waiting import wait_until
 
 import totalorder as to
 from totalorder.errors import Contradiction, Error, EventsLost, PreflightFailed, SettingsError, StateError
-from totalorder.jobs.spark.stall_detector import GOES_ON, STANDS
+from totalorder.jobs.spark.stall_detector import RESUMED, STALLED
 from totalorder.jobs.spark.watchdog import java_process
 from totalorder.jobs.spark.worker_errors import error_from
 from totalorder.jobs.topics.facts import TopicFacts
@@ -518,9 +518,9 @@ def test_suspended_jvm_is_logged_and_tolerated_until_the_timeout(make_world: Mak
             lineage.start()
             wait_until(lambda: lineage.written.events == 8, "it has written", bound_s=300)
             os.kill(java, signal.SIGSTOP)
-            wait_until(lambda: said(STANDS), "the stall is logged", bound_s=60)
+            wait_until(lambda: said(STALLED), "the stall is logged", bound_s=60)
             os.kill(java, signal.SIGCONT)
-            wait_until(lambda: said(GOES_ON), "the job resumes", bound_s=60)
+            wait_until(lambda: said(RESUMED), "the job resumes", bound_s=60)
             os.kill(java, signal.SIGSTOP)
             stopped = rf"stalled for \d+ s in .*: Spark's JVM, process {java}, is stopped"
             with pytest.raises(Error, match=stopped):

@@ -20,7 +20,7 @@ from waiting import is_alive, wait_for_job, wait_until
 
 from totalorder.errors import Error
 from totalorder.jobs.spark import procfs
-from totalorder.jobs.spark.stall_detector import GOES_ON, STANDS
+from totalorder.jobs.spark.stall_detector import RESUMED, STALLED
 from totalorder.jobs.spark.watchdog import java_process
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
@@ -55,7 +55,7 @@ def stop(name: str) -> list[int]:
 
 
 def words(logs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    return [line for line in logs if line["event"] in (STANDS, GOES_ON)]
+    return [line for line in logs if line["event"] in (STALLED, RESUMED)]
 
 
 @pytest.mark.long
@@ -103,7 +103,7 @@ def test_suspended_python_process_is_logged_and_ends_the_job_at_the_timeout(
     assert named_in_it
     assert named_in_it <= set(stopped)
     stands, goes_on, *_ = words(logs)
-    assert (stands["event"], goes_on["event"]) == (STANDS, GOES_ON)
+    assert (stands["event"], goes_on["event"]) == (STALLED, RESUMED)
     assert step in stands["where"]
     assert "is stopped" in stands["reason"]
     assert 0 < stands["gives_up_in_s"] <= 4
@@ -140,7 +140,7 @@ def test_suspended_jvm_ends_the_job_with_a_stall_message(
         assert not is_alive(java)
         job.kill()
     said = "".join(job.lines)
-    assert job.logged(STANDS), said
+    assert job.logged(STALLED), said
     assert "totalorder: The job stalled for" in said, said
     assert f"process {java}" in said, said
     assert "and start the job again" in said, said

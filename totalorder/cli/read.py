@@ -77,7 +77,7 @@ def run(
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Keep printing new events until Ctrl-C, as --live does.")
     ] = False,
-    most: Annotated[int | None, typer.Option("--max", "-n", min=1, help="Stop after this many events.")] = None,
+    max_events: Annotated[int | None, typer.Option("--max", "-n", min=1, help="Stop after this many events.")] = None,
     timeout_s: Annotated[
         float | None,
         typer.Option(
@@ -152,7 +152,7 @@ def run(
         with reader:
             signal.signal(signal.SIGTERM, lambda *_: reader.stop())
             try:
-                _print_all(reader, end, most, timeout_s, as_json=as_json)
+                _print_all(reader, end, max_events, timeout_s, as_json=as_json)
             finally:
                 sys.stdout.flush()
                 position = str(reader.position)
@@ -174,11 +174,16 @@ def _token_of(file: Path | None) -> Callable[[], str] | None:
 
 
 def _print_all(
-    reader: "Reader[Any] | RelayReader[Any]", end: object, most: int | None, timeout_s: float | None, *, as_json: bool
+    reader: "Reader[Any] | RelayReader[Any]",
+    end: object,
+    max_events: int | None,
+    timeout_s: float | None,
+    *,
+    as_json: bool,
 ) -> None:
     """Print events until a limit is reached. Raise Error if none arrives for `timeout_s` before the end."""
     printed, last, reported = 0, time.monotonic(), False
-    while (most is None or printed < most) and not reader.stopped:
+    while (max_events is None or printed < max_events) and not reader.stopped:
         event = reader.poll(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
         if event is not None:
             print(event_line(event, as_json=as_json), flush=end not in _ENDS)

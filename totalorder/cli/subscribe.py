@@ -72,7 +72,7 @@ def run(
             help="Subscribe to all current and future Kafka topics of the domain whose whole name matches.",
         ),
     ] = None,
-    most: Annotated[int | None, typer.Option("--max", "-n", min=1, help="Stop after this many events.")] = None,
+    max_events: Annotated[int | None, typer.Option("--max", "-n", min=1, help="Stop after this many events.")] = None,
     timeout_s: Annotated[
         float | None, typer.Option("--timeout", min=0, metavar="SECONDS", help="Stop after this long without an event.")
     ] = None,
@@ -160,7 +160,7 @@ def run(
             signal.signal(signal.SIGTERM, lambda *_: subscriber.stop())
             if federation is None:
                 _print_start(subscriber, as_json=as_json)
-            _print_all(subscriber, most, timeout_s, as_json=as_json)
+            _print_all(subscriber, max_events, timeout_s, as_json=as_json)
             if end:
                 subscriber.unsubscribe(drain=False)
 
@@ -205,9 +205,9 @@ def _print_start(subscriber: "Subscriber", *, as_json: bool) -> None:
     print(output, file=sys.stderr, flush=True)
 
 
-def _print_all(subscriber: "Subscriber", most: int | None, timeout_s: float | None, *, as_json: bool) -> None:
+def _print_all(subscriber: "Subscriber", max_events: int | None, timeout_s: float | None, *, as_json: bool) -> None:
     printed, last = 0, time.monotonic()
-    while (most is None or printed < most) and not subscriber.stopped:
+    while (max_events is None or printed < max_events) and not subscriber.stopped:
         event = subscriber.poll(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
         if event is None:
             if subscriber.finished or (timeout_s is not None and time.monotonic() - last >= timeout_s):

@@ -419,6 +419,6 @@ class KafkaTransport(ABC):
             ) from error
 
 
-def is_lively(came_at: float) -> bool:
+def is_lively(received_at: float) -> bool:
     """Returns whether records arrived recently."""
-    return time.monotonic() - came_at < _LIVELY_S
+    return time.monotonic() - received_at < _LIVELY_S

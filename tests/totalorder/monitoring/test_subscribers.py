@@ -17,6 +17,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from waiting import wait_until
 
 from totalorder import AsyncSubscriber, Retry, Subscriber, SubscriberCollector
+from totalorder.subscriber.handlers import feeder
 
 pytestmark = pytest.mark.broker
 TRACE, PARENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
@@ -50,8 +51,28 @@ def test_the_collector_shows_what_a_stalled_subscriber_waits_for(job):
     assert (scraped("active:billing"), scraped("stalled:billing"), scraped("delivered_total:billing")) == (0, None, 1)
 
 
-@pytest.mark.parametrize("api", ["threads", "asyncio"])
-def test_a_handlers_span_continues_the_producers_trace(job, api, monkeypatch):
+def test_the_collector_names_the_event_that_blocks_concurrent_handlers(job, monkeypatch):
+    monkeypatch.setattr(feeder, "WINDOW_EVENTS", 2)
+    collector, registry, seen = SubscriberCollector(), CollectorRegistry(), {}
+    registry.register(collector)
+
+    def is_blocked():
+        seen.update(values(generate_latest(registry).decode()))
+        return any("window_blocked" in name and "[0]@0" in name for name in seen)
+
+    def handle(event):
+        wait_until(is_blocked, "the event is named")
+        subscriber.stop()
+
+    with Subscriber(job.event_topics, **job.arguments) as subscriber:
+        collector.add(subscriber)
+        publish(job.servers, job.event_topics[0], 3)
+        subscriber.run(handle, concurrency=2)
+    assert [seen[f"totalorder_subscriber_{name}:billing"] for name in ("running_handlers", "window_events")] == [1, 2]
+
+
+@pytest.mark.parametrize(("api", "concurrency"), [("threads", None), ("asyncio", None), ("threads", 2), ("asyncio", 2)])
+def test_a_handlers_span_continues_the_producers_trace(job, api, concurrency, monkeypatch):
     exporter, provider, seen = InMemorySpanExporter(), TracerProvider(), []
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
@@ -72,15 +93,15 @@ def test_a_handlers_span_continues_the_producers_trace(job, api, monkeypatch):
         async with AsyncSubscriber(job.event_topics, **job.arguments) as subscriber:
             SubscriberCollector().add(subscriber)
             send()
-            await subscriber.run(lambda event: asyncio.to_thread(handle, subscriber, event), retry=retry)
+            await subscriber.run(lambda event: asyncio.to_thread(handle, subscriber, event), **options)
 
-    retry = Retry(times=1)
+    options = {"retry": Retry(times=1), "concurrency": concurrency}
     if api == "asyncio":
         asyncio.run(run_async())
     else:
         with Subscriber(job.event_topics, **job.arguments) as subscriber:
             send()
-            subscriber.run(lambda event: handle(subscriber, event), retry=retry)
+            subscriber.run(lambda event: handle(subscriber, event), **options)
     failed, retried, unrelated = spans = exporter.get_finished_spans()
     for span in (failed, retried):
         assert (span.context.trace_id, span.parent.span_id) == (int(TRACE, 16), int(PARENT, 16))

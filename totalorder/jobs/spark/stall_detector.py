@@ -12,8 +12,8 @@ from typing import Any
 
 from totalorder.errors import Error
 
-STANDS = "the job is stalled"
-GOES_ON = "the job has resumed"
+STALLED = "the job is stalled"
+RESUMED = "the job has resumed"
 _FIRST_S = 10.0
 """Seconds until the first warning. Each further warning comes when the length of the stall has doubled."""
 _UNSEEN_S = 5.0
@@ -74,12 +74,12 @@ class StallDetector:
         if lasts_s >= self._warn_at_s:
             self._warn_at_s *= 2
             left = {"gives_up_in_s": round(self._bound_s - lasts_s)} if sight.may_end else {}
-            self._log.warning(STANDS, where=sight.where, reason=sight.waits_for, stood_s=round(lasts_s, 1), **left)
+            self._log.warning(STALLED, where=sight.where, reason=sight.waits_for, stood_s=round(lasts_s, 1), **left)
         return None
 
     def _moved(self) -> None:
         if self.lasts_s:
-            self._log.info(GOES_ON, stood_s=round(self._now_s() - self._since_s, 1))
+            self._log.info(RESUMED, stood_s=round(self._now_s() - self._since_s, 1))
         self._since_s, self._warn_at_s, self.lasts_s = self._now_s(), self._first_s, 0.0
 
     def _error(self, lasts_s: float) -> Error:

@@ -75,7 +75,7 @@ class BuiltinTransport(KafkaTransport):
             Fetcher(self._first, at_once, self._leaders, connector, lambda _topics: True),
             Fetcher(self._others, leisurely, self._leaders, connector, self._confirm),
         )
-        self._most = max_poll_records
+        self._limit = max_poll_records
         self._received_at, self._others_asked, self._check_at = time.monotonic(), -math.inf, -math.inf
         self._is_interrupted = False
         self._reported: set[str] = set()
@@ -129,7 +129,7 @@ class BuiltinTransport(KafkaTransport):
 
     def poll(self, timeout_s: float) -> list[Record]:
         """See Transport."""
-        found = self._polled(partial(self._poll, self._most, _RECORDS_BYTES), timeout_s)
+        found = self._polled(partial(self._poll, self._limit, _RECORDS_BYTES), timeout_s)
         return [record for at, block in found for record in block.records(at)]
 
     def poll_blocks(self, timeout_s: float) -> Fetched:
@@ -147,9 +147,9 @@ class BuiltinTransport(KafkaTransport):
             self._others_asked = now
             self._raise_failed(self._others)
         self._is_interrupted = True
-        found = self._first.take(self._most, self._most, PROMPT_BYTES)
+        found = self._first.take(self._limit, self._limit, PROMPT_BYTES)
         if takes_events:
-            found += self._others.take(self._most, total, total_bytes)
+            found += self._others.take(self._limit, total, total_bytes)
         self._is_interrupted = False
         if found:
             self._received_at = now

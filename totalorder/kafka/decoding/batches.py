@@ -67,8 +67,8 @@ def decode(
     """
     if not all(0 <= part.begin <= part.end <= len(data) for part in parts):
         raise ValueError("a part lies outside the response")
-    most = sum((part.end - part.begin) // kernel.MIN_BATCH_BYTES + 1 for part in parts)
-    batches = np.empty((most, kernel.BATCH_WIDTH), np.int64)
+    capacity = sum((part.end - part.begin) // kernel.MIN_BATCH_BYTES + 1 for part in parts)
+    batches = np.empty((capacity, kernel.BATCH_WIDTH), np.int64)
     if compiled:
         spans = np.array([part[:3] for part in parts], np.int64).reshape(-1, 3)
         count, records, kinds = compiled.scan(np.frombuffer(data, np.uint8), spans, batches)

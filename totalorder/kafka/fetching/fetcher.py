@@ -345,10 +345,10 @@ class Fetcher:
 
         A broker may read only one partition from tiered storage for each fetch, and shares would then waste the budget.
         """
-        most, sent = self.limits.max_partition_fetch_bytes, link.session.sent
+        limit, sent = self.limits.max_partition_fetch_bytes, link.session.sent
         for at in (self._behind & sent.keys()) - {reply.at for reply in filled}:
-            if sent[at].max_bytes < min(most, room):
-                self._known[at].batch_bytes, self.buffers.changed[at] = most, None
+            if sent[at].max_bytes < min(limit, room):
+                self._known[at].batch_bytes, self.buffers.changed[at] = limit, None
 
     def _handle_error(self, flow: Flow, code: int, now: float) -> None:
         is_out_of_range = code == OffsetOutOfRangeError.errno

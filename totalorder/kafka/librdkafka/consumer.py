@@ -86,16 +86,16 @@ class _Flow:
         self.fetched, self.leader_epoch = records[-1].offset + 1, leader_epoch
         self.after_record = self.fetched
 
-    def take(self, most: int, most_bytes: int) -> list[Record]:
-        """Removes and returns confirmed records within both limits. One record may exceed `most_bytes`."""
-        end = min(most, len(self.kept))
+    def take(self, limit: int, max_bytes: int) -> list[Record]:
+        """Removes and returns confirmed records within both limits. One record may exceed `max_bytes`."""
+        end = min(limit, len(self.kept))
         if self.fetched > self.confirmed:
             end = bisect_left(self.kept, self.confirmed, hi=end, key=_OFFSET)
-        if self.kept_bytes > most_bytes and end > 1:
+        if self.kept_bytes > max_bytes and end > 1:
             sizes = accumulate(
                 _bytes_of((each.key, each.value, *map(_VALUE, each.headers))) for each in self.kept[:end]
             )
-            end = max(1, bisect_right(list(sizes), most_bytes))
+            end = max(1, bisect_right(list(sizes), max_bytes))
         self.kept_bytes -= self.kept_bytes * end // len(self.kept)  # An estimate: measuring each record is slower.
         taken, self.kept = self.kept[:end], self.kept[end:]
         return taken
@@ -120,13 +120,13 @@ class LibrdkafkaConsumer:
     """Reads topics by name. If `id_of` returns an id for a topic, its records are held back until `confirm`."""
 
     def __init__(
-        self, consumer: Any, most: int, id_of: Callable[[str], str], *, at_once_bytes: int = KEPT_BYTES
+        self, consumer: Any, limit: int, id_of: Callable[[str], str], *, at_once_bytes: int = KEPT_BYTES
     ) -> None:
-        """Takes up to `most` records from librdkafka's queue at a time.
+        """Takes up to `limit` records from librdkafka's queue at a time.
 
         `take` returns at most `at_once_bytes`, unless a single record is larger.
         """
-        self._consumer, self._most, self._id_of, self._at_once_bytes = consumer, most, id_of, at_once_bytes
+        self._consumer, self._limit, self._id_of, self._at_once_bytes = consumer, limit, id_of, at_once_bytes
         self.ids: dict[str, str] = {}
         """Kafka's id of each topic read by name. A topic that is recreated under the same name gets a new id."""
         self._flows: dict[NamedPartition, _Flow] = {}
@@ -155,7 +155,7 @@ class LibrdkafkaConsumer:
     def has_enough(self) -> bool:
         """Whether the unpaused partitions have more than a poll buffered, so more can stay in librdkafka's queue."""
         flows = [flow for flow in self._full.values() if not flow.is_paused]
-        return any(len(flow.kept) > 2 * self._most for flow in flows) or _kept_bytes(flows) > KEPT_BYTES
+        return any(len(flow.kept) > 2 * self._limit for flow in flows) or _kept_bytes(flows) > KEPT_BYTES
 
     def position(self, at: NamedPartition) -> int:
         """Returns the next offset to read, past any trailing gap. Sends no request."""
@@ -223,12 +223,12 @@ class LibrdkafkaConsumer:
         first = self._consumer.poll(timeout_s)
         if first is None:
             return 0
-        more = self._consumer.consume(self._most - 1, 0) if self._most > 1 else []
-        came: dict[NamedPartition, _Flow] = {}
+        more = self._consumer.consume(self._limit - 1, 0) if self._limit > 1 else []
+        received: dict[NamedPartition, _Flow] = {}
         for messages in runs([first, *more]):
-            self._note(messages, came)
-        self._doubtful |= came
-        self._balance(came)
+            self._note(messages, received)
+        self._doubtful |= received
+        self._balance(received)
         self._shed()
         return 1 + len(more)
 
@@ -237,14 +237,14 @@ class LibrdkafkaConsumer:
 
         With a backlog it receives several times, because each topic id check afterwards costs as much as 100 records.
         """
-        came = 0
+        received = 0
         for _ in range(0 if self.has_enough else _TIMES):
-            came += (more := self.receive(0))
-            if more < self._most:
+            received += (more := self.receive(0))
+            if more < self._limit:
                 break
-        return came
+        return received
 
-    def _note(self, messages: Sequence[Any], came: dict[NamedPartition, _Flow]) -> None:
+    def _note(self, messages: Sequence[Any], received: dict[NamedPartition, _Flow]) -> None:
         """Handles a run of messages from one partition, or a single error message."""
         topic, number, error = messages[0].topic(), messages[0].partition(), messages[0].error()
         flow = self._flows.get((topic, number))  # type: ignore[call-overload]
@@ -256,12 +256,12 @@ class LibrdkafkaConsumer:
         if error is None:
             if fresh := at_or_after(messages, flow.fetched):
                 self._keep(at, flow, fresh)
-                came[at] = flow
+                received[at] = flow
         elif error.code() != END_OF_PARTITION:
             self._fail([at], error, offset if error.code() == OFFSET_MISSING else None)
         elif offset > flow.fetched:
             flow.fetched = offset
-            came[at] = flow
+            received[at] = flow
 
     def _keep(self, at: NamedPartition, flow: _Flow, messages: Sequence[Any]) -> None:
         """Decodes and buffers messages, stopping at the first one that cannot be decoded."""
@@ -310,8 +310,8 @@ class LibrdkafkaConsumer:
             self._stop(at, flow)
             self._start(at, flow)
 
-    def take(self, most: int) -> list[Record]:
-        """Returns up to `most` confirmed records, in offset order per partition. Serves partitions round-robin."""
+    def take(self, limit: int) -> list[Record]:
+        """Returns up to `limit` confirmed records, in offset order per partition. Serves partitions round-robin."""
         found: list[Record] = []
         served, bytes_left = [], self._at_once_bytes
         for at, flow in list(self._full.items()):
@@ -319,12 +319,12 @@ class LibrdkafkaConsumer:
                 continue
             del self._full[at]
             bytes_left -= flow.kept_bytes
-            found += flow.take(most - len(found), bytes_left + flow.kept_bytes)
+            found += flow.take(limit - len(found), bytes_left + flow.kept_bytes)
             bytes_left += flow.kept_bytes
             served.append(at)
             if flow.kept:
                 self._full[at] = flow
-            if len(found) >= most or bytes_left <= 0:
+            if len(found) >= limit or bytes_left <= 0:
                 break
         self._balance(served)
         return found

@@ -29,7 +29,7 @@ class LibrdkafkaLiveTransport(LibrdkafkaTransport):
     def _poll(self, timeout_s: float) -> list[Record]:
         if (left_s := self._pacer.wait(timeout_s)) is None:
             return []
-        if len(found := super()._poll(left_s)) < self._most:  # Otherwise more may be buffered.
+        if len(found := super()._poll(left_s)) < self._limit:  # Otherwise more may be buffered.
             self._pacer.fetched(found)
         return found
 

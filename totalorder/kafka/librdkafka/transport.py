@@ -126,12 +126,12 @@ class LibrdkafkaTransport(KafkaTransport):
 
     def _connect(self, bootstrap_servers: str, kafka: Mapping[str, str] | None, max_poll_records: int) -> None:
         """Creates the librdkafka consumers."""
-        self._client_errors, self._most = (
+        self._client_errors, self._limit = (
             ClientErrors(history_of(bootstrap_servers, kafka or {})),
             min(max_poll_records, _MAX_RECORDS),
         )
         given = consumer_settings(bootstrap_servers, kafka or {})
-        ahead = {"queued.min.messages": str(_AHEAD * self._most)}
+        ahead = {"queued.min.messages": str(_AHEAD * self._limit)}
         reading = _DEFAULTS | given | _DECIDED | DECIDED | ahead | dict(self._pacing)
         prompt_at_once = {"fetch.wait.max.ms": str(round(PROMPT_S * 1000))} | given
         leisurely = {"fetch.min.bytes": str(MANY_BYTES), "fetch.wait.max.ms": str(round(SLICE_S * 1000))} | given
@@ -144,8 +144,8 @@ class LibrdkafkaTransport(KafkaTransport):
             raise SettingsError(
                 f"librdkafka rejected its settings: {error}", remedy="Correct the kafka.* settings"
             ) from error
-        self._first = LibrdkafkaConsumer(consumers[0], self._most, lambda _topic: "", at_once_bytes=PROMPT_BYTES)
-        self._others = LibrdkafkaConsumer(consumers[1], self._most, lambda topic: self._by_id.id_of(topic))
+        self._first = LibrdkafkaConsumer(consumers[0], self._limit, lambda _topic: "", at_once_bytes=PROMPT_BYTES)
+        self._others = LibrdkafkaConsumer(consumers[1], self._limit, lambda topic: self._by_id.id_of(topic))
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -178,12 +178,12 @@ class LibrdkafkaTransport(KafkaTransport):
             waited, other = self._first, self._others
             if not waited.is_reading:
                 waited, other = other, waited
-            came = waited.receive(min(wait_s, self._slice_s())), other.replenish()
-            if any(came):
-                self._received_at, self._has_backlog = time.monotonic(), max(came) > self._most // 2
+            received = waited.receive(min(wait_s, self._slice_s())), other.replenish()
+            if any(received):
+                self._received_at, self._has_backlog = time.monotonic(), max(received) > self._limit // 2
             self._handle_id_response()
             self._request_ids()
-            if found := [*self._first.take(self._most), *self._others.take(self._most)]:
+            if found := [*self._first.take(self._limit), *self._others.take(self._limit)]:
                 return found
         return []
 
@@ -252,11 +252,11 @@ class LibrdkafkaTransport(KafkaTransport):
         now = time.monotonic()
         if self._id_request is not None or now < self._request_at:
             return
-        came, due = self._first.doubtful | self._others.doubtful, self._by_id.due
-        if not came and not due:
+        received, due = self._first.doubtful | self._others.doubtful, self._by_id.due
+        if not received and not due:
             return
-        named = {name for name in came if not self._by_id.id_of(name)}
-        by_id = (came - named) | due
+        named = {name for name in received if not self._by_id.id_of(name)}
+        by_id = (received - named) | due
         if now >= self._identify_at:
             self._identify_at = now + IDENTIFY_S
             by_id |= self._by_id.names

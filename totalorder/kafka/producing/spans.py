@@ -48,14 +48,14 @@ class Spans:
 
         NumPy copies pieces of equal width. An item of up to twice that width is two pieces, which may overlap.
         """
-        least, most = int(self.sizes.min()), int(self.sizes.max())
-        width = max(1, least)
-        while width <= most:
-            is_all = width <= least and most <= 2 * width
+        shortest, longest = int(self.sizes.min()), int(self.sizes.max())
+        width = max(1, shortest)
+        while width <= longest:
+            is_all = width <= shortest and longest <= 2 * width
             rows = slice(None) if is_all else ((width <= self.sizes) & (self.sizes <= 2 * width)).nonzero()[0]
             source, target, starts, places = _pieces(self.data, width), _pieces(out, width), self.starts[rows], at[rows]
             target[places] = source[starts]
-            if width < most:
+            if width < longest:
                 rest = self.sizes[rows] - width
                 target[places + rest] = source[starts + rest]
             width = 2 * width + 1

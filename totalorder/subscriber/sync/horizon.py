@@ -127,8 +127,8 @@ class Horizon:
         return rest
 
 
-def _append(queue: deque[_Step], step: _Step, most: int) -> None:
-    if queue and (len(queue) >= most or queue[-1].at >= step.at):
+def _append(queue: deque[_Step], step: _Step, limit: int) -> None:
+    if queue and (len(queue) >= limit or queue[-1].at >= step.at):
         queue[-1].at = max(queue[-1].at, step.at)
         queue[-1].ends |= step.ends
     else:

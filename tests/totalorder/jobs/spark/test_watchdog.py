@@ -18,7 +18,7 @@ from waiting import is_alive, wait_until
 
 from totalorder.errors import Error
 from totalorder.jobs.spark import procfs, watchdog
-from totalorder.jobs.spark.stall_detector import GOES_ON, REST, STANDS, JobObservation, StallDetector
+from totalorder.jobs.spark.stall_detector import REST, RESUMED, STALLED, JobObservation, StallDetector
 from totalorder.jobs.spark.watchdog import Status, Watchdog, ask
 
 
@@ -48,18 +48,18 @@ STANDING = JobObservation(where="a task", mark=1, waits_for="Python worker 7 is 
 
 def test_stall_is_logged_with_backoff_and_fails_at_the_timeout() -> None:
     said, ends = seen(100, [STANDING] * 102)
-    assert said == [(STANDS, 10), (STANDS, 20), (STANDS, 40), (STANDS, 80)]
+    assert said == [(STALLED, 10), (STALLED, 20), (STALLED, 40), (STALLED, 80)]
     assert ends == [100, 101]
 
 
 def test_stall_is_logged_before_a_short_timeout() -> None:
-    assert seen(8, [STANDING] * 9) == ([(STANDS, 4)], [8])
+    assert seen(8, [STANDING] * 9) == ([(STALLED, 4)], [8])
 
 
 def test_stall_that_resolves_is_logged_and_tolerated() -> None:
     moved = JobObservation(where="a task", mark=2, waits_for="")
     said, ends = seen(20, [STANDING] * 15 + [moved] + [STANDING] * 15)
-    assert said == [(STANDS, 10), (GOES_ON, 15), (STANDS, 10)]
+    assert said == [(STALLED, 10), (RESUMED, 15), (STALLED, 10)]
     assert not ends
 
 
@@ -85,7 +85,7 @@ def test_long_gap_between_observations_does_not_count_as_a_stall() -> None:
 
 def test_stall_with_unobservable_progress_is_logged_but_never_fails() -> None:
     elsewhere = JobObservation(where="a task", mark=1, waits_for="nothing here moves", may_end=False)
-    assert seen(20, [elsewhere] * 50) == ([(STANDS, 10), (STANDS, 20), (STANDS, 40)], [])
+    assert seen(20, [elsewhere] * 50) == ([(STALLED, 10), (STALLED, 20), (STALLED, 40)], [])
 
 
 def test_stall_error_has_cause_location_and_remedy() -> None:

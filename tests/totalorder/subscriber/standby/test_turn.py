@@ -16,7 +16,7 @@ from harness.thread_sequencer import ThreadSequencer
 from operations import domain
 from waiting import wait_until
 
-from totalorder import AsyncSubscriber, Fenced, SettingsError, Subscriber
+from totalorder import AsyncSubscriber, Fenced, HandlerFailed, SettingsError, Subscriber
 from totalorder.kafka.kafka_python import clients
 
 pytestmark = pytest.mark.broker
@@ -67,6 +67,24 @@ def test_a_slow_handler_keeps_its_turn_and_a_failed_subscriber_does_not(job):
         with pytest.raises(Fenced):
             active.poll(60)
         standby.result(60).close()
+
+
+def test_a_standby_resumes_after_the_concurrent_handlers_of_the_active_process(job, caplog):
+    caplog.set_level("INFO", "totalorder.subscriber")
+    with ThreadPoolExecutor() as pool:
+        with Subscriber(**arguments(job)) as active:
+            standby = pool.submit(Subscriber, **arguments(job))
+            domain.publish(job.servers, job.event_topics[0], 3)
+
+            def handle(event):
+                wait_until(lambda: is_waiting(caplog), "the second process waits")
+                if event.value == b"1":
+                    raise ValueError("this process fails")
+
+            with pytest.raises(HandlerFailed):
+                active.run(handle, concurrency=4, keys=lambda event: ["one account"])
+        with standby.result(60) as second:
+            assert [second.poll(60).value for _ in range(2)] == [b"1", b"2"]
 
 
 def test_only_the_first_active_process_starts_at_initial(job):
