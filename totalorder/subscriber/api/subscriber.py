@@ -163,6 +163,7 @@ class Subscriber(EventStream[Handed]):
     _source: SubscriptionSource
     _stopped = _has_window = False
     """Whether `stop` was called without `drain`, and whether a concurrent `run` has unacknowledged events."""
+    _window_metrics: Callable[[], dict[str, Any]] = dict
 
     def __init__(
         self,
@@ -213,7 +214,6 @@ class Subscriber(EventStream[Handed]):
 
     def _new_source(self, options: Options) -> SubscriptionSource:
         self._id, self._store = options.id, options.positions
-        self._window_metrics: Callable[[], dict[str, Any]] = dict
         source: SubscriptionSource
         if options.federation is None:
             source = DomainSubscriptionSource(options, self._guard)
