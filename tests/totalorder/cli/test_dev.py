@@ -79,7 +79,7 @@ jvm.wait()
 def test_exit_stops_a_jvm_that_outlives_its_job(monkeypatch, tmp_path):
     (tmp_path / "fake_job.py").write_text(JOB)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
-    monkeypatch.setattr("totalorder.local.domain.Processes", lambda _: Processes("fake_job"))
+    monkeypatch.setattr("totalorder.local.processes._COMMAND_WORKER", "fake_job")
     for name in ("LocalBroker", "admin", "create", "jar_paths"):
         monkeypatch.setattr(
             f"totalorder.local.domain.{name}", MagicMock(**{"return_value.__exit__.return_value": None})
