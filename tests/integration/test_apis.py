@@ -320,7 +320,7 @@ def test_readme_run_example(
 ) -> None:
     kafka_admin.create_topics({"mailer.parked": {"num_partitions": 1, "configs": {"cleanup.policy": "compact"}}})
     kafka_admin.wait_for_topics(["mailer.parked"])
-    process = of_page("docs/guides/handlers.md", "subscriber.run", domain, broker.bootstrap_servers)
+    process = of_page("docs/guides/handlers.md", "to.Retry(times=5)", domain, broker.bootstrap_servers)
     for value in (b'{"amount": 7}', b"damaged", b'{"amount": 8}'):
         producer.send("faces-a", value=value, partition=0)
     producer.flush(10)
