@@ -117,7 +117,7 @@ class SliceQueue:
             self._own_index = self._indexes(log.layout)
             self.has_gap |= self._keep(enumerate(log.ends.tolist()), log.layout, is_backlog=True)
         elif piece is not None:
-            self._keep(zip(piece.indexes, piece.ends, strict=True), piece.layout, is_backlog=piece.is_backlog)
+            self._keep(piece.table[::2].T.tolist(), piece.layout, is_backlog=piece.is_backlog)
 
     def _indexes(self, layout: Layout) -> list[int]:
         return [self._index_of.get(source, -1) for source in layout.sources]

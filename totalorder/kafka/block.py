@@ -78,6 +78,13 @@ class RecordBlock:
         table[:, KEY_AT:] += np.array(shifts).repeat(counts)[:, None]
         return cls(table, b"".join(pieces))
 
+    @classmethod
+    def without_contents(cls, offsets: Ints, crcs: Ints) -> "RecordBlock":
+        """Return stand-ins for records of which only these two columns are known."""
+        table = np.tile(np.array([0, -1, 0, -1, -1, 0, 0, 0, 1]), (len(offsets), 1))
+        table[:, OFFSET], table[:, CRC] = offsets, crcs
+        return cls(table, b"\0")
+
     def __len__(self) -> int:
         return len(self.table)
 

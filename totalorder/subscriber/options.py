@@ -35,7 +35,7 @@ class Options:
     where: str | None = None
     on_lost: str = "fail"
     live: bool = False
-    max_unconfirmed: int = 100_000
+    max_unconfirmed: int | None = None
     start_timeout_s: float = 60.0
     outage_timeout_s: float = 60.0
     stalled_after_s: float = 10.0
@@ -118,7 +118,8 @@ class Options:
             raise SettingsError(f"{name} needs federation=", remedy="Pass a federation file, or leave it out")
         if not isinstance(self.live, bool):
             raise SettingsError(f"Invalid argument: live is {self.live!r}", remedy="Pass True or False")
-        check_count("max_unconfirmed", self.max_unconfirmed)
+        if self.max_unconfirmed is not None:
+            check_count("max_unconfirmed", self.max_unconfirmed)
         if self.live and self.transport is not None and self.live_transport is None:
             raise SettingsError("live=True with transport= needs live_transport= too", remedy="Pass a second transport")
         if self.late_limits and not self.live:

@@ -22,6 +22,8 @@ from totalorder.sequencer.wire.stamps import Source
 KEY_EVERY = 256
 """The usual number of records between key records."""
 _NONE = np.zeros(0, np.int64)
+_FEW = 32
+"""For up to this many entries, a loop is faster than NumPy."""
 
 
 class SliceRange(NamedTuple):
@@ -40,29 +42,43 @@ class Slice:
         offset: The offset of its record in the slice log.
         time_ms: Its time, which is higher than that of every earlier slice in the log.
         layout: The layout in force. It is the same object until the layout changes.
-        places: The partitions that advanced, as ascending indexes into `layout.sources`.
-        begins: The first offset in each of those partitions.
-        ends: The offset after the last in each of them.
+        table: The rows `indexes`, `begins` and `ends`, with a column for each *advance*: a partition that has grown.
+        size: The number of offsets.
         is_standby: Whether a standby sampler wrote the record, rather than the job.
     """
 
     offset: int
     time_ms: int
     layout: Layout
-    indexes: Sequence[int]
-    begins: Sequence[int]
-    ends: Sequence[int]
+    table: Ints
+    size: int
     is_standby: bool = False
+
+    @property
+    def indexes(self) -> Ints:
+        """The partitions that advanced, as ascending indexes into `layout.sources`."""
+        return self.table[0, :]
+
+    @property
+    def begins(self) -> Ints:
+        """The first offset in each of those partitions."""
+        return self.table[1, :]
+
+    @property
+    def ends(self) -> Ints:
+        """The offset after the last in each of them."""
+        return self.table[2, :]
 
     @property
     def ranges(self) -> list[SliceRange]:
         """The offsets of each partition that advanced."""
-        return list(map(SliceRange, map(self.layout.sources.__getitem__, self.indexes), self.begins, self.ends))
+        indexes, begins, ends = self.table.tolist()
+        return list(map(SliceRange, map(self.layout.sources.__getitem__, indexes), begins, ends))
 
     @property
     def is_backlog(self) -> bool:
         """Whether the job may divide the slice among batches. If so, only the stamps give the order within it."""
-        return sum(self.ends) - sum(self.begins) > self.layout.backlog_above
+        return self.size > self.layout.backlog_above
 
 
 class SliceLog:
@@ -119,10 +135,21 @@ class SliceLog:
         return np.array(list(map(known.get, layout.sources, others.tolist())), np.int64)
 
     def _slice(self, offset: int, record: SampleRecord) -> Slice:
-        """Every reader does this 200 times a second, mostly for a few entries, which numpy would make slower."""
         assert self.layout is not None
         self.time_ms = max(record.time_ms, self.time_ms + 1)
-        known, reached = self.layout.indexes_by_hash, self.ends.data
+        table, size = (self._advance_few if len(record.advances) <= _FEW else self._advance_many)(self.layout, record)
+        return Slice(
+            offset=offset,
+            time_ms=self.time_ms,
+            layout=self.layout,
+            table=table,
+            size=size,
+            is_standby=record.is_standby,
+        )
+
+    def _advance_few(self, layout: Layout, record: SampleRecord) -> tuple[Ints, int]:
+        """Raises `ends` to those of the record, and returns the table and the size of its slice."""
+        known, reached = layout.indexes_by_hash, self.ends.data
         begins: dict[int, int] = {}
         for topic, partition, end in record.advances.tolist():
             partitions = known.get(topic, ())
@@ -130,15 +157,22 @@ class SliceLog:
                 begins.setdefault(index, reached[index])
                 reached[index] = end
         indexes = sorted(begins)
-        return Slice(
-            offset=offset,
-            time_ms=self.time_ms,
-            layout=self.layout,
-            indexes=indexes,
-            begins=[begins[index] for index in indexes],
-            ends=[reached[index] for index in indexes],
-            is_standby=record.is_standby,
-        )
+        firsts, ends = [begins[index] for index in indexes], [reached[index] for index in indexes]
+        return np.array((indexes, firsts, ends), np.int64), sum(ends) - sum(firsts)
+
+    def _advance_many(self, layout: Layout, record: SampleRecord) -> tuple[Ints, int]:
+        """Does the same with arrays."""
+        indexes, ends = layout.indexes_of(record.advances), record.advances["end"]
+        if not (has_grown := (indexes >= 0) & (ends > self.ends[indexes])).all():
+            indexes, ends = indexes[has_grown], ends[has_grown]
+        if (indexes[1:] <= indexes[:-1]).any():  # The highest end of a repeated partition counts.
+            order = np.lexsort((ends, indexes))
+            order = order[np.append(indexes[order][1:] != indexes[order][:-1], True)]
+            indexes, ends = indexes[order], ends[order]
+        table = np.stack((indexes, self.ends[indexes], ends))
+        self.ends[indexes] = ends
+        sizes = table[2] - table[1]
+        return table, int(sizes.sum()) if sizes.max(initial=0) < 1 << 40 else sum(sizes.tolist())
 
 
 class Timestamped(Protocol):

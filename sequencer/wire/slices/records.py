@@ -127,6 +127,18 @@ class Layout:
         bounds = pairwise(accumulate((partitions for _, partitions in self.topics), initial=0))
         return {hashed: range(*both) for hashed, both in zip(self._hashes.tolist(), bounds, strict=True)}
 
+    @cached_property
+    def _by_hash(self) -> Ints:
+        """The hashes in ascending order, and each one's first index and number of partitions, as three rows."""
+        rows = [(hashed, indexes.start, len(indexes)) for hashed, indexes in self.indexes_by_hash.items()]
+        return np.array(sorted(rows), np.int64).T.copy()
+
+    def indexes_of(self, entries: npt.NDArray[np.void]) -> Ints:
+        """Returns the index of each partition in the entries of a sample record, or -1 if the layout lacks it."""
+        topics, partitions = entries["topic"].copy(), entries["partition"]
+        hashes, starts, counts = self._by_hash.take(self._by_hash[0].searchsorted(topics), axis=1, mode="clip")
+        return np.where((hashes == topics) & (partitions < counts), starts + partitions, -1)
+
     def advances(self, indexes: Ints, ends: Ints) -> npt.NDArray[np.void]:
         """Returns the entries of a sample record that give these partitions these end offsets."""
         entries = self._names[indexes]
@@ -200,7 +212,7 @@ def decode_record(value: bytes | None) -> SampleRecord | KeyRecord:
             return _key(body, time_ms, is_standby)
         _check_number(time_ms, 0, MAX_TIME_MS)
         advances = np.frombuffer(_decompressed(body) if flags & _COMPRESSED else body, ADVANCE)
-        if len(advances) > MAX_CUT_SOURCES or max(advances["end"].tolist(), default=0) > MAX_OFFSET:
+        if len(advances) > MAX_CUT_SOURCES or advances["end"].max(initial=0) > MAX_OFFSET:
             raise ValueError("it has too many partitions, or an end offset is out of range")
         return SampleRecord(time_ms=time_ms, advances=advances, is_standby=is_standby)
     except _UNREADABLE as error:

@@ -103,7 +103,7 @@ class Retention:
         if not sim.domain.splits or not all(process.started_at for process in sim.turns.alive):
             return sim.domain.partitions_at(0)
         counts = [one.subscriber._session.machine.stamps_partitions for one in sim.turns.alive if one.subscriber]
-        counts += [one.reader._session.machine.partitions for one in sim.followers.all if one.reader]
+        counts += [one.reader._session.machine.stamps_partitions for one in sim.followers.all if one.reader]
         return min([sim.domain.stamps_partitions, *counts])
 
     def lose(self) -> None:

@@ -14,7 +14,7 @@ from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.live.events import LivePart, live_batch
-from totalorder.subscriber.live.keys import unknown_keys
+from totalorder.subscriber.live.ordering.keys import unknown_keys
 from totalorder.subscriber.live.places import StampedPositions
 from totalorder.subscriber.position import Position
 

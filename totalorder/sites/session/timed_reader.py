@@ -13,7 +13,7 @@ from totalorder.subscriber.delivery.budget import BATCH_BYTES
 from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.event import Event, Handed, Lost, events_of
 from totalorder.subscriber.live.events import LivePart
-from totalorder.subscriber.live.keys import TIME
+from totalorder.subscriber.live.ordering.keys import TIME
 from totalorder.subscriber.live.reading import TimedReading
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
@@ -99,8 +99,8 @@ class TimedReader(EventStream[Handed]):
         return _TimedSource(options)
 
     def report_stamps(self, callback: Callable[[Source, int, int, int], None]) -> None:
-        """With `live`, have `callback` called with each event's stamp. See LiveSession.on_stamp."""
-        self._source.live.on_stamp = callback if self._source.options.live else None
+        """With `live`, have `callback` called with each event's stamp. See Confirmation.on_stamp."""
+        self._source.live.confirmation.on_stamp = callback if self._source.options.live else None
 
     def poll_timed(self, timeout_s: float = 0.0, max_events: int = 1_000) -> list[tuple[int, Handed]]:
         """Return the next items with their slice times, as soon as there is one or `frontier_ms` has advanced.

@@ -101,14 +101,14 @@ class DomainReadingSource(DomainSource, ReadingSource):
     @property
     def position(self) -> Position:
         """See Reader."""
-        return self.session.origin.at(self.session.delivered_g)
+        return self.session.origin.at(self._delivery.delivered_g)
 
     @property
     def frontier(self) -> Position:
         """See Reader."""
         g = self.session.frontier_g
         if self.live is not None:  # the session's frontier does not cover the prepared events that were just taken
-            g = max(g, self.session.delivered_g)
+            g = max(g, self._delivery.delivered_g)
         return self.session.origin.at(g)
 
     @property
@@ -150,7 +150,7 @@ class DomainReadingSource(DomainSource, ReadingSource):
             ready=self._delivery.available,
             buffered_events=events,
             waiting_stamps=stamps,
-            g=self.session.delivered_g,
+            g=self._delivery.delivered_g,
             hold=hold,
             stalled=self._reporter.stalled,
             lag_events=self._delivery.available,
@@ -163,7 +163,7 @@ class DomainReadingSource(DomainSource, ReadingSource):
     def describe(self) -> str:
         """See StreamSource."""
         chosen = named(self.topics) if self._choice.pattern is None else f"pattern {self._choice.pattern!r}"
-        return f"of domain {self.name!r}, {chosen}: at g {self.session.delivered_g}"
+        return f"of domain {self.name!r}, {chosen}: at g {self._delivery.delivered_g}"
 
     def close(self, failure: Error | None) -> None:  # noqa: ARG002
         """See StreamSource."""

@@ -62,6 +62,7 @@ class Reader(EventStream[Handed]):
             (docs/guides/live.md). The events and their order are the same, but each is a LiveEvent, which has no `g`,
             `n` or `entries`, and whose `position` is a LivePosition. With `until`, events wait for their stamps.
         max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
+            Each takes 20 bytes. The default is 20,000,000, and 100,000 once a stamp is a minute late.
         outage_timeout_s: How many seconds to retry while no broker responds.
         max_buffered: The approximate maximum number of buffered events per Kafka partition.
         stalled_after_s: Log a warning when published events stay unstamped for this many seconds. An idle topic causes
@@ -109,7 +110,7 @@ class Reader(EventStream[Handed]):
         where: str | None = None,
         on_lost: Literal["fail", "skip"] = "fail",
         live: bool = False,
-        max_unconfirmed: int = 100_000,
+        max_unconfirmed: int | None = None,
         outage_timeout_s: float = 60.0,
         max_buffered: int = 1_000,
         stalled_after_s: float = 10.0,

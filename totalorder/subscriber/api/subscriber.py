@@ -98,6 +98,7 @@ class Subscriber(EventStream[Handed]):
             stamp has arrived. With `positions`, your transaction commits before that stamp. Not available with
             `min_subscriptions = 2`.
         max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
+            Each takes 20 bytes. The default is 20,000,000, and 100,000 once a stamp is a minute late.
         standby: Whether to wait while another process with this id and `standby=True` is active, instead of taking
             over. The constructor then returns only after that process has closed, failed or been silent for 6 s. All
             such processes need the same topics or pattern, and `start="saved"`.
@@ -178,7 +179,7 @@ class Subscriber(EventStream[Handed]):
         where: str | None = None,
         on_lost: Literal["fail", "skip"] = "fail",
         live: bool = False,
-        max_unconfirmed: int = 100_000,
+        max_unconfirmed: int | None = None,
         standby: bool = False,
         lease_s: int = 86_400,
         start_timeout_s: float = 60.0,

@@ -44,11 +44,15 @@ class EventColumns:
             return np.array([source.partition for source in self.each_source()], np.int64)
         return np.array([source.partition for source in self.sources], np.int64)[self.source]
 
+    def look_up(self, numbers: Mapping[Source, int]) -> Ints:
+        """Return the number of each event's partition, or 0 if it is absent."""
+        if len(self) < len(self.sources):
+            return np.array([numbers.get(at, 0) for at in self.each_source()], np.int64)
+        return np.array([numbers.get(at, 0) for at in self.sources], np.int64)[self.source]
+
     def are_below(self, offsets: Mapping[Source, int]) -> npt.NDArray[np.bool_]:
         """Return which events lie below their partition's offset. The offset of an absent partition is 0."""
-        if len(self) < len(self.sources):
-            return self.records.offsets < np.array([offsets.get(at, 0) for at in self.each_source()], np.int64)
-        return self.records.offsets < np.array([offsets.get(at, 0) for at in self.sources], np.int64)[self.source]
+        return self.records.offsets < self.look_up(offsets)
 
     def ends(self) -> dict[Source, int]:
         """Return the offset after the last event of each partition."""

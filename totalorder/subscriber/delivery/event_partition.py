@@ -17,12 +17,12 @@ Ints = npt.NDArray[np.int64]
 Bools = npt.NDArray[np.bool_]
 GONE = 2**63 - 1
 """Greater than any offset. Used as the start offset of a deleted topic."""
-NOT_YET, LOST, HERE, COMPACTED = 0, 1, 2, 3
+NOT_YET, LOST, HERE, COMPACTED, LIVE = range(5)
 """The status of a stamped event.
 
 NOT_YET: it, or an earlier event, has not arrived, or it is missing for a reason that is not known yet. LOST: Kafka has
 deleted it. HERE: it is the next event of its partition once all earlier ones are delivered. COMPACTED: log compaction
-has removed it.
+has removed it. LIVE: the application has received it live, so its record is not needed.
 """
 _NONE_HELD: Ints = np.zeros((2, 0), np.int64)
 
@@ -63,6 +63,15 @@ class EventPartition:
     compacted_to: int = 0
     """Below this offset, a record that has not arrived and is not lost was removed by compaction."""
 
+    live_to: int = 0
+    """The events below this offset were delivered live."""
+
+    def skip_live(self, end: int) -> None:
+        """Record that the events below this offset were delivered live, and discard their records."""
+        self.live_to, self.received_to = end, max(self.received_to, end)
+        if self.records.count:
+            self.release(int(self.held[0].searchsorted(end)))
+
     def lose(self, begin: int, end: int) -> None:
         """Record that the records of `begin:end` are lost, unless they have arrived."""
         self.lost = [(first, until) for first, until in self.lost if until > self.delivered_to]
@@ -82,7 +91,7 @@ class EventPartition:
         """Describe the next pending offset if its event has not arrived and is not known to be lost or compacted."""
         if self.ready_batch or (self.records.count and self.held[0, 0] <= offset):
             return None
-        if offset < self.compacted_to or any(begin <= offset < end for begin, end in self.lost):
+        if offset < max(self.compacted_to, self.live_to) or any(begin <= offset < end for begin, end in self.lost):
             return None
         return MissingEvent(self.source, offset, self.received_to)
 
@@ -166,18 +175,24 @@ def statuses(rows: Rows, state_of: Callable[[int], EventPartition]) -> npt.NDArr
 
     One comparison decides for all partitions whose buffers start with the stamped offsets.
     """
-    grouped, held, irregular = BySource(rows), np.full(len(rows), -1), []
-    for span in grouped.spans:
-        number, start, end = span
-        state = state_of(number)
+    grouped, held, irregular, rest = BySource(rows), np.full(len(rows), -1), [], []
+    is_live = np.zeros(len(rows), np.bool_)
+    for number, first, end in grouped.spans:
+        state, start = state_of(number), first
+        if state.live_to and not state.ready_batch:
+            start += int(grouped.offset[first:end].searchsorted(state.live_to))
+            is_live[first:start] = True
+            if start == end:
+                continue
+        rest.append(span := (number, start, end))
         if state.ready_batch or state.lost or state.compacted_to:
             irregular.append(span)
         elif count := min(state.records.count, end - start):
             held[start : start + count] = state.held[0, :count]
     is_here = held == grouped.offset
     found = np.empty(len(rows), np.int8)
-    found[grouped.order] = np.where(is_here, HERE, NOT_YET)
-    for number, start, end in irregular if (is_here | (held < 0)).all() else grouped.spans:
+    found[grouped.order] = is_here * HERE + is_live * LIVE
+    for number, start, end in irregular if (is_here | (held < 0)).all() else rest:
         found[grouped.order[start:end]] = state_of(number).statuses(grouped.offset[start:end])
     return found
 
@@ -194,9 +209,9 @@ def release(rows: Rows, here: Bools, state_of: Callable[[int], EventPartition]) 
     """Mark rows as delivered, and take the events of those that are `here` from the buffers."""
     grouped, blocks, topics, counts = BySource(rows), [], [], []
     arrived, offsets = here[grouped.order], grouped.offset
-    are_all_here = bool(arrived.all())
+    before_row = np.append(0, arrived.cumsum())
     for number, start, end in grouped.spans:
-        state, count = state_of(number), end - start if are_all_here else int(arrived[start:end].sum())
+        state, count = state_of(number), before_row.item(end) - before_row.item(start)
         assert state.pending_offsets.next == offsets.item(start), "g order must follow offset order"
         before, state.delivered_to = state.delivered_to, offsets.item(end - 1) + 1
         assert before < state.delivered_to, f"{source_name(state.source)} is delivered again below offset {before}"
@@ -205,17 +220,23 @@ def release(rows: Rows, here: Bools, state_of: Callable[[int], EventPartition]) 
         blocks += state.release(count)
         counts.append((state, end - start))
     in_blocks = np.empty(len(rows), np.int64)
-    in_blocks[grouped.order] = arrived.cumsum() - 1
+    in_blocks[grouped.order] = before_row[:-1]
     order = in_blocks[here]
     records = RecordBlock.joined(blocks)[order]
     assert (records.offsets == rows.offset[here]).all(), "the delivered events must be the first buffered ones"
     return Released(records, np.concatenate(topics)[order], counts)
 
 
-def runs(found: npt.NDArray[np.int8], records: RecordBlock) -> Iterator[tuple[int, int, int, RecordBlock]]:
-    """Yield the status, start, end and records of each run of equal statuses. Each lost event is a run of its own."""
+def runs(rows: Rows, found: npt.NDArray[np.int8], records: RecordBlock) -> Iterator[tuple[int, int, int, RecordBlock]]:
+    """Yield the status, start, end and records of each run of equal statuses. Each lost event is a run of its own.
+
+    LIVE events count as HERE, with stand-ins for their records. They only confirm the live deliveries.
+    """
     starts = np.flatnonzero((found[1:] != found[:-1]) | (found[1:] == LOST)) + 1
     for start, end in pairwise([0, *starts.tolist(), len(found)]):
+        if found[start] == LIVE:
+            yield HERE, start, end, RecordBlock.without_contents(rows.offset[start:end], rows.crc[start:end])
+            continue
         count = end - start if found[start] == HERE else 0
         yield int(found[start]), start, end, records[:count]
         records = records[count:]

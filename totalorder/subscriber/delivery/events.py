@@ -74,6 +74,7 @@ class EventBuffers:
         """Partitions whose stamped events are all delivered and that will get no more stamps."""
         self.repeated = 0
         """The number of duplicate records dropped."""
+        self._live_to: dict[Source, int] = {}
 
     def number(self, source: Source) -> int:
         """Return an event partition's number, assigning one if it is new."""
@@ -95,7 +96,11 @@ class EventBuffers:
         number = self.number(source)
         state = EventPartition(source, offset, offset, self.pending_offsets[number])
         self.read[source] = self._by_number[number] = state
-        self._effects.append(ReadEvents(source=source, offset=offset))
+        return self._read(state)
+
+    def _read(self, state: EventPartition) -> EventPartition:
+        state.skip_live(self._live_to.get(state.source, 0))
+        self._effects.append(ReadEvents(source=state.source, offset=state.received_to))
         return state
 
     def _stop(self, source: Source) -> None:
@@ -133,6 +138,15 @@ class EventBuffers:
     def _hold(self, state: EventPartition, records: RecordBlock, topics: Sequence[str | None] | None, /) -> None:
         """Buffer those of the new records that may be needed, and add them to the budget."""
         raise NotImplementedError
+
+    def skip_live(self, ends: Mapping[Source, int]) -> list[EventPartition]:
+        """Call EventPartition.skip_live, now or when a partition is opened. Returns those that are being read."""
+        self._live_to.update(ends)
+        states = [state for source in ends if (state := self.read.get(source)) is not None]
+        for state in states:
+            state.skip_live(ends[state.source])
+            self._budget.resume(state)
+        return states
 
     def note_deleted(self, source: Source, offset: int) -> bool:
         """Record that Kafka has deleted a partition's records below `offset`. Returns False if that changes nothing."""
@@ -217,8 +231,7 @@ class SubscriptionBuffers(EventBuffers):
         state.release(state.records.count)
         self._budget.resume(state)
         state.deferred = False
-        self._effects.append(ReadEvents(source=source, offset=offset))
-        return state
+        return self._read(state)
 
     def join(self, source: Source, offset: int, *, again: bool) -> None:
         """Prepare for an upcoming set whose events start at `offset`. `again` is true if the set adds topics."""
@@ -270,6 +283,13 @@ class SubscriptionBuffers(EventBuffers):
             state.hold(held, records)
             self.check_first(state)
             self._budget.added(state, records)
+
+    def skip_live(self, ends: Mapping[Source, int]) -> list[EventPartition]:
+        """See EventBuffers."""
+        for state in (states := super().skip_live(ends)):
+            self._unstamped.pop(state.source, None)
+            self.check_first(state)
+        return states
 
     def _wants_all(self, held: Ints, state: EventPartition) -> bool:
         """Check cheaply that events of a single topic are all `_wanted`."""

@@ -162,6 +162,15 @@ class DeliveryMachine:
             self._advance()
         return self._flush()
 
+    def delivered_live(self, ends: Mapping[Source, int]) -> list[Effect]:
+        """Process that the application has received the events below these offsets live.
+
+        Their records are no longer needed. Their Deliveries have stand-ins, and must not reach the application.
+        """
+        if not self._over and self._events.skip_live(ends):
+            self._advance()
+        return self._flush()
+
     def note_deleted(self, source: Source, offset: int) -> list[Effect]:
         """Process the deletion of an event partition's records below `offset`.
 
@@ -661,7 +670,7 @@ class DeliveryMachine:
         first = self._acked.count(rows, int(np.count_nonzero(found == COMPACTED)))
         released, partitions = self._events.release(rows, found == HERE)
         assert len(rows) == self._acked.delivered - first + 1, "each delivery must have a number"
-        for status, start, end, records in runs(found, released):
+        for status, start, end, records in runs(rows, found, released):
             run = rows.part(start, end)
             if status == HERE:
                 self._effects.append(self._deliveries(run, records, first + start))

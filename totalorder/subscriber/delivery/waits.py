@@ -55,6 +55,8 @@ class Wait:
         if self.kind == "event":
             return f"event {event} of topic {self.topic!r}, which is stamped (g {self.g})"
         if self.kind == "stamps":
+            if event and self.topic is None:
+                return f"the stamps of event {event}"
             of = f"event {event} of topic {self.topic!r}" if event else f"the order through g {self.g}"
             return f"the stamps of {of}, in stamps partition {self.stamps_partition}"
         if self.kind == "answers":

@@ -103,6 +103,11 @@ class DomainFetcher:
         if isinstance(self._events, SharedReader):
             self._events.need(ends)
 
+    def skip(self, ends: Mapping[Source, int]) -> None:
+        """Skip the events below these offsets, which live delivery has fetched and delivered."""
+        assert isinstance(self._events, SharedReader)
+        self._events.skip(ends)
+
     def position(self, partition: Partition) -> int:
         """Return the next offset to read from an event partition, past any trailing gap."""
         return self._events.position(partition)

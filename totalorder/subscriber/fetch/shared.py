@@ -12,7 +12,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery import budget
 
 KEPT_RECORDS, KEPT_BYTES = 200_000, 32 << 20
-"""The most that is kept across all partitions. It covers the default `max_unconfirmed` with events of 250 bytes."""
+"""The most that is kept across all partitions. Records are kept only until they are delivered live."""
 GRACE_S = 0.5
 """How long stamped events may wait for the live side to fetch them."""
 _FAR = 5_000
@@ -107,6 +107,13 @@ class FetchedEvents:
         found = blocks[0] if len(blocks) == 1 else RecordBlock.joined(blocks)
         return found[found.count_below(offset) :] if blocks and found.first_offset < offset else found, run.start
 
+    def skip(self, source: Source, end: int) -> None:
+        """Discard the records below an offset, because the stamped session counts them as taken."""
+        if (run := self._runs.get(source)) is not None:
+            run.is_used = True
+            while run.chunks and run.chunks[0].end_offset <= end:
+                self._pop(run)
+
     # --- the limits ---------------------------------------------------------------------------------------------------
 
     def _count(self, run: _Run, records: int, size: int) -> None:
@@ -157,6 +164,19 @@ class SharedReader:
         """Note that these partitions exist up to these offsets, and that the session cannot do without them."""
         for source, end in ends.items():
             self._needed[source] = max(end, self._needed.get(source, 0))
+
+    def skip(self, ends: Mapping[Source, int]) -> None:
+        """Return no records below these offsets."""
+        for source, end in ends.items():
+            self._fetched.skip(source, end)
+            if (cursor := self._cursors.get(partition := Partition.of(source))) is None:
+                continue
+            if cursor.offset is not None:
+                cursor.offset = max(cursor.offset, end)
+            elif self._transport.position(partition) < end:
+                self.read(partition, end)
+                if cursor.is_paused:
+                    self.pause(partition)
 
     def read(self, partition: Partition, offset: int) -> None:
         """See Transport."""

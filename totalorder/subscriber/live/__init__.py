@@ -3,11 +3,10 @@
 It runs above an ordinary session, which still reads stamps, holds the id, writes receipts and saves the position. Both
 produce the same sequence of events, and the application gets each event from whichever has it first.
 
-- `machine` is pure. It follows the slices, collects the records of each and orders them. It stops at a slice that only
-  the stamps can order, and continues once `checkpoints` shows that the stamps have passed that slice.
-- `ledger` is pure. It compares each stamped event with what was delivered live, and holds an acknowledgement back until
-  its event is confirmed.
-- `places` is pure. It gives each delivery its LivePosition.
-- `feed` reads the slice log, the control topic and the event partitions through a second transport.
-- `session` joins these to the stamped session; `subscribing` and `reading` add what a Subscriber or a Reader needs.
+- `feed` reads the slice log, the control topic and the event partitions through a second transport, for `ordering`.
+- `ledger` and `unconfirmed` remember what was delivered live, and hold an acknowledgement back until `confirmation` has
+  found the event's stamp.
+- `places` gives each delivery its LivePosition. For a stamped event, `key_finder` supplies the sort key.
+- `session` joins these, and its `states` say which side it reads. `subscribing` and `reading` add what a Subscriber or
+  a Reader needs.
 """

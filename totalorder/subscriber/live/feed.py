@@ -16,8 +16,8 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ResumeEvents
 from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.fetch.shared import FetchedEvents
-from totalorder.subscriber.live.checkpoints import CONTROL
-from totalorder.subscriber.live.machine import LiveMachine
+from totalorder.subscriber.live.ordering.checkpoints import CONTROL
+from totalorder.subscriber.live.ordering.machine import LiveMachine
 from totalorder.subscriber.options import Options
 
 _LOG = logging.getLogger("totalorder.subscriber")

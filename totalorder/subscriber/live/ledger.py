@@ -3,86 +3,15 @@
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
-from operator import eq
-from typing import NamedTuple
-from zlib import crc32
-
-import numpy as np
 
 from totalorder.errors import LimitExceeded
 from totalorder.kafka.block import Ints
-from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.ack_tracker import MAX_UNACKNOWLEDGED
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.live_position import fold, fold_all
-
-
-class Head(NamedTuple):
-    """The oldest unconfirmed delivery. `sequence` is the delivery number that the application saw."""
-
-    sequence: int
-    source: Source
-    offset: int
-    crc: int
-
-
-class Unconfirmed:
-    """The live deliveries that await their stamps, in the order in which those must come. Each list is a column."""
-
-    def __init__(self) -> None:
-        self.sequences: list[int] = []
-        self._sources: list[Source] = []
-        self._offsets: list[int] = []
-        self._crcs: list[int] = []
-        self.checksums = [0]
-        """The `fold` of all live deliveries before the first of these, and then that through each of these."""
-
-    def __len__(self) -> int:
-        return len(self.sequences)
-
-    @property
-    def head(self) -> Head:
-        """The oldest delivery."""
-        return Head(self.sequences[0], self._sources[0], self._offsets[0], self._crcs[0])
-
-    def append(self, sequence: int, source: Source, offset: int, crc: int) -> None:
-        """Add one delivery."""
-        self.sequences.append(sequence)
-        self._sources.append(source)
-        self._offsets.append(offset)
-        self._crcs.append(crc)
-        self.checksums.append(fold(self.checksums[-1], topic_ref(source.topic_id), source.partition, offset, crc))
-
-    def extend(self, sequences: range, events: EventColumns) -> None:
-        """Add a run."""
-        offsets, crcs = events.records.offsets, events.records.crcs
-        self.sequences += sequences
-        self._sources += events.each_source()
-        self._offsets += offsets.tolist()
-        self._crcs += crcs.tolist()
-        terms = [fold(0, topic_ref(source.topic_id), source.partition, 0, 0) for source in events.sources]
-        self.checksums += fold_all(self.checksums[-1], np.array(terms)[events.source], offsets, crcs)
-
-    def count_equal(self, events: EventColumns) -> int:
-        """Return how many of the first events are the oldest deliveries. They must not be more than those."""
-        if events.records.first_offset != self._offsets[0]:
-            return 0
-        theirs = [events.each_source(), events.records.offsets.tolist(), events.records.crcs.tolist()]
-        ours = [column[: len(events)] for column in (self._sources, self._offsets, self._crcs)]
-        if ours == theirs:
-            return len(events)
-        return list(map(eq, zip(*ours, strict=True), zip(*theirs, strict=True))).index(False)
-
-    def take(self, count: int) -> list[int]:
-        """Remove the oldest deliveries, and return their numbers."""
-        taken = self.sequences[:count]
-        for column in (self.sequences, self._sources, self._offsets, self._crcs, self.checksums):
-            del column[:count]
-        return taken
-
+from totalorder.subscriber.live.unconfirmed import Unconfirmed
 
 Confirmed = tuple[Sequence[int], int, Sequence[int] | Ints, Sequence[int] | Ints]
 """Deliveries with stamps: their ascending numbers, the first one's number in the stamped session, their g and n."""
@@ -103,13 +32,13 @@ class Ledger:
     `has_acks`, a delivery is forgotten when it is confirmed.
     """
 
-    def __init__(self, *, has_acks: bool) -> None:
+    def __init__(self, *, has_acks: bool, max_unconfirmed: int | None) -> None:
         self.last_delivered = 0
         """The number of the last delivery to the application."""
         self.acknowledged = 0
         self.acknowledged_g = 0
         """The g of the last delivery that `take_acknowledged` has covered."""
-        self.unconfirmed = Unconfirmed()
+        self.unconfirmed = Unconfirmed(max_unconfirmed)
         self.late: dict[tuple[Source, int], int] = {}
         """The unconfirmed late events, whose stamps may come anywhere: the delivery number by partition and offset."""
         self._has_acks = has_acks
@@ -119,7 +48,7 @@ class Ledger:
     @property
     def pending(self) -> int:
         """The number of deliveries that await their stamps."""
-        return len(self.unconfirmed.sequences) + len(self.late)
+        return self.unconfirmed.count + len(self.late)
 
     @property
     def room(self) -> int:
@@ -136,10 +65,10 @@ class Ledger:
         self.unconfirmed.append(self._next(), source, offset, crc)
         return self.last_delivered
 
-    def deliver_run(self, events: EventColumns) -> int:
-        """Do the same for at most `room` events, and return the first one's number."""
-        self.unconfirmed.extend(numbers := self._next_numbers(len(events)), events)
-        return numbers[0]
+    def deliver_run(self, events: EventColumns) -> tuple[int, list[int]]:
+        """Do the same for at most `room` events. Returns the first one's number, and the checksum after each."""
+        first = self._next_numbers(len(events))[0]
+        return first, self.unconfirmed.extend(first, events)
 
     def deliver_stamped(self, item: Event | Lost) -> int:
         """Record that an item of the stamped session goes to the application, and return its number."""
@@ -150,14 +79,6 @@ class Ledger:
         """Do the same for at most `room` events, and return the first one's number."""
         self._keep_block(numbers := self._next_numbers(len(block)), block)
         return numbers[0]
-
-    def is_next(self, item: Event | Lost) -> bool:
-        """Return whether a stamped item is the oldest unconfirmed delivery."""
-        head = self.unconfirmed.head
-        if isinstance(item, Lost):
-            return record_of(item) == (head.source, head.offset)
-        is_same = item.offset == head.offset and (item.kafka_topic, item.topic_id, item.partition) == head.source
-        return is_same and crc32(item.value or b"") == head.crc
 
     def confirm(self, item: Event | Lost) -> None:
         """Confirm the oldest unconfirmed delivery with its stamp."""

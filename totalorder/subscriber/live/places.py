@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.subscriber.delivery.columns import EventColumns
-from totalorder.subscriber.live.keys import PARTITION, RANK, TIME, UNKNOWN, greatest, key_in
 from totalorder.subscriber.live.ledger import Ledger
+from totalorder.subscriber.live.ordering.keys import PARTITION, RANK, TIME, UNKNOWN, greatest, key_in
 from totalorder.subscriber.live_position import (
     UNBOUNDED,
     Key,
@@ -144,11 +144,11 @@ class PositionIssuer:
         self.last = PositionParts(self._g, "e", key, record, self._window(last_g))
         return self.last
 
-    def live_run(self, events: EventColumns, keys: Ints, last_g: Ints) -> LivePositions:
+    def live_run(self, events: EventColumns, keys: Ints, last_g: Ints, checksums: list[int]) -> LivePositions:
         """Do the same for the ledger's newest run."""
-        checksums, earlier = self._unconfirmed.checksums, len(self._unconfirmed) - len(events)
+        prefix, earlier = self._unconfirmed.prefix, len(self._unconfirmed) - len(events)
         self.live(_last_record(events), tuple(keys[-1].tolist()), last_g.item(-1))
-        return LivePositions(self._g, self.scope, checksums[0], earlier, checksums[earlier + 1 :], last_g, keys)
+        return LivePositions(self._g, self.scope, prefix, earlier, checksums, last_g, keys)
 
     def stamped(self, g: int, record: Located, key: Key) -> PositionParts:
         """Return the position of an event that its stamp delivered. `key` may be only the slice time, or empty."""
@@ -179,9 +179,8 @@ class PositionIssuer:
         return self.last
 
     def _window(self, last_g: int) -> tuple[int, int, int, int, int]:
-        checksums = self._unconfirmed.checksums
-        events = len(checksums) - 1
-        return max(events, last_g - self._g), events, self.scope, checksums[-1], checksums[0]
+        queue = self._unconfirmed
+        return max(queue.count, last_g - self._g), queue.count, self.scope, queue.checksum, queue.prefix
 
 
 def _last_record(events: EventColumns) -> Located:

@@ -14,11 +14,13 @@ class PreparedEvents:
     before it does anything else, so receipts and positions cover exactly what the application has received.
     """
 
-    __slots__ = ("_end", "_next", "_shift", "allowed", "events", "taken")
+    __slots__ = ("_end", "_next", "_shift", "allowed", "events", "g", "taken")
 
     def __init__(self) -> None:
         self.events: Iterator[tuple[Event, int]] = iter(())
         """Each event with its g."""
+        self.g = 0
+        """The g of the last event that was taken."""
         self.allowed = self.taken = self._next = self._end = self._shift = 0
 
     def fill(self, block: Deliveries, part: LivePart) -> None:

@@ -3,29 +3,31 @@
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Mapping
 from typing import Any, Generic, TypeVar
 
-from totalorder.errors import Contradiction
 from totalorder.kafka.block import Ints
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.limits import MAX_COUNT
+from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch, bytes_of
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import Deliveries, Tag
-from totalorder.subscriber.delivery.event_partition import GONE, record_label
+from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost, event_label
-from totalorder.subscriber.live.checkpoints import CheckpointQueue
+from totalorder.subscriber.live.confirmation import Confirmation
 from totalorder.subscriber.live.events import LateLost, LiveEvent, LivePart, live_batch
 from totalorder.subscriber.live.feed import LiveFeed
-from totalorder.subscriber.live.keys import are_ascending, key_in, unknown_keys
+from totalorder.subscriber.live.key_finder import KeyFinder
 from totalorder.subscriber.live.ledger import Ledger, record_of
-from totalorder.subscriber.live.machine import LiveMachine
+from totalorder.subscriber.live.ordering.checkpoints import CheckpointQueue
+from totalorder.subscriber.live.ordering.keys import key_in
+from totalorder.subscriber.live.ordering.machine import LiveMachine
 from totalorder.subscriber.live.places import PositionIssuer, PositionParts, StampedPositions
 from totalorder.subscriber.live.prepared import PreparedEvents
-from totalorder.subscriber.live_position import LiveMismatch
+from totalorder.subscriber.live.states import Lead, State
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
 from totalorder.subscriber.session.stamped import StampedSession
@@ -37,15 +39,9 @@ _OVERDUE_S = 0.1
 """How long that is put off while events are ready for the application."""
 _STAMPS_WAIT_S = 0.05
 """The longest wait for stamps before the log is read again."""
-_STAMPS_LEAD_S = 1.0
-"""After an event whose stamp came first, stamps are awaited for this long unless live delivery takes over."""
 _MAX_POLLS = 50
-_BACKLOG, _BACKLOG_S = 5, 0.05
-"""With stamps for this many times `max_buffered` undelivered events, only they deliver, for at least this long."""
 _AT_ONCE_S = 0.02
 """For this long after a delivery, the next ones need no check for periodic work."""
-_LOG_WAIT_S, _LOG_PAUSE_S = 2.0, 30.0
-"""How long a stamped event waits for its slice, and how long none waits after that has failed."""
 _REACH = 8_192
 """How many records back the log is searched for the stamps' place. Otherwise the next batch shows that place."""
 
@@ -62,12 +58,9 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     reach: int | None = _REACH
     gives_positions = True
-    on_stamp: Callable[[Source, int, int, int], None] | None = None
-    """Called with the partition, offset, n and g of each delivered event once they are known. Both are 0 for none."""
 
     def __init__(self, stamped: S, transport: Transport, options: Options) -> None:
         self._stamped, self._options, self._clock = stamped, options, options.clock
-        stamped.observer = self
         self.machine = LiveMachine(
             domain=options.domain,
             subscriber_id=options.id or None,
@@ -75,28 +68,28 @@ class LiveSession(Observer, ABC, Generic[S]):
             max_buffered=max(options.max_buffered, (options.max_buffered_events or 0) + 1),
             limits_bytes=options.max_buffered_events is None,
         )
-        self.ledger = Ledger(has_acks=bool(options.id))
+        self.ledger = Ledger(has_acks=bool(options.id), max_unconfirmed=options.max_unconfirmed)
         self._positions = PositionIssuer(self.ledger)
         self._checkpoints = CheckpointQueue()
         self._live_feed = LiveFeed(transport, options, self.machine)
-        stamped.share_events(self._live_feed.fetched)
+        self.confirmation = Confirmation(
+            stamped, self.machine, self._live_feed, self.ledger, self._positions, self._checkpoints, options
+        )
+        self._finder = KeyFinder(stamped.ready, self.machine, self._live_feed, self._clock, self.reach)
+        stamped.attach(self, self._live_feed.fetched)
         self.held = False
         """Whether delivery is paused."""
         self.delivered_live = 0
         """The number of events that were delivered before their stamps."""
         self._reached: dict[Source, int] = {}
         """For each partition, the offset after the last event that was delivered live."""
+        self._newly_reached: dict[Source, int] = {}
         self._from_g = 0
         """Live delivery needs landmarks from this position or a later one."""
         self._restarts = 0
         """The feed's restarts when all deliveries were last confirmed. A restarted machine would repeat the others."""
-        self._unordered_through = 0
-        """The stamps of deliveries up to this number may have expired."""
-        self._confirm_at = self._stamps_lead_until = self._seek_slices_at = -math.inf
-        self._backlog_until = self._at_once_until = -math.inf
-        self._keyed, self._keys = range(0), unknown_keys(0)
-        """The stamped session's delivery numbers of some ready events, and their sort keys."""
-        self._are_ascending = False
+        self._lead = Lead()
+        self._confirm_at = self._at_once_until = -math.inf
         self._prepared = PreparedEvents()
         self._newest: Event | None = None
         """The last event that `at_once` has returned."""
@@ -105,8 +98,6 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._is_bound_reported = False
         self._is_tolerant = bool(options.late_limits)
         self._has_positions = self.gives_positions and options.live and not self._is_tolerant
-        self._is_strict = False
-        """Whether the stamps must have exactly the delivered events, even if Kafka has removed records."""
         self._late_limit: tuple[int | None, float] = None, math.inf
         """The slice that holds events back, and when to stop waiting for its missing partitions."""
 
@@ -136,10 +127,6 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Return the tag of a live event."""
         return None
 
-    def _was_compacted(self, source: Source, offset: int) -> bool:  # noqa: ARG002
-        """Return whether an unconfirmed event has a stamp, which the stamped session skipped because of compaction."""
-        return False
-
     def _after_stamps(self) -> None:
         """Do the periodic work that follows reading the stamps."""
 
@@ -153,12 +140,36 @@ class LiveSession(Observer, ABC, Generic[S]):
         """See Observer."""
         self._checkpoints.stamped(batch)
 
+    def newly_delivered(self) -> Mapping[Source, int]:
+        """See Observer. With late limits, the offsets say nothing: an event below them may still be to come."""
+        found, self._newly_reached = self._newly_reached, {}
+        return {} if self._is_tolerant else found
+
+    def is_paused(self) -> bool:
+        """See Observer. While delivery is paused, stamped events are read only to confirm earlier deliveries."""
+        return self.held and not self.ledger.pending
+
+    def waits(self) -> list[Wait]:
+        """See Observer."""
+        if not self.ledger.unconfirmed:
+            return []
+        _, source, offset, _ = self.ledger.unconfirmed.head
+        if (layout := self.machine.log.layout) is None or layout.topic_by != "topic":
+            return [Wait(kind="stamps", source=source, offset=offset)]
+        number = stamps_partition(source.topic, self._stamped.machine.stamps_partitions)
+        return [Wait(kind="stamps", topic=source.topic, source=source, offset=offset, stamps_partition=number)]
+
     # --- polling ------------------------------------------------------------------------------------------------------
 
     @property
     def last_delivered(self) -> int:
         """The number of the last delivery to the application."""
         return self.ledger.last_delivered + self._prepared.taken
+
+    @property
+    def delivered_g(self) -> int:
+        """The greatest g that is known to be delivered."""
+        return max(self._stamped.delivered_g, self._prepared.g)
 
     @property
     def available(self) -> int:
@@ -193,7 +204,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         if not unconfirmed:
             self._restarts, self._is_bound_reported = self._live_feed.restarts, False
         is_in_step = self._restarts == self._live_feed.restarts and self.machine.landmarks_g >= self._from_g
-        return is_in_step and unconfirmed < self._options.max_unconfirmed and not self._is_suspended()
+        return is_in_step and unconfirmed < self.ledger.unconfirmed.limit and not self._is_suspended()
 
     def tick(self) -> None:
         """Read the stamps if that is overdue because the application always finds an event ready."""
@@ -208,11 +219,11 @@ class LiveSession(Observer, ABC, Generic[S]):
         if not self._live_feed.is_open:
             self._confirm()
             self._open()
-        if not self._live_feed.is_open or self.held:
+        if self._state(now) is State.CLOSED:
             return self._read_stamps(timeout_s)
         if self._is_tolerant:
             timeout_s = min(timeout_s, self._limit_wait(now))
-        if self._needs_stamps(now):
+        if self._state(now) not in (State.LIVE, State.CATCHING_UP):
             received = self._live_feed.pump(0.0)
             return received + self._read_stamps(0.0 if received else min(timeout_s, _STAMPS_WAIT_S))
         if now >= self._confirm_at:
@@ -233,10 +244,14 @@ class LiveSession(Observer, ABC, Generic[S]):
         self.machine.give_up()
         return 0.0
 
-    def _needs_stamps(self, now: float) -> bool:
+    def _state(self, now: float) -> State:
+        if not self._live_feed.is_open or self.held:
+            return State.CLOSED
         if self.machine.is_held or not self._is_live():
-            return True
-        return now < self._stamps_lead_until if self.machine.is_following else not self.machine.is_behind
+            return State.HELD
+        if self.machine.is_following:
+            return self._lead.state(now)
+        return State.CATCHING_UP if self.machine.is_behind else State.LOCATING
 
     def _open(self) -> None:
         if self.machine.landmarks and self.machine.landmarks_g >= self._from_g:
@@ -266,24 +281,19 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._confirm()
         now = self._clock()
         self._confirm_at = now + CONFIRM_S
+        self.ledger.unconfirmed.adjust_limit(now)
         self._choose_side(now)
         self._report_waits(now)
 
     def _choose_side(self, now: float) -> None:
-        """Leave a stamped backlog to its stamps, which cost less than ordering and then confirming it.
-
-        With late limits, stamps also pile up while a partition is unavailable, and live delivery must continue then.
-        """
+        """With late limits, stamps also pile up while a partition is unavailable, but that is no backlog."""
         backlog = len(self._stamped.ready) + self._stamped.machine.waiting_stamps - self.ledger.pending
         few = min(self._options.max_buffered, 1 + budget.BATCH_BYTES // self.machine.buffers.record_bytes // 2)
-        if backlog > _BACKLOG * few and not self._is_tolerant:
-            self._backlog_until = now + _BACKLOG_S
-            self.machine.read_events(is_wanted=False)
-        elif backlog <= few and now >= self._backlog_until:
-            self.machine.read_events(is_wanted=True)
+        self._lead.weigh(now, 0 if self._is_tolerant else backlog, few)
+        self.machine.read_events(is_wanted=self._lead.state(now) is not State.BACKLOG)
 
     def _report_waits(self, now: float) -> None:
-        if self.ledger.pending >= self._options.max_unconfirmed and not self._is_bound_reported:
+        if self.ledger.pending >= self.ledger.unconfirmed.limit and not self._is_bound_reported:
             self._is_bound_reported = True
             LOG.warning(
                 "live delivery waits for the job: %d events are delivered but not stamped, which is the limit "
@@ -304,108 +314,13 @@ class LiveSession(Observer, ABC, Generic[S]):
                 waiting,
             )
 
-    # --- confirmation -------------------------------------------------------------------------------------------------
-
     def _confirm(self) -> None:
         """Match the stamped events with the live deliveries. Afterwards, what is ready is new to the application."""
         self.record_taken()
-        ready, ledger = self._stamped.ready, self.ledger
-        removed: dict[Source, int] = {}
-        while ready and ledger.pending:
-            if self._confirm_block():
-                continue
-            item = ready.front
-            if self._is_tolerant and (at := record_of(item)) is not None and self._is_late(at):
-                if at not in ledger.late:
-                    return  # the stamp came first, so the application has yet to take it
-                self._stamped.confirm_next()
-                ledger.confirm_late(at, item)
-                self.machine.delivered({at[0]: at[1] + 1}, item.g)
-            elif not ledger.unconfirmed:
-                break
-            elif ledger.is_next(item):
-                head = ledger.unconfirmed.head
-                self._stamped.confirm_next()
-                ledger.confirm(item)
-                self.machine.delivered({head.source: head.offset + 1}, item.g)
-                self._positions.passed(item.g)
-                if self.on_stamp is not None:
-                    self.on_stamp(head.source, head.offset, item.n or 0, item.g)
-            elif record_of(item) is None and not self._is_strict:
-                return  # a loss notice, which the application must take first
-            else:
-                self._drop_unstamped(removed, f"the stamps have {event_label(item)} in its place")
-        if (checkpoint := self._checkpoints.take(self._stamped.frontier_g)) is not None:
-            self.machine.checkpoint(checkpoint)
-            self._positions.passed(checkpoint.g)
+        if self.confirmation.run():
             self._select()
-            for at in [at for at in ledger.late if self.machine.has_stamped(*at)]:
-                del ledger.late[at]  # Kafka removed it before the job read it
-        while ledger.unconfirmed and self.machine.has_stamped(*ledger.unconfirmed.head[1:3]):
-            self._drop_unstamped(removed, "the stamps have passed it")
-        if not ready:
+        if not self._stamped.ready:
             self.machine.advance()
-
-    def _confirm_block(self) -> bool:
-        """Confirm the next stamped events up to the first that differs. Return whether there were any."""
-        ledger = self.ledger
-        if ledger.late or self.machine.late or (block := self._stamped.ready.block(ledger.pending)) is None:
-            return False
-        if not (count := ledger.unconfirmed.count_equal(block.columns)):
-            return False
-        self._stamped.confirm_block(count)
-        ledger.confirm_block(block := block.part(0, count))
-        self._pass_block(block)
-        return True
-
-    def _pass_block(self, block: Deliveries) -> None:
-        events, rows = block.columns, block.rows
-        self.machine.delivered(events.ends(), rows.g.item(-1))
-        self._positions.passed(rows.g.item(-1))
-        if self.on_stamp is not None:
-            for stamp in zip(events.each_source(), rows.offset.tolist(), rows.n.tolist(), rows.g.tolist(), strict=True):
-                self.on_stamp(*stamp)
-
-    def _is_late(self, at: tuple[Source, int]) -> bool:
-        return at in self.ledger.late or self.machine.late.covers(*at)
-
-    def _drop_unstamped(self, removed: dict[Source, int], instead: str) -> None:
-        """Forget the oldest unconfirmed delivery if Kafka removed it before the job read it. Otherwise raise."""
-        head = self.ledger.unconfirmed.head
-        if self._is_strict:
-            if head.source not in removed and self._live_feed.is_deleted(head.source):
-                removed[head.source] = GONE  # the other topics keep their order
-            if not self._was_compacted(head.source, head.offset) and head.source not in removed:
-                raise self._contradiction(f"{record_label(head.source, head.offset)} was delivered live, but {instead}")
-        elif head.sequence > self._unordered_through:
-            is_first = head.source not in removed
-            if is_first:
-                is_retired = self._checkpoints.is_retired(head.source)
-                removed[head.source] = GONE if is_retired else self._live_feed.removed_below(head.source)
-            where = record_label(head.source, head.offset)
-            if head.offset >= removed[head.source]:
-                raise self._contradiction(f"{where} was delivered live, but {instead}")
-            if is_first:
-                LOG.warning(
-                    "%s was delivered live and has no stamp: Kafka removed it before the job read it. The same may "
-                    "apply to later events of that partition",
-                    where,
-                )
-        self.ledger.unconfirmed.take(1)
-        self.machine.delivered({head.source: head.offset + 1}, 0)
-        if self.on_stamp is not None:
-            self.on_stamp(head.source, head.offset, 0, 0)
-
-    def _contradiction(self, what: str) -> Contradiction:
-        who = f"subscriber {self._options.id!r}" if self._options.id else "a reader"
-        next_step = "start again from the last position to receive the events in their order"
-        if self._is_strict:
-            next_step = "if the store has committed this event, the next process stops too, and says how to continue"
-        return LiveMismatch(
-            f"Live delivery differs from the stamps: for {who} of domain {self._options.domain!r}, {what}",
-            remedy="Check whether the slices topic was deleted, or Kafka removed records, before the job had read "
-            f"them. The stamps decide: {next_step}",
-        )
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 
@@ -444,8 +359,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         if not prepared.count_from(block, first):
             if self._reached and block.columns.are_below(self._reached).any():
                 return
-            self._find_keys()
-            block = block.part(0, min(len(block), self._keyed.stop - block.first))
+            self._finder.find()
+            block = block.part(0, min(len(block), self._finder.keyed.stop - block.first))
             prepared.fill(block, self._part_of(block, first))
         free = int(block.rows.g.searchsorted(self._stamped_g_limit(), side="right"))
         prepared.allowed = min(free, prepared.count_from(block, first), self.ledger.room)
@@ -454,7 +369,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         prepared = self._prepared
         if prepared.taken >= prepared.allowed:
             return None
-        event, self._stamped.delivered_g = next(prepared.events)
+        event, prepared.g = next(prepared.events)
         prepared.taken += 1
         return event
 
@@ -474,55 +389,28 @@ class LiveSession(Observer, ABC, Generic[S]):
             sequence, tag, key = self.ledger.deliver_late(source, offset), tag or "out_of_order", ()
         else:
             sequence = self.ledger.deliver_live(source, offset, crc)
-        self._reached[source], self._stamps_lead_until = offset + 1, -math.inf
+        self._reached[source] = self._newly_reached[source] = offset + 1
+        self._lead.delivered_live()
         self.delivered_live += 1
         where = self._positions.live(fields[2:5], key, last_g) if self._has_positions else None
         return tuple.__new__(LiveEvent, (*fields, None, None, where, tag, sequence, self._stamped.ready.origin))
 
     def _lacks_slice(self) -> bool:
-        """Return whether the next stamped event should wait until the log has been read as far as its slice."""
-        if not self._has_positions or (at := self._stamped.ready.first_record) is None:
-            return False
-        return not self.machine.has_read(*at) and self._clock() >= self._seek_slices_at
-
-    def _seek_slice(self, source: Source, offset: int) -> None:
-        """Read the log as far as a stamped event. Its record was written before the stamp, so this takes one fetch."""
-        deadline, idle = self._clock() + _LOG_WAIT_S, 0
-        if not self._live_feed.is_open:
-            self._live_feed.open({source: offset + 1}, self.reach)
-        while self._live_feed.is_open and not self.machine.has_read(source, offset):
-            idle += not self._live_feed.pump(_STAMPS_WAIT_S, is_searching=True)
-            if idle >= _MAX_POLLS or self._clock() >= deadline:
-                break
-        if not self.machine.has_read(source, offset):
-            self._seek_slices_at = self._clock() + _LOG_PAUSE_S
-
-    def _find_keys(self) -> None:
-        """Find the keys of the next ready block, once, as far as its events need not wait for the log."""
-        ready = self._stamped.ready
-        if not self._has_positions or ready.first_sequence in self._keyed or (block := ready.block(len(ready))) is None:
-            return
-        events = block.columns
-        if self._clock() >= self._seek_slices_at:
-            events = events[: max(1, self.machine.count_read(events))]
-        self._keyed, self._keys = range(block.first, block.first + len(events)), self.machine.keys_of(events)
-        self._are_ascending = are_ascending(self._keys)
+        return self._has_positions and self._finder.lacks_slice()
 
     def _issue_position(self, event: Event) -> PositionParts | None:
         if not self._has_positions:
             return None
-        key = key_in(self._keys[event.sequence - self._keyed.start].tolist())
-        return self._positions.stamped(event.g, event[2:5], key)
+        return self._positions.stamped(event.g, event[2:5], key_in(self._finder.keys(event.sequence, 1)[0].tolist()))
 
     def _deliver_stamped(self) -> Event | Lost | None:
         front = self._stamped.ready.front
         at = record_of(front)
-        is_late = at is not None and self._is_late(at)
+        is_late = at is not None and self.confirmation.is_late(at)
         if at is not None and at[1] < self._reached.get(at[0], 0) and not is_late:
-            raise self._contradiction(f"the stamps have {event_label(front)} later than live delivery had it")
-        if at is not None and self._lacks_slice():
-            self._seek_slice(*at)
-        self._find_keys()
+            raise self.confirmation.mismatch(f"the stamps have {event_label(front)} later than live delivery had it")
+        if self._has_positions:
+            self._finder.find()
         if (item := self._stamped.deliver_next()) is None:
             return None
         sequence, is_overtaken = self.ledger.deliver_stamped(item), bool(self.ledger.unconfirmed)
@@ -534,17 +422,17 @@ class LiveSession(Observer, ABC, Generic[S]):
             item = item._replace(tag=item.tag or "out_of_order")
         if at is not None:
             self.machine.delivered({at[0]: at[1] + 1}, item.g)
-            self._stamps_lead_until = self._clock() + _STAMPS_LEAD_S
+            self._lead.delivered_stamped(self._clock())
         elif isinstance(item, Lost):
             # The job saw less than the machine may have buffered, and that can change the order within a slice.
             self._live_feed.restart()
             if item.passed_over is not None:
-                self._from_g, self._unordered_through = item.g, sequence
+                self._from_g, self.confirmation.unordered_through = item.g, sequence
         if self.ledger.pending or not self._stamped.ready:
             self._confirm()
         if isinstance(item, Event) and self._options.live:
-            if self.on_stamp is not None and at is not None:
-                self.on_stamp(*at, item.n, item.g)
+            if self.confirmation.on_stamp is not None and at is not None:
+                self.confirmation.on_stamp(*at, item.n, item.g)
             return LiveEvent.without_stamp(item, sequence, where)
         if is_overtaken and self._has_positions:
             late = LateLost._make(item._replace(sequence=sequence))
@@ -593,25 +481,26 @@ class LiveSession(Observer, ABC, Generic[S]):
     def _deliver_run(self, max_events: int) -> tuple[LivePart, Ints]:
         """Deliver the machine's next events, and return them with their keys."""
         max_events, leases = (
-            min(max_events, self._options.max_unconfirmed - self.ledger.pending),
+            min(max_events, self.ledger.unconfirmed.limit - self.ledger.pending),
             self._checkpoints.leases,
         )
         events, keys, last_g = self.machine.take_run(max_events, self._g_limit() - leases)
-        first = self.ledger.deliver_run(events)
-        self._reached.update(events.ends())
-        self._stamps_lead_until = -math.inf
+        first, checksums = self.ledger.deliver_run(events)
+        self._reached.update(ends := events.ends())
+        self._newly_reached.update(ends)
+        self._lead.delivered_live()
         self.delivered_live += len(events)
-        positions = self._positions.live_run(events, keys, last_g + leases) if self._has_positions else None
+        positions = self._positions.live_run(events, keys, last_g + leases, checksums) if self._has_positions else None
         return LivePart(events, first, len(events) if self._tag() else 0, positions, self._stamped.ready.origin), keys
 
     def _deliver_block(self, block: Deliveries) -> LivePart | Event | Lost | None:
         """Do `_deliver_stamped` for the next events at once, up to the first that it would refuse or keep waiting."""
         if self._reached and block.columns.are_below(self._reached).any():
             return self._deliver_stamped()
-        if self._lacks_slice():
-            self._seek_slice(block.sources[block.rows.source.item(0)], block.rows.offset.item(0))
-        self._find_keys()
-        max_events = min(len(block), self._keyed.stop - block.first) if self._has_positions else len(block)
+        max_events = len(block)
+        if self._has_positions:
+            self._finder.find()
+            max_events = min(max_events, self._finder.keyed.stop - block.first)
         if not (count := len(self._stamped.deliver_batch(max_events))):
             return None
         part = self._record_block(block.part(0, count))
@@ -621,10 +510,8 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def _part_of(self, block: Deliveries, first: int) -> LivePart:
         """Return the next stamped events, whose keys have been found, with delivery numbers from `first`."""
-        g, start = block.rows.g, block.first - self._keyed.start
-        positions = StampedPositions(
-            self._positions.last.key, g, self._keys[start : start + len(g)], self._are_ascending
-        )
+        g, keys = block.rows.g, self._finder.keys(block.first, len(block))
+        positions = StampedPositions(self._positions.last.key, g, keys, self._finder.are_ascending)
         redelivered = int(g.searchsorted(block.delivered_through, side="right"))
         origin = self._stamped.ready.origin
         return LivePart(block.columns, first, redelivered, positions if self._has_positions else None, origin)
@@ -633,8 +520,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         part = self._part_of(block, self.ledger.deliver_block(block))
         if isinstance(part.positions, StampedPositions):
             self._positions.stamped_block(part.events, part.positions)
-        self._pass_block(block)
-        self._stamps_lead_until = self._clock() + _STAMPS_LEAD_S
+        self.confirmation.pass_block(block)
+        self._lead.delivered_stamped(self._clock())
         return part
 
     def _is_next_free(self) -> bool:

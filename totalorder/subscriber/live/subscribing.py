@@ -7,8 +7,7 @@ from dataclasses import replace
 from totalorder.errors import BrokerUnavailable, Fenced, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.limits import MAX_COUNT
-from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.delivery.effects import DeliverCompacted, Tag
+from totalorder.subscriber.delivery.effects import Tag
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.live.session import LOG, LiveSession
 from totalorder.subscriber.live_position import scope_of
@@ -34,10 +33,6 @@ class LiveSubscription(LiveSession[Session]):
 
     A live event has no g yet, but the slice log gives an upper bound for it. Reservations cover that bound, so fencing
     and the "redelivered" tag work as they do with stamps, whichever release the next process has.
-
-    With a position store, the application commits events before their stamps. Any difference between the two is then
-    a Contradiction, because the next process could not tell a removed event from a different order. The exception is
-    the deletion of a whole topic, which cannot change the order of the others.
     """
 
     def __init__(self, stamped: Session, transport: Transport, options: Options) -> None:
@@ -51,10 +46,8 @@ class LiveSubscription(LiveSession[Session]):
         self._active_until, self._follow_until = self._clock() + _ACTIVE_S, -math.inf
         self._may_repeat = False
         """Whether a previous process may have delivered events after this process's grant."""
-        self._compacted: set[tuple[Source, int]] = set()
-        """With a store, the unconfirmed events whose stamps were skipped because of compaction."""
         if stamped.stored is not None:
-            self._is_strict, stamped.stored.confirm = True, self._confirm_committed
+            stamped.stored.confirm = self._confirm_committed
 
     def started(self) -> None:
         """Prepare live delivery after the first grant. Raises Error if the domain does not support it."""
@@ -74,18 +67,6 @@ class LiveSubscription(LiveSession[Session]):
         grant = self._stamped.subscription.grant
         self._may_repeat |= grant is not None and self._checkpoints.is_irregular(grant.batch)
         super()._confirm()
-
-    def take_compacted(self, skipped: DeliverCompacted, /) -> None:
-        """See Observer."""
-        if self._is_strict and self.ledger.pending:
-            sources = map(skipped.sources.__getitem__, skipped.rows.source.tolist())
-            records = zip(sources, skipped.rows.offset.tolist(), strict=True)
-            self._compacted |= {(at, offset) for at, offset in records if offset < self._reached.get(at, 0)}
-
-    def _was_compacted(self, source: Source, offset: int) -> bool:
-        found = (source, offset) in self._compacted
-        self._compacted.discard((source, offset))
-        return found
 
     def _select(self) -> None:
         grant, topics = self._stamped.subscription.grant, self._stamped.machine.pattern or self._stamped.machine.topics
@@ -161,11 +142,6 @@ class LiveSubscription(LiveSession[Session]):
         if is_active and self._is_live() and self._needed_g + self._ahead // 2 > self._stamped.allowed_g:
             self._reserve()
 
-    def pump(self, timeout_s: float) -> int:
-        """See LiveSession. While delivery is paused, stamped events are read only to confirm earlier deliveries."""
-        self._stamped.held = self.held and not self.ledger.pending
-        return super().pump(timeout_s)
-
     def tick(self) -> None:
         """See Session."""
         self.record_taken()
@@ -226,7 +202,7 @@ class LiveSubscription(LiveSession[Session]):
         self.pass_acknowledgements()
 
     def _wait_for_stamps(self, timeout_s: float) -> bool:
-        deadline, self._stamped.held = self._clock() + timeout_s, False
+        deadline = self._clock() + timeout_s
         while not self._is_settled():
             if self._clock() >= deadline:
                 return False

@@ -144,6 +144,12 @@ class ReaderMachine:
             self._deliver_what_may_go()
         return self._flush()
 
+    def delivered_live(self, ends: Mapping[Source, int]) -> list[Effect]:
+        """See DeliveryMachine.delivered_live."""
+        if self._events.skip_live(ends):
+            self._deliver_what_may_go()
+        return self._flush()
+
     def note_deleted(self, source: Source, offset: int) -> list[Effect]:
         """Process the deletion of an event partition's records below `offset`, or of its topic if that is `GONE`."""
         if self._events.note_deleted(source, offset):
@@ -181,7 +187,7 @@ class ReaderMachine:
         return min([self._complete_g, *(g - 1 for g in waiting if g is not None)])
 
     @property
-    def partitions(self) -> int:
+    def stamps_partitions(self) -> int:
         """The number of stamps partitions at the point being read."""
         return self._batches.partitions
 
@@ -219,7 +225,7 @@ class ReaderMachine:
                 topic=source.topic,
                 source=source,
                 offset=offset,
-                stamps_partition=stamps_partition(source.topic, self.partitions),
+                stamps_partition=stamps_partition(source.topic, self.stamps_partitions),
             )
             for source, offset in self._events.awaiting_stamps()
             if self._by_topic and self._choice.selects(source.topic)
@@ -304,7 +310,7 @@ class ReaderMachine:
             raise self._contradicts(f"g {rows.g[0]} comes after {self.g}")
         after = {at: self._events.found_after(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()}
         released = self._events.release(rows, found == HERE)
-        for status, start, end, records in runs(found, released):
+        for status, start, end, records in runs(rows, found, released):
             if status == HERE:
                 self._effects.append(self._deliveries(rows.part(start, end), records))
             elif status == LOST:

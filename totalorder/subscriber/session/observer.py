@@ -1,8 +1,10 @@
 """The interface through which live delivery follows a stamped session."""
 
+from collections.abc import Mapping
+
 from totalorder.sequencer.wire.control import Answer
-from totalorder.sequencer.wire.stamps import StampedBatch
-from totalorder.subscriber.delivery.effects import DeliverCompacted
+from totalorder.sequencer.wire.stamps import Source, StampedBatch
+from totalorder.subscriber.delivery.waits import Wait
 
 
 class Observer:
@@ -14,8 +16,17 @@ class Observer:
     def take_stamps(self, batch: StampedBatch, /) -> None:
         """Note a batch of any stamps partition."""
 
-    def take_compacted(self, skipped: DeliverCompacted, /) -> None:
-        """Note stamped events that a subscription skips because compaction has removed them."""
+    def newly_delivered(self) -> Mapping[Source, int]:
+        """Return the offset after the last live delivery in each partition that has had one since the last call."""
+        return {}
+
+    def is_paused(self) -> bool:
+        """Return whether the session should stop reading events."""
+        return False
+
+    def waits(self) -> list[Wait]:
+        """Return the wait for the stamp of the oldest live delivery, if it has none."""
+        return []
 
     def started(self) -> None:
         """Note that the session knows where it starts. An error fails the start."""

@@ -175,11 +175,13 @@ class ReaderSession(StampedSession[ReaderMachine]):
         if self._fetcher.has_gap:
             return [Wait(kind="log", topic=self._names.grants)]
         topics = frozenset[str]() if self._transport.silent_s else machine.awaited
-        found = self._unread.waits(self._clock(), topics, self._fetcher.event_partitions, machine.partitions)
-        return [*machine.waits(), *found]
+        found = self._unread.waits(self._clock(), topics, self._fetcher.event_partitions, machine.stamps_partitions)
+        return [*machine.waits(), *self.observer.waits(), *found]
 
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
+        if self._skip_live():
+            timeout_s = 0.0
         self._fetcher.hold(holding=self.ready.is_full(self._options.max_buffered))
         received = self._fetcher.pump(timeout_s)
         self._check_end()

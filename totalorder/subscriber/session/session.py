@@ -203,6 +203,8 @@ class Session(StampedSession[DeliveryMachine]):
         if resumed := self._machine.resume():
             self._apply(resumed)
             timeout_s = 0.0
+        if self._skip_live():
+            timeout_s = 0.0
         self._throttle()
         try:
             received = self._fetcher.pump(timeout_s)
@@ -230,7 +232,7 @@ class Session(StampedSession[DeliveryMachine]):
         found = self._unread.waits(
             self._clock(), topics, self._fetcher.event_partitions, self._machine.stamps_partitions
         )
-        waits = [*self._machine.waits(), *found]
+        waits = [*self._machine.waits(), *self.observer.waits(), *found]
         return [wait for wait in waits if wait.kind == "stamps" and wait.g is None] if self.ready else waits
 
     def tick(self) -> None:
@@ -547,7 +549,6 @@ class Session(StampedSession[DeliveryMachine]):
             if isinstance(effect, Deliveries | DeliverLost):
                 self._delivered(effect)
             elif isinstance(effect, DeliverCompacted):
-                self.observer.take_compacted(effect)
                 self._compacted.append(effect)
                 self._skip_compacted()
             elif isinstance(effect, Granted):
@@ -587,7 +588,7 @@ class Session(StampedSession[DeliveryMachine]):
 
     @property
     def _is_full(self) -> bool:
-        return self.held or self.ready.is_full(_MAX_READY * self._options.max_buffered)
+        return self.held or self.observer.is_paused() or self.ready.is_full(_MAX_READY * self._options.max_buffered)
 
     # --- positions ----------------------------------------------------------------------------------------------------
 

@@ -76,9 +76,18 @@ class StampedSession(FetchListener, Generic[M]):
         g = self._machine.frontier
         return min(g, self.ready.first_g - 1) if self.ready else g
 
-    def share_events(self, fetched: FetchedEvents) -> None:
-        """See DomainFetcher."""
+    def attach(self, observer: Observer, fetched: FetchedEvents) -> None:
+        """Report to live delivery, and use the records that it has fetched. Call it before the start."""
+        self.observer = observer
         self._fetcher.share_events(fetched)
+
+    def _skip_live(self) -> bool:
+        """Spare the machine the records of live deliveries. Returns whether that has made stamps ready."""
+        ready = len(self.ready)
+        if ends := self.observer.newly_delivered():
+            self._fetcher.skip(ends)
+            self._apply(self._machine.delivered_live(ends))
+        return len(self.ready) > ready
 
     def missing_event(self) -> MissingEvent | None:
         """See FetchListener."""

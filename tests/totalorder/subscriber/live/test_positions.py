@@ -484,7 +484,7 @@ def test_compaction_after_the_stamp_is_no_contradiction(sim, shop, monkeypatch):
     sim.kafka.compact(Partition("a", 0))
     subscriber._session._transport.paused.clear()
     assert drain(subscriber) == []
-    assert (shop.effects, subscriber.metrics().unconfirmed, subscriber.metrics().compacted) == (["old", "new"], 0, 1)
+    assert (shop.effects, subscriber.metrics().unconfirmed, subscriber.metrics().compacted) == (["old", "new"], 0, 0)
 
 
 @pytest.mark.parametrize(

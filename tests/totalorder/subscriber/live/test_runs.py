@@ -4,6 +4,7 @@ import pickle
 import random
 from zlib import crc32
 
+import numpy as np
 import pytest
 from live_delivery.domain import LiveSimulation, drain, values
 
@@ -13,10 +14,10 @@ from totalorder.sequencer.wire.slices.log import Slice, slice_order_with_tau
 from totalorder.sequencer.wire.slices.records import MAX_OFFSET, Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.subscriber.live.events import LivePart
-from totalorder.subscriber.live.keys import UNKNOWN, StampedKeys, key_in
-from totalorder.subscriber.live.ledger import Unconfirmed
-from totalorder.subscriber.live.runs import ordered_run
-from totalorder.subscriber.live.slices import QueuedSlice
+from totalorder.subscriber.live.ordering.keys import UNKNOWN, StampedKeys, key_in
+from totalorder.subscriber.live.ordering.runs import ordered_run
+from totalorder.subscriber.live.ordering.slices import PartitionTable, QueuedSlice
+from totalorder.subscriber.live.unconfirmed import Unconfirmed
 
 
 class History:
@@ -34,14 +35,19 @@ class History:
         )
         ends = [rng.choice([0, 7, MAX_OFFSET - 200]) for _ in layout.sources]
         self.slices, self.expected, self.logs = [], [], {source: [] for source in layout.sources}
+        partitions = PartitionTable()
+        numbers, self.numbers = partitions.numbers_of(layout.sources), partitions.numbers
+        partitions.is_own[:] = 1
         while len(self.expected) < 40:
             places = sorted(rng.sample(range(len(ends)), rng.randint(0, len(ends))))
             begins, number = [ends[place] for place in places], len(self.slices)
             for place in places:
                 ends[place] += rng.randint(1, 6)
-            offsets = {"indexes": places, "begins": begins, "ends": [ends[place] for place in places]}
-            piece = Slice(offset=number, time_ms=100 + number, layout=layout, **offsets)
-            self.slices.append(QueuedSlice(piece, layout.sources))
+            table = np.array([places, begins, [ends[place] for place in places]], np.int64)
+            size = int((table[2] - table[1]).sum())
+            piece = Slice(offset=number, time_ms=100 + number, layout=layout, table=table, size=size)
+            self.slices.append(QueuedSlice(piece, numbers))
+            self.slices[-1].narrow(partitions)
             for tau, one in slice_order_with_tau(piece, {part.source: self._write(*part) for part in piece.ranges}):
                 if layout.topic_by == "topic" or one.key == b"wanted":
                     key = piece.time_ms, tau, layout.ranks[one.topic_id], one.partition, one.offset
@@ -68,7 +74,7 @@ class History:
 
     def run(self):
         blocks = {at: [RecordBlock.of(part) for part in (log[:3], log[3:]) if part] for at, log in self.logs.items()}
-        return ordered_run(self.slices, blocks, lambda topic: topic != "other")
+        return ordered_run(self.slices, self.numbers, blocks, lambda topic: topic != "other")
 
     def pieces(self):
         run = self.run()
@@ -99,7 +105,8 @@ def test_stamped_events_get_their_live_keys_or_only_the_time(seed):
 
     def keys(latest):
         finder = StampedKeys(latest)
-        return [key_in(row) for events in history.pieces() for row in finder.of(events, history.slices).tolist()]
+        found = (finder.of(events, events.look_up(history.numbers), history.slices) for events in history.pieces())
+        return [key_in(row) for table in found for row in table.tolist()]
 
     assert keys(history.latest) == [key for _, key in history.expected]
     delivered = {(record.at, record.offset) for record, _ in history.expected}

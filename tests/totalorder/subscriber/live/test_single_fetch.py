@@ -109,9 +109,10 @@ def test_stamps_deliver_what_the_live_side_cannot_fetch_and_sharing_resumes(sim)
     assert (values(drain(subscriber)), sim.fetches["once"]) == (["once"], 1)
 
 
-def test_events_beyond_the_limit_are_fetched_again_when_their_stamps_come(sim, monkeypatch):
+@pytest.mark.parametrize(("limits", "fetches"), [({}, 1), ({"max_wait_ms": 60_000}, 2)])
+def test_confirmation_needs_records_only_with_late_limits(sim, monkeypatch, limits, fetches):
     monkeypatch.setattr(shared, "KEPT_RECORDS", 8)
-    subscriber = sim.live(max_buffered=4)
+    subscriber = sim.live(max_buffered=4, **limits)
     sim.warm_up(lambda: drain(subscriber))
     sim.running, sent = False, [str(number) for number in range(40)]
     for value in sent:
@@ -119,7 +120,7 @@ def test_events_beyond_the_limit_are_fetched_again_when_their_stamps_come(sim, m
         assert values(drain(subscriber, ack=True)) == [value]
     sim.running = True
     assert (drain(subscriber), subscriber.metrics().unconfirmed) == ([], 0)
-    assert (sim.fetches["0"], sim.fetches["20"]) == (1, 2)
+    assert (sim.fetches["0"], sim.fetches["20"]) == (1, fetches)
 
 
 def test_value_that_differs_from_its_stamp_is_a_contradiction(sim):

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 
 from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.live.buffers import Buffers
+from totalorder.subscriber.live.ordering.buffers import Buffers
 
 
 class LateRanges:

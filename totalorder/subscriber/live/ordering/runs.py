@@ -13,8 +13,8 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import AT_ONCE
 from totalorder.subscriber.fetch.topic_names import topics_of
-from totalorder.subscriber.live.keys import OFFSET, TAU, TIME, unknown_keys
-from totalorder.subscriber.live.slices import QueuedSlice, locate
+from totalorder.subscriber.live.ordering.keys import OFFSET, TAU, TIME, unknown_keys
+from totalorder.subscriber.live.ordering.slices import QueuedSlice, locate
 from totalorder.subscriber.live_position import Key
 
 Blocks = Mapping[Source, list[RecordBlock]]
@@ -78,7 +78,9 @@ class Run:
         return Run(events[~is_below], keys[~is_below]) if is_below.any() else self
 
 
-def ordered_run(slices: Sequence[QueuedSlice], blocks: Blocks, selects: Callable[[str], bool]) -> Run:
+def ordered_run(
+    slices: Sequence[QueuedSlice], numbers: Mapping[Source, int], blocks: Blocks, selects: Callable[[str], bool]
+) -> Run:
     """Order the records of slices with one layout. `blocks` has all committed records of some of their partitions.
 
     The key is (slice time, τ, topic rank, partition, offset), where τ is the highest timestamp up to the record within
@@ -93,7 +95,7 @@ def ordered_run(slices: Sequence[QueuedSlice], blocks: Blocks, selects: Callable
     keys[:, TAU], keys[:, OFFSET] = events.records.timestamps, events.records.offsets
     ranges = events.source
     if len(slices) > 1:
-        owner, _ = locate(slices, events.sources, events.source, keys[:, OFFSET])
+        owner, _ = locate(slices, events.look_up(numbers), keys[:, OFFSET])
         assert owner.min() >= 0, "a record lies in none of its run's slices"
         keys[:, TIME], ranges = np.array([each.time_ms for each in slices])[owner], ranges * len(slices) + owner
     if len(events) > len(ranked):

@@ -8,7 +8,7 @@ from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.arrays import differences, running_max, sorted_order
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
-from totalorder.subscriber.live.slices import QueuedSlice, locate
+from totalorder.subscriber.live.ordering.slices import QueuedSlice, locate
 from totalorder.subscriber.live_position import Key
 
 TIME, TAU, RANK, PARTITION, OFFSET = range(5)
@@ -55,12 +55,15 @@ class StampedKeys:
         self._taus: dict[Source, tuple[int, int]] = {}
         """For each partition, the offset after its last event with a known τ, and that τ."""
 
-    def of(self, events: EventColumns, slices: Sequence[QueuedSlice]) -> Ints:
-        """Return the keys. An event in a backlog has only its time, and one outside `slices` has nothing."""
+    def of(self, events: EventColumns, number: Ints, slices: Sequence[QueuedSlice]) -> Ints:
+        """Return the keys. An event in a backlog has only its time, and one outside `slices` has nothing.
+
+        `number` is that of each event's partition in the slices.
+        """
         keys = unknown_keys(len(events))
         rows = sorted_order(events.source, size=len(events.sources))
         source, offset = events.source[rows], events.records.offsets[rows]
-        owner, begin = locate(slices, events.sources, source, offset)
+        owner, begin = locate(slices, number[rows], offset)
         keys[rows, TIME] = np.array([*(each.time_ms for each in slices), UNKNOWN])[owner]
         for layout in {id(each.layout): each.layout for each in slices}.values():
             has_order = np.array([*(each.layout is layout and not each.is_backlog for each in slices), False])

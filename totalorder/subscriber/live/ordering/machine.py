@@ -18,12 +18,12 @@ from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.event_partition import GONE
-from totalorder.subscriber.live.buffers import Buffers
-from totalorder.subscriber.live.checkpoints import CONTROL, Checkpoint
-from totalorder.subscriber.live.keys import TIME, UNKNOWN, StampedKeys, unknown_keys
-from totalorder.subscriber.live.late import LateRanges
-from totalorder.subscriber.live.runs import Blocks, Row, Run, ordered_run, unordered_run
-from totalorder.subscriber.live.slices import QueuedSlice
+from totalorder.subscriber.live.ordering.buffers import Buffers
+from totalorder.subscriber.live.ordering.checkpoints import CONTROL, Checkpoint
+from totalorder.subscriber.live.ordering.keys import TIME, UNKNOWN, StampedKeys, unknown_keys
+from totalorder.subscriber.live.ordering.late import LateRanges
+from totalorder.subscriber.live.ordering.runs import Blocks, Row, Run, ordered_run, unordered_run
+from totalorder.subscriber.live.ordering.slices import CONTROL_NUMBER, PartitionTable, QueuedSlice
 
 MAX_ORDERED = 20_000
 """A slice with more offsets than this in the partitions being read is delivered by its stamps, to bound the memory."""
@@ -70,8 +70,7 @@ class LiveMachine:
         self._reads_control = True
         self._floors: dict[Source, int] = {}
         """For each partition, the offset below which the stamps have left nothing to deliver."""
-        self._stamped_ends: dict[Source, int] = {}
-        """The ends of all checkpoints. A checkpoint without landmarks leaves the slices that it covers in the queue."""
+        self._partitions = PartitionTable()
         self._retired: set[KafkaTopic] = set()
         self._is_compacted: dict[KafkaTopic, bool] = {}
         self.doubted: Source | None = None
@@ -94,12 +93,7 @@ class LiveMachine:
         """Forget the log. The next records may come from anywhere in it, or from a new log."""
         self.log = SliceLog()
         self._layout: Layout | None = None
-        self._first: dict[Source, int] = {}
-        """For each partition, the offset at which the part of the log that was read begins."""
-        self._ends: dict[Source, int] = {}
-        """For each partition, the end of the last slice that was read."""
-        self._passed: dict[Source, int] = {}
-        """For each partition, the end of the last slice that has left the queue."""
+        self._partitions.forget_log()
         self._slices.clear()
         self._ordered = self._overdue = Run()
         """The events of the first slices, and the late events, which go before them."""
@@ -108,9 +102,9 @@ class LiveMachine:
         self._ordered_ms = -1
         """The time of the last slice that was ordered."""
         self._untrimmed: dict[Source, int] = {}
-        """The part of `_passed` that the buffers have not been trimmed to."""
-        self._sources: list[Source] = []
-        """The layout's partitions, with CONTROL for the control topic."""
+        """The ends of the slices that have left the queue, until the buffers are trimmed to them."""
+        self._numbers = np.zeros(0, np.int64)
+        """The numbers of the layout's partitions."""
         self._concerned: set[Source] = set()
         """The partitions that can hold a barrier or an event of the selected topics."""
         self.late.unfetched.clear()
@@ -118,8 +112,8 @@ class LiveMachine:
         """The partitions that the first slice no longer waits for."""
         self._is_located = self._is_reading = self.is_held = False
         """Whether a landmark was found, partitions are read, and stamps are awaited."""
-        self._ahead = dict(self.landmarks)
-        """The landmarks that the log has not reached yet."""
+        self.is_behind = bool(self.landmarks)
+        """Whether the stamps have covered slices that have not been read yet."""
         self._g_bound, self.doubted = 0, None
         self._passed_ms: int | None = None
         self._unstamped: QueuedSlice | None = None
@@ -151,16 +145,18 @@ class LiveMachine:
     def checkpoint(self, checkpoint: Checkpoint) -> None:
         """Drop the slices that the stamps have covered."""
         self.delivered(checkpoint.ends, checkpoint.g)
-        self._stamped_ends.update(checkpoint.ends)
+        partitions, ends = self._partitions, self._partitions.column_of(checkpoint.ends)
+        np.maximum(partitions.stamped, ends, out=partitions.stamped)
         self.late.forget(self._floors)
-        if self._unstamped is not None and _is_covered(self._unstamped, checkpoint.ends):
+        if self._unstamped is not None and _is_covered(self._unstamped, ends):
             self._unstamped = None
         if not checkpoint.retired <= self._retired:
             self._retired |= checkpoint.retired
             self._is_reading = False
         if checkpoint.landmarks:
             self.landmarks, self.landmarks_g = checkpoint.landmarks, checkpoint.g
-            self._ahead = {at: end for at, end in self.landmarks.items() if end > self._ends.get(at, 0)}
+            partitions.landmarks[:] = partitions.column_of(self.landmarks)
+            self._note_landmarks()
             if count := self._count_stamped():
                 self._drop_stamped(count)
         self._bound_g()
@@ -184,11 +180,12 @@ class LiveMachine:
 
         Returns None if the log has not been read that far, and 0 if the event precedes the part that was read.
         """
-        if source not in self._ends:
+        number = self._partitions.numbers.get(source, 0)
+        if self._partitions.first.item(number) < 0:
             return None
-        if offset < self._passed[source]:
+        if offset < self._partitions.passed.item(number):
             return 0
-        while self._slices and offset >= self._slices[0].ends.get(source, 0):
+        while self._slices and offset >= self._slices[0].ends_by_number.get(number, 0):
             self._pop()
         self._trim()
         if not self._slices:
@@ -198,24 +195,27 @@ class LiveMachine:
 
     def has_read(self, source: Source, offset: int) -> bool:
         """Return whether the log has been read as far as this offset."""
-        return offset < self._ends.get(source, 0)
+        return offset < int(self._partitions.ends.item(self._partitions.numbers.get(source, 0)))
 
     def count_read(self, events: EventColumns) -> int:
         """Return the number of leading events as far as which the log has been read."""
-        is_read = events.are_below(self._ends)
+        is_read = events.records.offsets < self._partitions.ends[events.look_up(self._partitions.numbers)]
         return len(events) if is_read.all() else int(is_read.argmin())
 
     def keys_of(self, events: EventColumns) -> Ints:
         """Return the sort keys of the events that the stamps deliver next. See StampedKeys."""
-        if not len(queued := (events.are_below(self._ends) & ~events.are_below(self._passed)).nonzero()[0]):
+        partitions, offsets = self._partitions, events.records.offsets
+        numbers = events.look_up(partitions.numbers)
+        is_queued = (partitions.passed[numbers] <= offsets) & (offsets < partitions.ends[numbers])
+        if not len(queued := is_queued.nonzero()[0]):
             return unknown_keys(len(events))
-        source, offset = events.sources[events.source.item(queued[-1])], events.records.offsets.item(queued[-1])
+        number, offset = numbers.item(queued[-1]), offsets.item(queued[-1])
         slices = []
         for each in islice(self._slices, bisect_left(self._slices, self._keyed_at, key=attrgetter("offset")), None):
             slices.append(each)
-            if offset < each.ends.get(source, 0):
+            if offset < each.ends_by_number.get(number, 0):
                 self._keyed_at = each.offset
-                return self._keys.of(events, slices)
+                return self._keys.of(events, numbers, slices)
         return unknown_keys(len(events))
 
     def _latest_timestamp(self, source: Source, begin: int, end: int) -> int | None:
@@ -237,7 +237,7 @@ class LiveMachine:
             if self.log.layout is not self._layout:
                 self._change_layout()
             if piece is not None:
-                has_stamped |= self._admit(QueuedSlice(piece, self._sources))
+                has_stamped |= self._admit(QueuedSlice(piece, self._numbers))
         if has_stamped:
             self._bound_g()
         self._advance()
@@ -340,28 +340,27 @@ class LiveMachine:
             return None, None, 0
         if queued is None:
             return self._passed_ms, None, self._g_bound
-        source, begin = next(each for each in queued.begins.items() if each[0] != CONTROL)
+        number, begin, _ = queued.table[:, int(queued.numbers[0] == CONTROL_NUMBER)].tolist()
+        source = self._partitions.sources[number]
         return self._passed_ms, (source.topic_id, source.partition, begin), self._g_bound
 
     @property
     def passed(self) -> dict[Source, int]:
         """While `is_following`, the offsets below which all events have been taken, except late ones."""
-        return {source: self._passed[source] for source in self._concerned}
+        partitions, own = self._partitions, self._partitions.is_own.nonzero()[0]
+        return dict(
+            zip(map(partitions.sources.__getitem__, own.tolist()), partitions.passed[own].tolist(), strict=True)
+        )
 
     @property
     def is_following(self) -> bool:
         """Whether the machine knows the stamps' place in the log, so that it can get ahead of them."""
-        return self._is_located and not self._ahead and self._selects is not None
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether the stamps have covered slices that have not been read yet."""
-        return bool(self._ahead)
+        return self._is_located and not self.is_behind and self._selects is not None
 
     @property
     def is_full(self) -> bool:
         """Whether to stop reading the log until the stamps or the application have caught up."""
-        return len(self._slices) >= _MAX_SLICES and not self._ahead
+        return len(self._slices) >= _MAX_SLICES and not self.is_behind
 
     @property
     def waiting_slice(self) -> int | None:
@@ -387,39 +386,39 @@ class LiveMachine:
     def _change_layout(self) -> None:
         self._layout = layout = self.log.layout
         assert layout is not None
-        self._sources = [CONTROL if source.topic == self._control else source for source in layout.sources]
-        for source, end in zip(self._sources, self.log.ends.tolist(), strict=True):
-            if source not in self._ends:
-                self._first[source] = self._passed[source] = self._ends[source] = end
-        self._ahead = {at: end for at, end in self._ahead.items() if end > self._ends.get(at, 0)}
+        partitions = self._partitions
+        self._numbers = partitions.numbers_of([CONTROL if at.topic == self._control else at for at in layout.sources])
+        new = self._numbers[is_new := partitions.first[self._numbers] < 0]
+        partitions.first[new] = partitions.passed[new] = partitions.ends[new] = self.log.ends[is_new]
+        self._note_landmarks()
         self._is_reading = False
+
+    def _note_landmarks(self) -> None:
+        self.is_behind = bool(np.count_nonzero(self._partitions.ends < self._partitions.landmarks))
 
     def _admit(self, queued: QueuedSlice) -> bool:
         """Queue the next slice, and return whether the stamps have covered it."""
-        if not queued.ends and self._slices and not self._slices[-1].ends:
+        if not queued.size and self._slices and not self._slices[-1].size:
             self._slices.pop()
         self._slices.append(queued)
-        self._ends.update(queued.ends)
+        self._partitions.ends[queued.numbers] = queued.table[2]
         self.offsets += queued.size
-        if not self._ahead:
-            return False
-        for source, end in queued.ends.items():
-            if self._ahead.get(source, end + 1) <= end:
-                del self._ahead[source]
-        if is_stamped := queued.starts_below(self.landmarks):
+        if is_stamped := self.is_behind and queued.starts_below(self._partitions.landmarks):
+            self._note_landmarks()
             self._drop_stamped(len(self._slices))
+        if self._slices:
+            queued.narrow(self._partitions)
         return is_stamped
 
     def _count_stamped(self) -> int:
         """Return the number of slices up to the last one that has a record below the landmarks."""
-        unreached, found = {at: end for at, end in self.landmarks.items() if self._passed.get(at, end) < end}, 0
+        partitions, found = self._partitions, 0
+        unreached = int((np.minimum(partitions.landmarks, partitions.ends) - partitions.passed).clip(0).sum())
         for count, queued in enumerate(self._slices, 1):
             if not unreached:
                 break
-            if queued.starts_below(unreached):
-                found = count
-                for source in [at for at, end in queued.ends.items() if unreached.get(at, GONE) <= end]:
-                    del unreached[source]
+            if below := queued.count_below(partitions.landmarks):
+                found, unreached = count, unreached - below
         return found
 
     def _drop_stamped(self, count: int) -> None:
@@ -432,9 +431,9 @@ class LiveMachine:
     def _pop(self) -> None:
         queued = self._slices.popleft()
         self._passed_ms = queued.time_ms
-        if len(queued.ends) > (CONTROL in queued.ends) and not queued.lies_below(self._stamped_ends):
+        if queued.has_events and not queued.lies_below(self._partitions.stamped):
             self._unstamped = queued
-        self._passed.update(queued.ends)
+        self._partitions.passed[queued.numbers] = queued.table[2]
         self._untrimmed.update(queued.ends)
         self._given_up.clear()
         self._g_bound += queued.positions
@@ -451,11 +450,13 @@ class LiveMachine:
 
     def _bound_g(self) -> None:
         """Bound the position at the end of the slices that were passed: each unstamped offset takes at most one."""
-        self._g_bound = self._g
-        for source, end in self._passed.items():
-            unstamped = end - max(self._first[source], self._floors.get(source, 0))
-            if unstamped > 0 and source.kafka_topic not in self._retired:
-                self._g_bound += unstamped * _weight(source)
+        partitions = self._partitions
+        unstamped = (partitions.passed - np.maximum(partitions.first, partitions.stamped)).clip(0)
+        own = (unstamped if self._retired else unstamped * partitions.is_own).nonzero()[0]
+        floors = [self._floor(partitions.sources[number]) for number in own.tolist()]
+        unstamped[own] = (partitions.passed[own] - np.array(floors, np.int64)).clip(0, unstamped[own])
+        # A request can start a lease, whose expiry takes another position.
+        self._g_bound = self._g + int(unstamped.sum()) + unstamped.item(CONTROL_NUMBER)
 
     # --- ordering -----------------------------------------------------------------------------------------------------
 
@@ -466,8 +467,7 @@ class LiveMachine:
         if self.late.unfetched and not self._overdue.left:
             self._overdue = self._selected(dict(self.late.take(self._floors))).above(self._floor)
         if self.is_following and not self._is_reading:
-            self._is_reading, self._concerned = True, set(filter(self._concerns, self._passed))
-            self.buffers.read_only((at, end) for at, end in self._passed.items() if self._is_read(at))
+            self._choose_partitions()
         while self._slices and self._is_done(self._slices[0]):
             self._pop()
         if not self._ordered.left:
@@ -476,8 +476,18 @@ class LiveMachine:
             self.frontier_ms = max(self.frontier_ms, self._slices[0].time_ms - 1)
         self._is_stale = self._has_new_floors = False
 
+    def _choose_partitions(self) -> None:
+        partitions = self._partitions
+        logged = map(partitions.sources.__getitem__, (partitions.first >= 0).nonzero()[0].tolist())
+        if (concerned := set(filter(self._concerns, logged))) != self._concerned:
+            self._concerned, partitions.is_own[:] = concerned, partitions.column_of(dict.fromkeys(concerned, 1))
+            for queued in self._slices:
+                queued.narrow(partitions)
+        self._is_reading = True
+        self.buffers.read_only((at, end) for at, end in self.passed.items() if self._is_read(at))
+
     def _is_read(self, source: Source) -> bool:
-        return self._reads_control if source == CONTROL else self._reads_events and source in self._concerned
+        return self._reads_control if source == CONTROL else self._reads_events
 
     def _concerns(self, source: Source) -> bool:
         if source == CONTROL:
@@ -491,15 +501,14 @@ class LiveMachine:
         """Return whether a slice is one that the machine orders, unless it holds a barrier."""
         if not self._orders or queued.is_backlog or queued is self._oversized:
             return False
-        sizes = (end - queued.begins[at] for at, end in queued.ends.items() if at in self._concerned)
-        return queued.size <= MAX_ORDERED or sum(sizes) <= MAX_ORDERED
+        return queued.size <= MAX_ORDERED or sum(queued.ends.values()) - sum(queued.begins.values()) <= MAX_ORDERED
 
     def _is_done(self, queued: QueuedSlice) -> bool:
         """Work on the first slice. Return whether it has nothing left for the application."""
         if queued.time_ms > self._ordered_ms:
             if not self.is_following:
                 return False
-            if queued.lies_below(self._floors) or self._concerned.isdisjoint(queued.ends):
+            if all(end <= self._floors.get(at, 0) for at, end in queued.ends.items()):
                 return True
             self._trim()
             slices = self._complete_slices()
@@ -522,10 +531,7 @@ class LiveMachine:
             ):
                 break
             for source, end in queued.ends.items():
-                if (buffer := self.buffers.get(source)) is None:
-                    if source in self._concerned:
-                        return found
-                elif buffer.position < end:
+                if (buffer := self.buffers.get(source)) is None or buffer.position < end:
                     return found
             found.append(queued)
             size += queued.size
@@ -539,9 +545,7 @@ class LiveMachine:
         for earlier, later in zip(reversed(slices), slices, strict=True):
             begins.update(earlier.begins)
             ends.update(later.ends)
-        wanted = {
-            at: (begins[at], end) for at, end in ends.items() if at in self._concerned and end > floors.get(at, 0)
-        }
+        wanted = {at: (begins[at], end) for at, end in ends.items() if end > floors.get(at, 0)}
         may_order = self._may_order(slices[0])
         absent = (*self._given_up, *self.late.unfetched) if may_order else ()
         omitted = {source: wanted.pop(source) for source in absent if source in wanted}
@@ -556,7 +560,7 @@ class LiveMachine:
         if self.is_held:
             return False
         if may_order:
-            self._ordered = ordered_run(slices, records, self._selects)
+            self._ordered = ordered_run(slices, self._partitions.numbers, records, self._selects)
             if any(begins[source] < floors.get(source, 0) for source in records):
                 self._ordered = self._ordered.above(self._floor)
         self._ordered_ms = slices[-1].time_ms
@@ -615,11 +619,6 @@ class LiveMachine:
         return unordered_run(records, self._layout.topic_by, self._selects)
 
 
-def _is_covered(queued: QueuedSlice, ends: Mapping[Source, int]) -> bool:
+def _is_covered(queued: QueuedSlice, ends: Ints) -> bool:
     """Return whether batches with these end offsets have stamped a whole slice."""
     return queued.lies_below(ends) if queued.is_backlog else queued.starts_below(ends)
-
-
-def _weight(source: Source) -> int:
-    """Return the most positions that a record can lead to. A request can start a lease, whose expiry takes another."""
-    return 2 if source == CONTROL else 1

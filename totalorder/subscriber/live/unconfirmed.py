@@ -1,0 +1,115 @@
+"""The live deliveries that await their stamps, at 20 bytes each, and the limit on their number."""
+
+import struct
+from collections import deque
+from typing import NamedTuple
+
+import numpy as np
+
+from totalorder.sequencer.wire.slices.records import topic_ref
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery.columns import EventColumns
+from totalorder.subscriber.live_position import fold, fold_all
+
+OVERDUE_S, MAX_RECENT, MAX_OVERDUE = 60.0, 20_000_000, 100_000
+"""The default limit is MAX_RECENT deliveries, and MAX_OVERDUE once one has waited OVERDUE_S for its stamp."""
+_ROW = np.dtype([("source", "<u4"), ("offset", "<i8"), ("crc", "<u4"), ("checksum", "<u4")])
+_PACKED = struct.Struct("<IqII")
+
+
+class Head(NamedTuple):
+    """The oldest unconfirmed delivery. `sequence` is the delivery number that the application saw."""
+
+    sequence: int
+    source: Source
+    offset: int
+    crc: int
+
+
+class Unconfirmed:
+    """A queue of deliveries, in the order in which their stamps must come. `limit` is None for the default.
+
+    Attributes:
+        count: The number of deliveries in the queue.
+        limit: The number at which live delivery must wait.
+        prefix: The `fold` of all live deliveries before these.
+        checksum: The `fold` of all live deliveries.
+    """
+
+    def __init__(self, limit: int | None = None) -> None:
+        self.count = self.prefix = self.checksum = 0
+        self.limit, self._is_fixed = limit or MAX_RECENT, limit is not None
+        self._rows = bytearray()
+        self._sequences: deque[list[int]] = deque()
+        """The first and the next delivery number of each run without a stamped item in between."""
+        self._numbers: dict[Source, int] = {}
+        self._sources, self._terms = [Source("", "", 0)], [0]
+        """The partitions by their numbers, from 1, and each one's term in the checksum."""
+        self._timed = 0, 0.0
+        """The number of a delivery, and a time by which it was made."""
+
+    def __len__(self) -> int:
+        return self.count
+
+    @property
+    def head(self) -> Head:
+        """The oldest delivery."""
+        number, offset, crc, _ = _PACKED.unpack_from(self._rows)
+        return Head(self._sequences[0][0], self._sources[number], offset, crc)
+
+    def adjust_limit(self, now: float) -> None:
+        """Lower the default limit while the stamps are overdue, because a crash would repeat all these events."""
+        if not self.count or self._sequences[0][0] > self._timed[0]:
+            self._timed = self._sequences[-1][1] - 1 if self.count else 0, now
+        if not self._is_fixed:
+            self.limit = MAX_OVERDUE if now > self._timed[1] + OVERDUE_S else MAX_RECENT
+
+    def append(self, sequence: int, source: Source, offset: int, crc: int) -> None:
+        """Add one delivery."""
+        number = self._numbers.get(source) or self._number(source)
+        self.checksum = fold(self.checksum, self._terms[number], 0, offset, crc)
+        self._rows += _PACKED.pack(number, offset, crc, self.checksum)
+        self._count(sequence, 1)
+
+    def extend(self, sequence: int, events: EventColumns) -> list[int]:
+        """Add a run that is numbered from `sequence`. Returns the checksum after each event."""
+        numbers = [self._numbers.get(source) or self._number(source) for source in events.sources]
+        number, term = np.array((numbers, [self._terms[each] for each in numbers])).take(events.source, axis=1)
+        rows, records = np.empty(len(events), _ROW), events.records
+        rows["checksum"] = checksums = fold_all(self.checksum, term, records.offsets, records.crcs)
+        rows["source"], rows["offset"], rows["crc"] = number, records.offsets, records.crcs
+        self._rows += rows.tobytes()
+        self.checksum = checksums[-1]
+        self._count(sequence, len(events))
+        return checksums
+
+    def _number(self, source: Source) -> int:
+        self._sources.append(source)
+        self._terms.append(fold(0, topic_ref(source.topic_id), source.partition, 0, 0))
+        return self._numbers.setdefault(source, len(self._sources) - 1)
+
+    def _count(self, sequence: int, count: int) -> None:
+        if not self.count or self._sequences[-1][1] != sequence:
+            self._sequences.append([sequence, sequence])
+        self._sequences[-1][1] += count
+        self.count += count
+
+    def count_equal(self, events: EventColumns) -> int:
+        """Return how many of the first events are the oldest deliveries, as far as those have consecutive numbers."""
+        first, stop = self._sequences[0]
+        events = events[: stop - first]
+        ours, theirs = np.frombuffer(self._rows[: len(events) * _ROW.itemsize], _ROW), events.records
+        is_equal = (ours["offset"] == theirs.offsets) & (ours["crc"] == theirs.crcs)
+        is_equal &= ours["source"] == events.look_up(self._numbers)
+        return len(events) if is_equal.all() else int(is_equal.argmin())
+
+    def take(self, count: int) -> range:
+        """Remove the oldest deliveries, and return their numbers, which must be consecutive."""
+        first, stop = self._sequences.popleft()
+        assert first + count <= stop, "deliveries are confirmed across a stamped item"
+        if first + count < stop:
+            self._sequences.appendleft([first + count, stop])
+        self.prefix = _PACKED.unpack_from(self._rows, (count - 1) * _ROW.itemsize)[-1]
+        del self._rows[: count * _ROW.itemsize]
+        self.count -= count
+        return range(first, first + count)
