@@ -47,6 +47,11 @@ class Record(NamedTuple):
         return Partition(self.topic, self.partition, self.topic_id)
 
 
+def headers_of(record: Record) -> dict[str, bytes]:
+    """Returns the record's non-null headers by name."""
+    return {name: value for name, value in record.headers if value is not None}
+
+
 def records_of(at: tuple[str, int], topic_id: str, *columns: Iterable[object]) -> list[Record]:
     """Builds the records of one partition from equally long columns, `offset` to `timestamp_ms`.
 

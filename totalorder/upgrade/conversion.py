@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from totalorder.errors import StateError, WireError
-from totalorder.kafka.transport import Record
+from totalorder.kafka.transport import Record, headers_of
 from totalorder.sequencer.engine import Effects
 from totalorder.sequencer.state import State
 from totalorder.sequencer.wire.chain import Chain
@@ -21,7 +21,6 @@ from totalorder.sequencer.wire.position import SavedPosition, StampsMark, encode
 from totalorder.sequencer.wire.receipts import encode_receipts
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
-from totalorder.subscriber.fetch.stamps_scanner import headers_of
 from totalorder.upgrade import formats
 from totalorder.upgrade.formats import OldBatch, TopicIds
 

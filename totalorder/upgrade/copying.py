@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from totalorder.config import Settings
 from totalorder.kafka.topic_ids import NamedPartition
-from totalorder.kafka.transport import Record
+from totalorder.kafka.transport import Record, headers_of
 from totalorder.sequencer.snapshot import SnapshotMark, encode_mark, encode_parts
 from totalorder.sequencer.state import State
 from totalorder.sequencer.wire.control import claim_in, decode_answer
@@ -13,7 +13,6 @@ from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.streaming.driver import log_reader
-from totalorder.subscriber.fetch.stamps_scanner import headers_of
 from totalorder.upgrade.conversion import (
     FinalState,
     NewRecord,

@@ -130,12 +130,12 @@ def _partitions(transport: "Transport", topic: str, chosen: int | None) -> list[
 
 def _batches(records: Iterator["Record"], domain: str, partition: int) -> Iterator[tuple["StampedBatch", "Record"]]:
     """Yields each complete batch of a stamps partition with its last record."""
+    from totalorder.kafka.transport import headers_of
     from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 
     assembler = StampsAssembler(domain=domain, partition=partition)
     for record in records:
-        batch = assembler.add(record.value, {name: value for name, value in record.headers if value is not None})
-        if batch is not None:
+        if (batch := assembler.add(record.value, headers_of(record))) is not None:
             yield batch, record
 
 

@@ -10,6 +10,7 @@ from totalorder.kafka.connection.ends import EndsClient, Selection
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList, TopicList
 from totalorder.kafka.log.reader import LogReader
 from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.kafka.transport import headers_of
 from totalorder.sequencer.wire.cuts import KEY_EVERY, Cut, CutsAssembler
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
@@ -76,8 +77,7 @@ def stamped_ends(domain: str, bootstrap_servers: str, kafka: Mapping[str, str], 
     with LogReader(bootstrap_servers, kafka, _TIMEOUT_S) as reader:
         ((at, (first, end)),) = reader.held({topic: 1}).items()
         for record in reader.records({at: (max(first, end - 4 * KEY_EVERY), end)}, trimmed=True):
-            headers = {name: value for name, value in record.headers if value is not None}
-            cuts |= {cut.cut: cut for cut in assembler.add(record.value, headers)}
+            cuts |= {cut.cut: cut for cut in assembler.add(record.value, headers_of(record))}
     ends: dict[Source, int] = {}
     for each in range(number, max(cuts) + 1) if (number or 1) in cuts else ():
         if (cut := cuts.get(each)) is not None:  # Later cuts show where the sources start that were added since.

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from totalorder.errors import Contradiction, EventsLost, WireError
 from totalorder.kafka.losses import removed
-from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.kafka.transport import Partition, Record, Transport, headers_of as headers_of
 from totalorder.sequencer.wire.limits import MAX_PARTS
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import StampsMark
@@ -34,11 +34,6 @@ _KEEP_LONGER = (
     "remains, use "
 )
 EARLIEST = 'start="earliest" (--start earliest)'
-
-
-def headers_of(record: Record) -> dict[str, bytes]:
-    """Return the record's non-null headers by name."""
-    return {name: value for name, value in record.headers if value is not None}
 
 
 def first_offset(transport: Transport, partition: Partition) -> int:
