@@ -28,14 +28,14 @@ _START_S, _END_S, _CHECK_S = 600.0, 120.0, 0.01
 @contextmanager
 def deployed(partitions: int) -> Iterator["Deployment"]:
     """Starts a broker with this many partitions over up to four topics. All processes end with the block."""
-    with LocalBroker() as broker, Processes("totalorder.local.command") as processes:
+    with LocalBroker() as broker, Processes() as processes:
         topics = TOPICS[: math.gcd(partitions, len(TOPICS))]
         create_topics(broker.bootstrap_servers, topics, each := partitions // len(topics))
         yield Deployment(broker.bootstrap_servers, processes, topics, each)
 
 
 class Deployment:
-    """One domain over `topics`, which have `each` partitions. The roles of `processes` are `totalorder` commands."""
+    """One domain over `topics`, which have `each` partitions."""
 
     def __init__(
         self, servers: str, processes: Processes, topics: Sequence[str], each: int, domain: str = DOMAIN
@@ -52,7 +52,7 @@ class Deployment:
     def start(self, command: str, ready: str, *flags: str) -> Process:
         """Starts a command, and returns as soon as it has logged `ready`."""
         arguments = ["--domain", self.domain, "--bootstrap-servers", self.servers, *flags]
-        process = self.processes.start(f"{command}-{next(self._numbers)}", command, arguments=arguments)
+        process = self.processes.start_command(f"{command}-{next(self._numbers)}", command, *arguments)
         deadline = time.monotonic() + _START_S
         while ready not in process.log_text():  # Check often, because an export is measured from this point.
             self.processes.check()
