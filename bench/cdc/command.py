@@ -8,7 +8,6 @@ import json
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
@@ -20,7 +19,7 @@ from totalorder.bench.cdc.row_by_row import apply_row_by_row, batches
 from totalorder.bench.harness.latency import percentiles_ms
 from totalorder.bench.harness.lifecycle import wait_until
 from totalorder.bench.harness.load import fast_producer, flush
-from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
 from totalorder.demo.cdc.deployment import APPLIER_READY, SOURCE, Deployment, deployed
 from totalorder.demo.cdc.postgres import TIMEOUT_S, find_programs
 from totalorder.demo.cdc.worker import records
@@ -45,35 +44,21 @@ _COMMITS = (
 _STATE = " UNION ALL ".join(f"SELECT sum(hashtext(t::text)) FROM {name} AS t" for name in assembler.TABLES)  # noqa: S608
 
 
-@dataclass(frozen=True, kw_only=True)
-class CdcPlan:
-    """The transactions in the backlog, the seconds for which latency is measured, and the large transaction's rows."""
-
-    transactions: int
-    seconds: int
-    large_rows: int
-
-
-PLANS = {
-    Size.SMOKE: CdcPlan(transactions=2_400, seconds=1, large_rows=5_000),
-    Size.QUICK: CdcPlan(transactions=12_000, seconds=10, large_rows=300_000),
-    Size.FULL: CdcPlan(transactions=24_000, seconds=20, large_rows=5_000_000),
-}
-
-
 def run(request: Request) -> Outcome:
     """Measures the assembler alone, and then the backlog, latency and memory with a real connector."""
     find_programs()
-    plan, data = PLANS[request.size], dict[str, Any]()
-    data["assembler_rows_per_cpu_s"] = _assembler_rates(plan.transactions)
+    transactions, seconds, large_rows = request.size.pick(
+        smoke=(2_400, 1, 5_000), quick=(12_000, 10, 300_000), full=(24_000, 20, 5_000_000)
+    )
+    data: dict[str, Any] = {"assembler_rows_per_cpu_s": _assembler_rates(transactions)}
     progress("Starting Kafka, PostgreSQL, and Kafka Connect with Debezium")
     with LocalBroker() as broker, deployed(broker.bootstrap_servers, "shop", settings=_CONNECTOR) as shop:
-        _write_backlog(shop, plan.transactions)
-        data["transactions_per_s"] = _backlog(shop, plan.transactions)
-        data["latency"] = _latency(shop, plan.seconds)
+        _write_backlog(shop, transactions)
+        data["transactions_per_s"] = _backlog(shop, transactions)
+        data["latency"] = _latency(shop, seconds)
         shop.connect.kill()
-        data["peak_mb"] = _peak_mb(shop, plan.large_rows)
-    data |= {"transactions": plan.transactions, "rate": RATE, "seconds": plan.seconds, "large_rows": plan.large_rows}
+        data["peak_mb"] = _peak_mb(shop, large_rows)
+    data |= {"transactions": transactions, "rate": RATE, "seconds": seconds, "large_rows": large_rows}
     return Outcome(data=data, tables=tables(data))
 
 

@@ -10,13 +10,12 @@ from random import Random
 import numpy as np
 
 from totalorder.bench.harness.latency import percentiles_ms
-from totalorder.bench.harness.lifecycle import StallTimer
 from totalorder.bench.harness.nats_server import NatsServer
 from totalorder.bench.harness.usage import CpuMeter, resident_mb
 from totalorder.edge.demo.check import check, first_deliveries
 from totalorder.edge.demo.cluster import MEMBER_PROGRAM, TIMEOUT_S, Cluster
 from totalorder.edge.demo.history import Entry, History, HistoryReader
-from totalorder.local.processes import Process, Processes
+from totalorder.local.processes import Process, Processes, StallTimer
 
 VALUE_BYTES = 200
 LOSS = 0.1

@@ -7,7 +7,6 @@ from a tenth of the backlog onwards, so it leaves out the start of the process.
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -18,12 +17,13 @@ from totalorder.bench.harness.cluster import Cluster
 from totalorder.bench.harness.latency import READY_TIMEOUT_S, delays_of, percentiles_ms
 from totalorder.bench.harness.lifecycle import wait_until
 from totalorder.bench.harness.load import fill, publish_paced
-from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
 from totalorder.bench.harness.topics import TOPICS, create_topics, records_in
 from totalorder.bench.harness.usage import cpu_seconds
 from totalorder.bench.harness.worker import Task
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python import clients
+from totalorder.local.processes import Processes
 from totalorder.subscriber import Reader
 
 RATE = 500
@@ -34,35 +34,21 @@ _WARM_UP_S = 3
 _KEYS = 10_000
 
 
-@dataclass(frozen=True, kw_only=True)
-class ExportPlan:
-    """The events in the backlog, and the seconds for which latency is measured."""
-
-    events: int
-    seconds: int
-
-
-PLANS = {
-    Size.SMOKE: ExportPlan(events=20_000, seconds=2),
-    Size.QUICK: ExportPlan(events=300_000, seconds=10),
-    Size.FULL: ExportPlan(events=10_000_000, seconds=60),
-}
-
-
 def run(request: Request) -> Outcome:
     """Measures the backlog with each copier, then latency, and then a takeover."""
-    plan, data = PLANS[request.size], dict[str, Any]()
-    progress(f"Starting a broker and Spark, and ordering a backlog of {plan.events:,} events")
+    events, seconds = request.size.pick(smoke=(20_000, 2), quick=(300_000, 10), full=(10_000_000, 60))
+    data: dict[str, Any] = {}
+    progress(f"Starting a broker and Spark, and ordering a backlog of {events:,} events")
     with Cluster(TOPICS) as cluster:
         keys = [f"key-{number}" for number in range(_KEYS)]
-        fill(cluster.servers, TOPICS, keys * (plan.events // _KEYS))
-        with cluster.sequencing(cluster.settings(_DOMAIN, starting_offsets="earliest")):
-            with Task(_read_backlog, cluster.servers, plan.events) as reader:
+        fill(cluster.servers, TOPICS, keys * (events // _KEYS))
+        with cluster.sequencing(cluster.settings(_DOMAIN, starting_offsets="earliest")), Processes() as processes:
+            with Task(_read_backlog, cluster.servers, events) as reader:
                 reader.receive("Reading the backlog", _TIMEOUT_S)
-            data["backlog"] = _backlogs(cluster, plan.events)
+            data["backlog"] = _backlogs(cluster.servers, processes, events)
             progress(f"Measuring latency at {RATE} events/s, and a takeover")
-            data |= _latencies(cluster, plan.seconds)
-    data |= {"events": plan.events, "rate": RATE, "commit_interval_ms": copiers.COMMIT_MS}
+            data |= _latencies(cluster, processes, seconds)
+    data |= {"events": events, "rate": RATE, "commit_interval_ms": copiers.COMMIT_MS}
     return Outcome(data=data, tables=tables(data))
 
 
@@ -72,11 +58,11 @@ def _read_backlog(servers: str, events: int) -> None:
             events -= len(reader.poll_batch(10_000, 1.0))
 
 
-def _backlogs(cluster: Cluster, events: int) -> dict[str, dict[str, float]]:
-    servers, log, found = cluster.servers, cluster.folder / "export.log", {}
+def _backlogs(servers: str, processes: Processes, events: int) -> dict[str, dict[str, float]]:
+    found = {}
 
-    def measure(name: str, pid: int | None, targets: Sequence[str]) -> None:
-        found[name] = _copy(cluster, psutil.Process(pid), targets, events)
+    def measure(name: str, pid: int, targets: Sequence[str]) -> None:
+        found[name] = _copy(servers, processes, psutil.Process(pid), targets, events)
         progress(f"{name}: " + ", ".join(f"{key} {value:,.1f}" for key, value in found[name].items()))
 
     mirrored = [f"source.{topic}" for topic in TOPICS]
@@ -84,22 +70,26 @@ def _backlogs(cluster: Cluster, events: int) -> dict[str, dict[str, float]]:
     with Task(copiers.bare_loop, servers, TOPICS, "bare") as worker:
         measure("bare loop", worker.pid, ["bare"])
     for name, to, flag in (("export", "live", "--live"), ("export --no-live", "stamped", "--no-live")):
-        with copiers.export(servers, TOPICS, _DOMAIN, to, log, "--start", "earliest", flag) as process:
-            measure(name, process.pid, [to])
-    with copiers.mirror_maker(servers, TOPICS, cluster.folder) as process:
-        measure("MirrorMaker 2", process.pid, mirrored)
+        export = copiers.export(processes, to, servers, _DOMAIN, to, *TOPICS, "--start", "earliest", flag)
+        measure(name, export.pid, [to])
+        processes.crash(export)
+    mirror = copiers.mirror_maker(processes, servers, TOPICS)
+    measure("MirrorMaker 2", mirror.pid, mirrored)
+    processes.crash(mirror)
     return found
 
 
-def _copy(cluster: Cluster, process: psutil.Process, targets: Sequence[str], events: int) -> dict[str, float]:
+def _copy(
+    servers: str, processes: Processes, process: psutil.Process, targets: Sequence[str], events: int
+) -> dict[str, float]:
     """Follows the targets' end offsets and the copier's usage."""
     samples = []
-    with clients.admin(cluster.servers) as admin:
+    with clients.admin(servers) as admin:
 
         def is_done() -> bool:
             if process.status() == psutil.STATUS_ZOMBIE:
-                logs = "\n".join(path.read_text()[-2_000:] for path in cluster.folder.glob("*.log"))
-                raise Error(f"The process that writes {targets[0]} has ended:\n{logs}")
+                processes.check()  # It reports the end of the log, unless the copier is a `Task`.
+                raise Error(f"The process that writes {targets[0]} has ended")
             copied = records_in(admin, targets)
             samples.append((time.monotonic(), copied, cpu_seconds(process), process.memory_info().rss / 1e6))
             return copied >= events
@@ -116,13 +106,12 @@ def _copy(cluster: Cluster, process: psutil.Process, targets: Sequence[str], eve
     }
 
 
-def _latencies(cluster: Cluster, seconds: int) -> dict[str, Any]:
-    servers, logs = cluster.servers, [cluster.folder / f"{name}.log" for name in ("active", "standby")]
+def _latencies(cluster: Cluster, processes: Processes, seconds: int) -> dict[str, Any]:
+    servers, exports = cluster.servers, {}
+    for name, line in (("active", "exporting to"), ("standby", "is a standby")):
+        exports[name] = copiers.export(processes, name, servers, _DOMAIN, "out", *TOPICS, "--standby")
+        processes.until_logged(exports[name], line, what="Starting an export", timeout_s=3 * READY_TIMEOUT_S)
     with ExitStack() as stack:
-        processes = []
-        for log, line in zip(logs, ("exporting to", "is a standby"), strict=True):
-            processes.append(stack.enter_context(copiers.export(servers, TOPICS, _DOMAIN, "out", log, "--standby")))
-            wait_until(lambda: line in log.read_text(), "Starting an export", 3 * READY_TIMEOUT_S)  # noqa: B023
         receivers = {"live Reader": stack.enter_context(cluster.receiver("live", _DOMAIN))}
         for level in ("read_uncommitted", "read_committed"):
             receivers[level] = stack.enter_context(
@@ -135,7 +124,7 @@ def _latencies(cluster: Cluster, seconds: int) -> dict[str, Any]:
             rows = receiver.all_of(measured, seconds + READY_TIMEOUT_S)[RATE * _WARM_UP_S : measured]
             p50, p99 = percentiles_ms(delays_of(rows))
             latency[name] = {"p50_ms": p50, "p99_ms": p99}
-        processes[0].kill()
+        processes.crash(exports["active"])
         rows = receivers["read_committed"].all_of(total, 2 * READY_TIMEOUT_S)
         if len(rows) != total:
             raise Error(f"The consumer received {len(rows)} of {total} events across the takeover")

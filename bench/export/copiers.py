@@ -1,46 +1,33 @@
 """The programs that copy topics to one topic, each in a process of its own."""
 
 import os
-import subprocess
-import sys
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
-from pathlib import Path
+from collections.abc import Sequence
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 
 from totalorder.local.jars import jar_paths
 from totalorder.local.java import find_java
+from totalorder.local.processes import Process, Processes
 
 COMMIT_MS = 100
 _AT_ONCE = 2_000
-_Running = AbstractContextManager["subprocess.Popen[bytes]"]
 
 
-@contextmanager
-def _running(command: Sequence[str], log: Path) -> Iterator["subprocess.Popen[bytes]"]:
-    with log.open("a") as file, subprocess.Popen(command, stdout=file, stderr=file) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+def export(processes: Processes, name: str, servers: str, domain: str, to: str, *words: str) -> Process:
+    """Starts `totalorder export`. `words` are the topics and further flags."""
+    flags = ("-b", servers, "--domain", domain, "--id", to, "--to", to, "--commit-interval-ms", str(COMMIT_MS))
+    return processes.start_command(name, "export", *words, *flags)
 
 
-def export(servers: str, topics: Sequence[str], domain: str, to: str, log: Path, *flags: str) -> _Running:
-    """Runs `totalorder export`, and kills it at the end."""
-    command = [sys.executable, "-m", "totalorder.cli", "export", *topics, "-b", servers, "--domain", domain]
-    return _running([*command, "--id", to, "--to", to, "--commit-interval-ms", str(COMMIT_MS), *flags], log)
-
-
-def mirror_maker(servers: str, topics: Sequence[str], folder: Path) -> _Running:
+def mirror_maker(processes: Processes, servers: str, topics: Sequence[str]) -> Process:
     """Runs MirrorMaker 2's source connector with one task, which copies each topic to `source.TOPIC`, at least once."""
     converter = "org.apache.kafka.connect.converters.ByteArrayConverter"
     worker = {
         "bootstrap.servers": servers,
         "key.converter": converter,
         "value.converter": converter,
-        "offset.storage.file.filename": folder / "mirror.offsets",
+        "offset.storage.file.filename": processes.folder / "mirror.offsets",
         "listeners": "http://127.0.0.1:0",
         "plugin.discovery": "service_load",
         "producer.linger.ms": 5,
@@ -60,12 +47,12 @@ def mirror_maker(servers: str, topics: Sequence[str], folder: Path) -> _Running:
         "offset-syncs.topic.replication.factor": 1,
         "sync.topic.acls.enabled": "false",
     }
-    paths = [folder / "worker.properties", folder / "mirror.properties"]
+    paths = [processes.folder / "worker.properties", processes.folder / "mirror.properties"]
     for path, settings in zip(paths, (worker, connector), strict=True):
         path.write_text("".join(f"{name}={value}\n" for name, value in settings.items()), encoding="utf-8")
     classes = os.pathsep.join(map(str, [*jar_paths("connect"), *jar_paths("mirror")]))
-    command = [str(find_java().executable), "-Xmx1g", "-cp", classes, "org.apache.kafka.connect.cli.ConnectStandalone"]
-    return _running([*command, *map(str, paths)], folder / "mirror.log")
+    command = [find_java().executable, "-Xmx1g", "-cp", classes, "org.apache.kafka.connect.cli.ConnectStandalone"]
+    return processes.start_program("mirror", *command, *paths)
 
 
 def bare_loop(servers: str, topics: Sequence[str], to: str) -> None:

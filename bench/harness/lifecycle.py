@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from typing import Self
 
 from totalorder.errors import Error
+from totalorder.local.processes import StallTimer as StallTimer
 
 Check = Callable[[], object]
 """Is called during a wait, and raises Error if a process or query that the wait depends on has failed."""
@@ -37,16 +38,3 @@ def wait_until(
         if time.monotonic() > deadline:
             raise Error(f"{what} took longer than {timeout_s:g} s", remedy="Try a smaller run, or an idle machine")
         time.sleep(every_s)
-
-
-class StallTimer:
-    """Bounds a wait by the time without progress, for work whose total time is unknown."""
-
-    def __init__(self, limit_s: float) -> None:
-        self._limit_s, self._count, self._since_s = limit_s, -1, time.monotonic()
-
-    def has_stalled(self, count: int) -> bool:
-        """Returns whether `count` has not changed for longer than the limit."""
-        if count != self._count:
-            self._count, self._since_s = count, time.monotonic()
-        return time.monotonic() - self._since_s > self._limit_s

@@ -4,23 +4,18 @@ import asyncio
 import json
 import os
 import shutil
-import subprocess
-import sys
 import sysconfig
-import tempfile
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import Any
 
 from totalorder.bench.harness.lifecycle import Resource, wait_until
-from totalorder.errors import EnvironmentProblem, Error
-from totalorder.local import _reaper
+from totalorder.errors import EnvironmentProblem
+from totalorder.local.processes import Processes
 
 STREAM = "bench"
 REQUEST_TIMEOUT_S = 60.0
 _HOST = "127.0.0.1"
 _START_TIMEOUT_S = 120.0
-_STOP_GRACE_S = 10.0
 
 
 def nats_server_program() -> str:
@@ -46,36 +41,23 @@ class NatsServer(Resource):
         self._websocket = websocket
 
     def _open(self, stack: ExitStack) -> None:
-        program = nats_server_program()
-        folder = Path(
-            stack.enter_context(tempfile.TemporaryDirectory(prefix="totalorder-nats-", ignore_cleanup_errors=True))
-        )
-        config, log = folder / "nats.conf", folder / "server.log"
+        program, processes = nats_server_program(), stack.enter_context(Processes())
+        folder, config = processes.folder, processes.folder / "nats.conf"
         listener = f'host: "{_HOST}", port: -1'  # The server picks a free port and writes it to a file.
         core = f'ping_interval: "1h", websocket {{ {listener}, no_tls: true, compression: false }}'
         mode = core if self._websocket else f'jetstream {{ store_dir: "{folder}" }}'
         config.write_text(f'{listener}, ports_file_dir: "{folder}"\n{mode}\n', encoding="utf-8")
-        log.touch()
-        guard = [sys.executable, "-I", "-S", _reaper.__file__, str(os.getpid()), str(_STOP_GRACE_S), str(folder)]
-        self._guard = subprocess.Popen(
-            [*guard, str(log), program, "-c", str(config)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            start_new_session=True,
-        )
-        stack.callback(self._stop)
+        self.pid = processes.start_program("nats-server", program, "-c", config).pid
 
         def is_listening() -> bool:
-            if self._guard.poll() is not None:
-                raise Error("nats-server has exited", remedy=f"Its log:\n{log.read_text(errors='replace')}")
-            for path in folder.glob("*.ports"):  # nats-server_PID.ports
+            for path in folder.glob("*.ports"):
                 with suppress(json.JSONDecodeError):  # The file may be partly written.
-                    urls, self.pid = json.loads(path.read_text()), int(path.stem.rpartition("_")[2])
+                    urls = json.loads(path.read_text())
                     self.url, self.websocket_url = urls["nats"][0], urls.get("websocket", [""])[0]
                     return True
             return False
 
-        wait_until(is_listening, "Starting nats-server", _START_TIMEOUT_S, every_s=0.02)
+        wait_until(is_listening, "Starting nats-server", _START_TIMEOUT_S, check=processes.check, every_s=0.02)
         if not self._websocket:
             asyncio.run(self._add_stream())
 
@@ -83,13 +65,6 @@ class NatsServer(Resource):
         connection = await connect(self.url)
         await connection.jetstream().add_stream(name=STREAM, subjects=[subject("*")], storage="file")
         await connection.close()
-
-    def _stop(self) -> None:
-        try:
-            self._guard.communicate(b"s", _STOP_GRACE_S + 5)
-        except subprocess.TimeoutExpired:
-            self._guard.kill()
-            self._guard.wait()
 
 
 def subject(topic: str) -> str:

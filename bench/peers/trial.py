@@ -1,14 +1,13 @@
 """Runs one peer's trial: starts its subscriber and producer processes, then measures a cold backlog and a live tail."""
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 
 import numpy as np
 
 from totalorder.bench.harness.deployment import SPARING_JOB, Deployment
-from totalorder.bench.harness.lifecycle import StallTimer
 from totalorder.bench.harness.nats_server import NatsServer
 from totalorder.bench.harness.outcome import progress
 from totalorder.bench.harness.stamps import Assemblers, StampsConsumer
@@ -17,7 +16,7 @@ from totalorder.bench.peers.judge import Figures, Heard, judge
 from totalorder.bench.peers.kafka import domain_of, kafka_topics
 from totalorder.bench.peers.load import CLOCKS_MS, Load, subscriptions
 from totalorder.kafka.kafka_python.clients import kafka_errors
-from totalorder.local.processes import Process, Processes
+from totalorder.local.processes import Process, Processes, StallTimer
 
 _WORKER = "totalorder.bench.peers.worker"
 _READY_TIMEOUT_S = 150.0
@@ -216,10 +215,6 @@ class _PeerTrial:
         for process in processes:
             process.send(**message)
 
-    def _await_all(self, processes: Iterable[Process], status: str, timeout_s: float) -> None:
-        awaited = list(processes)
-        self._processes.until(
-            lambda: all(status in process.status for process in awaited),
-            what=f"{self._peer.name}: waiting for {status}",
-            timeout_s=timeout_s,
-        )
+    def _await_all(self, processes: Collection[Process], status: str, timeout_s: float) -> None:
+        what = f"{self._peer.name}: waiting for {status}"
+        self._processes.until_reported(processes, status, what=what, timeout_s=timeout_s)

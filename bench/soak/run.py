@@ -99,15 +99,13 @@ class Soak:
         audit = {"topics": TOPICS[:2], "id": "audit", **common}
         self._reader("reopened subscriber", "subscriber", TOPICS[:2], arguments=audit, reopen_s=60)
         self._reader("relay client", "relay-client", TOPICS, topics=TOPICS, relay=f"ws://{relay}")
-        self._processes.until(
-            lambda: all(reader.status.get("ready") for reader in self._readers), what="Subscribing", timeout_s=_START_S
-        )
+        self._processes.until_reported(self._readers, "ready", what="Subscribing", timeout_s=_START_S)
         self._processes.start("standby", "subscriber", arguments=billing, reopen_s=0, window_s=load.sample_s)
 
     def _command(self, name: str, *arguments: str) -> None:
         self._ports[name] = free_port()
         common = ["-d", DOMAIN, "-b", self._broker.bootstrap_servers, f"--metrics-port={self._ports[name]}"]
-        self._processes.start(name, "command", arguments=[*arguments, *common])
+        self._processes.start_command(name, *arguments, *common)
 
     def _reader(self, name: str, role: str, topics: tuple[str, ...], /, **spec: object) -> None:
         self._readers[self._processes.start(name, role, window_s=self._load.sample_s, **spec)] = topics

@@ -1,6 +1,5 @@
 """The processes of the soak test. Each reports its counts and latencies to `run` through a `Link`."""
 
-import os
 import statistics
 import sys
 import time
@@ -79,10 +78,5 @@ def _relay_client(link: Link) -> None:
             tally.add(reader.poll_batch(timeout_s=0.5))
 
 
-def _command(link: Link) -> None:
-    """Replaces this process with a `totalorder` command."""
-    os.execv(sys.executable, [sys.executable, "-m", "totalorder.cli", *link.spec["arguments"]])
-
-
 if __name__ == "__main__":
-    {"subscriber": _subscriber, "relay-client": _relay_client, "command": _command}[sys.argv[1]](Link())
+    {"subscriber": _subscriber, "relay-client": _relay_client}[sys.argv[1]](Link())

@@ -30,7 +30,7 @@ def run(cluster: Cluster, size: Size) -> Outcome:
     """Runs each trial in a process of its own. Without PostgreSQL, its figure is left out."""
     rounds, divisor = size.pick(smoke=(1, 50), quick=(1, 1), full=(3, 1))
     figures = dict(_FIGURES)
-    with Processes("totalorder.demo.cdc.worker") as processes, ExitStack() as stack:
+    with Processes() as processes, ExitStack() as stack:
         try:
             url = stack.enter_context(Postgres(processes)).url("postgres")
         except EnvironmentProblem as missing:

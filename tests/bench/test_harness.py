@@ -22,7 +22,7 @@ def test_a_wait_ends_with_its_timeout_or_with_the_error_of_its_check():
 
 def test_progress_restarts_a_stall_timer(monkeypatch):
     now = [0]
-    monkeypatch.setattr("totalorder.bench.harness.lifecycle.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr("totalorder.local.processes.time", SimpleNamespace(monotonic=lambda: now[0]))
     timer, found = StallTimer(10), []
     for now[0], count in ((0, 0), (9, 0), (12, 1), (21, 1), (23, 1)):
         found.append(timer.has_stalled(count))

@@ -1,6 +1,7 @@
 """`totalorder demo`: orders real flights on a real broker and Spark, and checks what the readers received."""
 
 import json
+from importlib import import_module
 from typing import Annotated
 
 import typer
@@ -15,6 +16,13 @@ _QUICK_EVENTS = 2_000
 _QUICK_MINUTES = 0.1
 _WHOLE_YEAR = 660_000
 _MAX_MINUTES = 24 * 60.0
+_DEMOS = {
+    "flights": ("run", "screen", ()),
+    "relay": ("relay.run", "relay.verdict", ("relay",)),
+    "sites": ("sites.run", "sites.run", ()),
+    "cdc": ("cdc.run", "cdc.run", ("cdc", "confluent")),
+}
+"""Each demo's modules with `run_demo` and with `render`, and the further extras that it needs."""
 
 
 def register(app: typer.Typer) -> None:
@@ -59,34 +67,13 @@ def run(
     publish_s = 60 * (minutes or (_QUICK_MINUTES if quick else _MINUTES))
     # With --json, standard output carries only the result.
     progress = Console(stderr=json_output)
-    if relay:
-        require("relay")
-        from totalorder.demo.relay.run import run_demo as run_relay_demo
-        from totalorder.demo.relay.verdict import render
-
-        verdict = run_relay_demo(events=count, publish_s=publish_s, console=progress)
-        ok, data, table = verdict.ok, verdict.as_json(), render(verdict)
-    elif cdc:
-        require("cdc")
-        require("confluent")
-        from totalorder.demo.cdc import run as cdc_demo
-
-        replicas = cdc_demo.run_demo(events=count, publish_s=publish_s, console=progress)
-        ok, data, table = replicas.ok, replicas.as_json(), cdc_demo.render(replicas)
-    elif sites:
-        from totalorder.demo.sites import run as sites_demo
-
-        compared = sites_demo.run_demo(events=count, publish_s=publish_s, console=progress)
-        ok, data, table = compared.ok, compared.as_json(), sites_demo.render(compared)
-    else:
-        from totalorder.demo.run import Plan, run_demo
-        from totalorder.demo.screen import figures_table
-
-        found = run_demo(Plan(events=count, publish_s=publish_s), progress)
-        ok, data, table = found.ok, found.as_json(), figures_table(found)
+    runner, renderer, extras = _DEMOS["relay" if relay else "sites" if sites else "cdc" if cdc else "flights"]
+    for extra in extras:
+        require(extra)
+    verdict = import_module(f"totalorder.demo.{runner}").run_demo(events=count, publish_s=publish_s, console=progress)
     if json_output:
-        print(json.dumps(data))
+        print(json.dumps(verdict.as_json()))
     else:
-        Console().print(table)
-    if not ok:
+        Console().print(import_module(f"totalorder.demo.{renderer}").render(verdict))
+    if not verdict.ok:
         raise typer.Exit(1)

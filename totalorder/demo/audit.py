@@ -5,8 +5,8 @@ from contextlib import closing
 from dataclasses import dataclass
 
 import numpy as np
-import numpy.typing as npt
 
+from totalorder.demo.compare import Ints
 from totalorder.demo.journal import event_number
 from totalorder.demo.scenario import partitions
 from totalorder.errors import Error
@@ -17,8 +17,6 @@ from totalorder.sequencer.wire.control import Grant, decode_answer
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
-
-Ints = npt.NDArray[np.int64]
 
 _SILENCE_LIMIT_S = 20
 

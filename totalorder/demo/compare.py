@@ -4,7 +4,7 @@ Events are numbers (see journal.py), and a delivery order is an array of them. T
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from itertools import combinations
 
 import numpy as np
@@ -24,17 +24,6 @@ class Agreement:
     events: int
     event_pairs: int
     disagreements: int
-
-    def __add__(self, other: "Agreement") -> "Agreement":
-        return Agreement(
-            subscriber_pairs=self.subscriber_pairs + other.subscriber_pairs,
-            events=self.events + other.events,
-            event_pairs=self.event_pairs + other.event_pairs,
-            disagreements=self.disagreements + other.disagreements,
-        )
-
-
-NONE = Agreement(subscriber_pairs=0, events=0, event_pairs=0, disagreements=0)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +88,7 @@ def all_agreements(orders: Mapping[str, Ints]) -> dict[tuple[str, str], Agreemen
 
 def total(parts: Sequence[Agreement]) -> Agreement:
     """Returns the sum of the comparisons."""
-    return sum(parts, NONE)
+    return Agreement(**{field.name: sum(getattr(part, field.name) for part in parts) for field in fields(Agreement)})
 
 
 def account(expected: Ints, delivered: Ints, again: npt.NDArray[np.bool_] | None = None) -> Account:

@@ -2,13 +2,9 @@
 
 import struct
 from pathlib import Path
-from types import TracebackType
-from typing import Self
 
 import numpy as np
 import numpy.typing as npt
-
-Ints = npt.NDArray[np.int64]
 
 ROW = np.dtype([("event", "<i8"), ("topic", "<i8"), ("g", "<i8"), ("at_ms", "<i8"), ("again", "<i8")])
 """The row format. event: see `event_number`; topic: the airport's index in the run's list; g: the global sequence
@@ -30,14 +26,6 @@ class Journal:
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab", buffering=1 << 16)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     def close(self) -> None:
         """Flushes and closes the file."""

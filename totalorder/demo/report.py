@@ -8,10 +8,9 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.demo.audit import Stamps
-from totalorder.demo.compare import Account, Agreement, account, all_agreements, total
+from totalorder.demo.compare import Account, Agreement, Ints, account, all_agreements, total
 from totalorder.demo.proof import Proof
 
-Ints = npt.NDArray[np.int64]
 Rows = npt.NDArray[np.void]
 Grants = Sequence[tuple[int, frozenset[str]]]
 """One subscriber's grants as (position in the order, topics), sorted by position."""

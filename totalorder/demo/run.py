@@ -2,20 +2,18 @@
 
 import json
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
 import numpy as np
-import numpy.typing as npt
 from rich.console import Console
 
 from totalorder.demo.audit import Stamps, read_grants, read_stamps
 from totalorder.demo.flights import Event, load_events
 from totalorder.demo.journal import read_journal
 from totalorder.demo.proof import Proof
-from totalorder.demo.report import Figures, expected_events, figures, timed
+from totalorder.demo.report import Figures, Rows, expected_events, figures, timed
 from totalorder.demo.scenario import (
     BOARDS,
     DOMAIN,
@@ -28,14 +26,10 @@ from totalorder.demo.scenario import (
     kafka_topic_of,
     producer_of,
 )
-from totalorder.demo.screen import BoardRow, Screen
-from totalorder.demo.sequencer import start_sequencer
-from totalorder.kafka.kafka_python.clients import admin, kafka_errors
-from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
+from totalorder.demo.screen import Screen, format_event
+from totalorder.demo.sequencer import create_topics, start_sequencer
 from totalorder.local.broker import LocalBroker
-from totalorder.local.processes import Process, Processes
-
-Rows = npt.NDArray[np.void]
+from totalorder.local.processes import Process, Processes, StallTimer
 
 _GRANT_TIMEOUT_S = 240.0
 _DRAIN_TIMEOUT_S = 240.0
@@ -57,24 +51,16 @@ _CHANGE_AT = 0.6
 """When the measurement of latency starts and the incidents happen, as fractions of the publishing time."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Plan:
-    """The size of a run: the number of events, and the seconds over which they are published."""
-
-    events: int
-    publish_s: float
-
-
-def run_demo(plan: Plan, console: Console) -> Figures:
+def run_demo(*, events: int, publish_s: float, console: Console) -> Figures:
     """Runs the demo, showing progress on `console`. All its processes have exited when this returns or raises.
 
     Raises totalorder.Error if a process dies or a phase times out. Delivery errors are reported in the result.
     """
-    events = load_events(plan.events)
-    with Screen(console, _title(events, plan)) as screen:
+    flights = load_events(events)
+    with Screen(console, _title(flights, publish_s)) as screen:
         screen.phase("broker", "Kafka, one node")
         with LocalBroker() as broker, Processes("totalorder.demo.worker") as processes:
-            run = _Run(plan, events, screen, processes, broker.bootstrap_servers)
+            run = _Run(publish_s, flights, screen, processes, broker.bootstrap_servers)
             run.start_sequencer()
             run.start_subscribers()
             run.warm_up()
@@ -87,12 +73,12 @@ def run_demo(plan: Plan, console: Console) -> Figures:
     return timed(found, screen.seconds)
 
 
-def _title(events: list[Event], plan: Plan) -> str:
+def _title(events: list[Event], publish_s: float) -> str:
     first, last = (datetime.fromtimestamp(event.time_ms / 1000, UTC) for event in (events[0], events[-1]))
     days = (last - first).total_seconds() / 86_400
     return (
         f"{len(events):,} departures and arrivals of New York's flights from {first:%-d %B %Y} on: "
-        f"{days:.1f} days in {plan.publish_s:.0f} s"
+        f"{days:.1f} days in {publish_s:.0f} s"
     )
 
 
@@ -100,9 +86,9 @@ class _Run:
     """The phases, in the order in which they are called."""
 
     def __init__(
-        self, plan: Plan, events: list[Event], screen: Screen, processes: Processes, bootstrap_servers: str
+        self, publish_s: float, events: list[Event], screen: Screen, processes: Processes, bootstrap_servers: str
     ) -> None:
-        self._plan = plan
+        self._publish_s = publish_s
         self._events = events
         self._screen = screen
         self._processes = processes
@@ -121,13 +107,8 @@ class _Run:
     def start_sequencer(self) -> None:
         """Creates the topics, starts `totalorder sequence` and waits until it is ready."""
         self._screen.phase("sequencer", "Spark")
-        with kafka_errors(self._bootstrap_servers):
-            self._admin = admin(self._bootstrap_servers)
-            # The events have timestamps from 2013, so time-based retention would delete them.
-            settings = {"retention.ms": "-1"}
-            create(
-                self._admin, (NewTopic(name=name, partitions=n, configs=settings) for name, n in KAFKA_TOPICS.items())
-            )
+        # The events have timestamps from 2013, so time-based retention would delete them.
+        create_topics(self._bootstrap_servers, KAFKA_TOPICS, {"retention.ms": "-1"})
         flags = ("--topic-by=key", f"--trigger-ms={TRIGGER_MS}")
         self._sequencer = start_sequencer(self._processes, self._bootstrap_servers, DOMAIN, KAFKA_TOPICS, *flags)
 
@@ -137,13 +118,10 @@ class _Run:
         self._ours = {board.id: self._start_board("board", board) for board in BOARDS}
         self._ours |= {board.id: self._start_board("live", board) for board in LIVE_BOARDS}
         self._plain = {board.id: self._start_board("plain", board) for board in PLAIN_BOARDS}
-        self._producers = [self._start_producer(producer.name) for producer in PRODUCERS]
+        self._producers = [self._start_producer(name) for name in PRODUCERS]
         self._screen.boards(self._rows)
-        self._processes.until(
-            lambda: all(process.status.get("ready") for process in self._everyone()),
-            what="Starting subscribers and producers",
-            timeout_s=_GRANT_TIMEOUT_S,
-        )
+        what = "Starting subscribers and producers"
+        self._processes.until_reported(self._everyone(), "ready", what=what, timeout_s=_GRANT_TIMEOUT_S)
 
     def _start_board(self, role: str, board: Board) -> Process:
         return self._processes.start(
@@ -183,7 +161,7 @@ class _Run:
         if event.time_ms < self._start_ms:
             return -1
         duration_ms = self._events[-1].time_ms - self._start_ms
-        due_s = (event.time_ms - self._start_ms) / max(duration_ms, 1) * self._plan.publish_s
+        due_s = (event.time_ms - self._start_ms) / max(duration_ms, 1) * self._publish_s
         return due_s // _SEND_EVERY_S * _SEND_EVERY_S
 
     # --- running ------------------------------------------------------------------------------------------------------
@@ -201,7 +179,7 @@ class _Run:
         """Runs all producers. Meanwhile, one board is killed and another changes its airports."""
         self._screen.phase("publishing")
         start = time.time() + _HEAD_START_S
-        self._warm_ms = round(1000 * (start + _WARM_AT * self._plan.publish_s))
+        self._warm_ms = round(1000 * (start + _WARM_AT * self._publish_s))
         for producer in self._producers:
             producer.send(start=start)
         incidents = [(_CHANGE_AT, self._change, board) for board in BOARDS if board.later is not None]
@@ -210,17 +188,17 @@ class _Run:
         def tick() -> None:
             count = sum(_count(producer) for producer in self._producers)
             self._screen.note(f"{count:,} of {len(self._events):,} events", (count, len(self._events)))
-            if incidents and time.time() - start > incidents[-1][0] * self._plan.publish_s:
+            if incidents and time.time() - start > incidents[-1][0] * self._publish_s:
                 _, happen, board = incidents.pop()
                 happen(board)
 
         self._processes.until(
             lambda: all(producer.status.get("done") for producer in self._producers) and not incidents,
             what="Publishing",
-            timeout_s=2 * self._plan.publish_s + _DRAIN_TIMEOUT_S,
+            timeout_s=2 * self._publish_s + _DRAIN_TIMEOUT_S,
             tick=tick,
         )
-        self._published = np.concatenate([read_journal(self._journal("produce", each.name)) for each in PRODUCERS])
+        self._published = np.concatenate([read_journal(self._journal("produce", name)) for name in PRODUCERS])
         self._screen.note(f"{len(self._published):,} events acknowledged by Kafka")
 
     def _kill(self, board: Board) -> None:
@@ -259,43 +237,38 @@ class _Run:
             id_: expected_events(grants.get(id_, ()), self._published, g, self._airports) for id_ in self._ours
         }
         self._wait_for_counts({id_: len(events) for id_, events in self._expected.items()})
-        self._screen.note(f"{sum(map(_count, self._ours.values())):,} deliveries")
 
     def _wait_for_counts(self, wanted: dict[str, int]) -> None:
         """Waits for the counts, or until delivery stalls. The final report shows any missing events."""
-        moved = _StallTimer(_STALL_S)
+        timer = StallTimer(_STALL_S)
 
-        def tick() -> None:
-            moved.observe(sum(map(_count, (*self._ours.values(), *self._plain.values()))))
+        def done() -> bool:
             self._screen.note(f"{sum(map(_count, self._ours.values())):,} deliveries")
+            has_stalled = timer.has_stalled(sum(map(_count, (*self._ours.values(), *self._plain.values()))))
+            return has_stalled or all(_count(self._ours[id_]) >= wanted[id_] for id_ in wanted)
 
-        self._processes.until(
-            lambda: moved.expired or all(_count(self._ours[id_]) >= wanted[id_] for id_ in wanted),
-            what="Delivering the rest",
-            timeout_s=_DRAIN_TIMEOUT_S,
-            tick=tick,
-        )
+        self._processes.until(done, what="Delivering the rest", timeout_s=_DRAIN_TIMEOUT_S)
 
     def _read_stamps(self) -> Stamps:
         """Returns the stamps once every event has one. Events that no board subscribes to are stamped too."""
-        stall = _StallTimer(_STALL_S)
+        timer = StallTimer(_STALL_S)
         while True:
             stamps = read_stamps(self._bootstrap_servers, DOMAIN)
-            stall.observe(len(stamps.event))
-            if len(stamps.event) >= len(self._published) or stall.expired:
+            if len(stamps.event) >= len(self._published) or timer.has_stalled(len(stamps.event)):
                 return stamps
-            self._processes.until(_after(0.5), what="Waiting for stamps", timeout_s=_END_TIMEOUT_S)
+            time.sleep(0.5)
+            self._processes.check()
 
     # --- ending -------------------------------------------------------------------------------------------------------
 
     def end(self) -> None:
         """Stops the subscribers gracefully, and the sequencer with SIGTERM."""
         self._screen.phase("stopping", f"{_SUBSCRIBERS}, the sequencer")
-        self._processes.until(_after(_EXTRA_S), what="Waiting for repeated events", timeout_s=_END_TIMEOUT_S)
+        time.sleep(_EXTRA_S)
+        self._processes.check()
         for process in self._everyone():
             process.send(stop=True)
         self._processes.dismiss(self._everyone(), timeout_s=_END_TIMEOUT_S)
-        self._admin.close()
         self._sequencer.terminate()
         self._processes.dismiss([self._sequencer], timeout_s=_END_TIMEOUT_S)
 
@@ -304,13 +277,11 @@ class _Run:
         self._screen.phase("lineage", "stamps, grants and receipts into Delta tables")
         auditor = self._auditor
         auditor.send(begin=True)
-        self._processes.until(
-            lambda: "events" in auditor.status, what="Writing the lineage", timeout_s=_PROOF_TIMEOUT_S
-        )
+        self._processes.until_reported([auditor], "events", what="Writing the lineage", timeout_s=_PROOF_TIMEOUT_S)
         events, deliveries = auditor.status["events"], auditor.status["deliveries"]
         self._screen.note(f"{events:,} events and {deliveries:,} deliveries in Delta tables")
         self._screen.phase("audits", "SQL on the tables alone")
-        self._processes.until(lambda: "audits" in auditor.status, what="Running the audits", timeout_s=_PROOF_TIMEOUT_S)
+        self._processes.until_reported([auditor], "audits", what="Running the audits", timeout_s=_PROOF_TIMEOUT_S)
         auditor.send(stop=True)
         self._processes.dismiss([auditor], timeout_s=_END_TIMEOUT_S)
 
@@ -337,41 +308,13 @@ class _Run:
     def _journal(self, role: str, name: str) -> Path:
         return self._processes.folder / f"{role}-{name}.journal"
 
-    def _rows(self) -> Iterator[BoardRow]:
+    def _rows(self) -> Iterator[Sequence[str]]:
         for board in _OURS:
             ours, plain = self._ours[board.id], self._plain.get(board.id)
-            yield BoardRow(
-                board=board,
-                state=self._state[board.id],
-                ours=_count(ours),
-                plain=None if plain is None else _count(plain),
-                last=ours.status.get("last", ""),
-            )
+            counts = f"{_count(ours):,}", "" if plain is None else f"{_count(plain):,}"
+            last = format_event(ours.status.get("last", ""))
+            yield board.name, str(len(board.airports)), self._state[board.id], *counts, last
 
 
 def _count(process: Process) -> int:
     return int(process.status.get("count", 0))
-
-
-def _after(seconds: float) -> Callable[[], bool]:
-    end = time.monotonic() + seconds
-    return lambda: time.monotonic() >= end
-
-
-class _StallTimer:
-    """Detects when a counter has stopped changing."""
-
-    def __init__(self, timeout_s: float) -> None:
-        self._timeout_s = timeout_s
-        self._number = -1
-        self._since = time.monotonic()
-
-    def observe(self, number: int) -> None:
-        """Records the current value."""
-        if number != self._number:
-            self._number, self._since = number, time.monotonic()
-
-    @property
-    def expired(self) -> bool:
-        """Whether the value has been unchanged for too long."""
-        return time.monotonic() - self._since > self._timeout_s

@@ -17,14 +17,6 @@ _EASTERN = frozenset({"America/New_York", "America/Puerto_Rico"})
 
 
 @dataclass(frozen=True, kw_only=True)
-class Carriers:
-    """One producer process: the carriers whose flights it reports."""
-
-    name: str
-    carriers: frozenset[str]
-
-
-@dataclass(frozen=True, kw_only=True)
 class Board:
     """One subscriber process, with the airports that it shows at first and, optionally, later in the run."""
 
@@ -41,10 +33,11 @@ class Board:
         return self.airports | (self.later or frozenset())
 
 
-PRODUCERS = (
-    Carriers(name="legacy", carriers=frozenset({"UA", "DL", "AA", "US", "AS", "HA"})),
-    Carriers(name="others", carriers=frozenset({"B6", "WN", "VX", "FL", "F9", "EV", "OO", "YV", "9E", "MQ"})),
-)
+PRODUCERS = {
+    "legacy": frozenset({"UA", "DL", "AA", "US", "AS", "HA"}),
+    "others": frozenset({"B6", "WN", "VX", "FL", "F9", "EV", "OO", "YV", "9E", "MQ"}),
+}
+"""Each producer process, with the carriers whose flights it reports."""
 
 
 def _set(names: str) -> frozenset[str]:
@@ -80,7 +73,7 @@ def kafka_topic_of(airports: Iterable[str]) -> dict[str, str]:
 
 def producer_of(event: Event) -> str:
     """Name of the producer that reports an event."""
-    return next((each.name for each in PRODUCERS if event.carrier in each.carriers), PRODUCERS[-1].name)
+    return next((name for name, carriers in PRODUCERS.items() if event.carrier in carriers), "others")
 
 
 def _region(airport: str, zones: dict[str, str]) -> str:

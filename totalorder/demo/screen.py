@@ -2,8 +2,7 @@
 
 import json
 import time
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self
 
@@ -16,23 +15,12 @@ from rich.table import Table
 from rich.text import Text
 
 from totalorder.demo.report import Figures, Side
-from totalorder.demo.scenario import BOARDS, LIVE_BOARDS, PLAIN_BOARDS, TRIGGER_MS, Board
+from totalorder.demo.scenario import BOARDS, LIVE_BOARDS, PLAIN_BOARDS, TRIGGER_MS
 
 _LATENCY_NOTE = Text(
     f"Latency is measured after the warm-up. To save CPU, Spark stamps a batch only every {TRIGGER_MS / 1000:g} s.",
     "dim",
 )
-
-
-@dataclass(frozen=True, kw_only=True)
-class BoardRow:
-    """One line of the live table: the board's state and counts so far."""
-
-    board: Board
-    state: str = ""
-    ours: int = 0
-    plain: int | None = 0
-    last: str = ""
 
 
 class Screen:
@@ -46,7 +34,7 @@ class Screen:
         self._began = self._phase_began = time.monotonic()
         self._note = ""
         self._progress: tuple[int, int] | None = None
-        self._rows: Callable[[], Iterable[BoardRow]] = tuple
+        self._rows: Callable[[], Iterable[Sequence[str]]] = tuple
         self._live = Live(get_renderable=self._draw, console=console, refresh_per_second=5, transient=True)
 
     def __enter__(self) -> Self:
@@ -80,8 +68,8 @@ class Screen:
         """Sets the note for the current phase. `progress` is (done, total)."""
         self._note, self._progress = note, progress
 
-    def boards(self, rows: Callable[[], Iterable[BoardRow]]) -> None:
-        """Starts showing the boards. `rows` is called at every refresh."""
+    def boards(self, rows: Callable[[], Iterable[Sequence[str]]]) -> None:
+        """Starts showing the boards. `rows` is called at every refresh, and yields the cells of each board."""
         self._rows = rows
 
     def _finish_phase(self) -> None:
@@ -114,7 +102,7 @@ class Screen:
         return Group(*parts)
 
 
-def _board_table(rows: list[BoardRow]) -> Table:
+def _board_table(rows: list[Sequence[str]]) -> Table:
     table = Table(box=box.SIMPLE_HEAD, padding=(0, 1))
     table.add_column("board", no_wrap=True)
     table.add_column("topics", justify="right")
@@ -123,9 +111,7 @@ def _board_table(rows: list[BoardRow]) -> Table:
     table.add_column("plain", justify="right", style="dim")
     table.add_column("last event", no_wrap=True, style="cyan")
     for row in rows:
-        topics = len(row.board.airports)
-        plain = "" if row.plain is None else f"{row.plain:,}"
-        table.add_row(row.board.name, str(topics), row.state, f"{row.ours:,}", plain, format_event(row.last))
+        table.add_row(*row)
     return table
 
 
@@ -138,7 +124,7 @@ def format_event(value: str) -> str:
     return f"{event['at'][5:16].replace('T', ' ')} {event['flight']} {event['airport']} {way}"
 
 
-def figures_table(found: Figures) -> RenderableType:
+def render(found: Figures) -> RenderableType:
     """The final screen."""
     table = Table(box=box.SIMPLE_HEAD, padding=(0, 1), pad_edge=False)
     table.add_column("")

@@ -1,13 +1,21 @@
-"""Starts the sequencer job of a demo."""
+"""Creates the topics of a demo, and starts its sequencer job."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
+from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 from totalorder.local.java import SHORT_RUN
 from totalorder.local.processes import Process, Processes
 
 SEQUENCER_READY = "sequencer ready"
 """The log event with which `totalorder sequence` signals that it is ready for the first batch."""
 _TIMEOUT_S = 600.0
+
+
+def create_topics(servers: str, partitions: Mapping[str, int], configs: Mapping[str, str] = {}) -> None:
+    """Creates topics, which are given with their numbers of partitions."""
+    with clients.kafka_errors(servers), clients.admin(servers) as admin:
+        create(admin, (NewTopic(name=name, partitions=count, configs=configs) for name, count in partitions.items()))
 
 
 def start_sequencer(
@@ -18,7 +26,5 @@ def start_sequencer(
     arguments.append(f"--checkpoint-dir={processes.folder / f'checkpoint-{domain}'}")
     arguments.append(f"--spark=spark.driver.extraJavaOptions={SHORT_RUN}")
     job = processes.start_command(name, "sequence", *arguments, *flags)
-    processes.until(
-        lambda: SEQUENCER_READY in job.log_text(), what=f"Starting the sequencer of {domain}", timeout_s=_TIMEOUT_S
-    )
+    processes.until_logged(job, SEQUENCER_READY, what=f"Starting the sequencer of {domain}", timeout_s=_TIMEOUT_S)
     return job

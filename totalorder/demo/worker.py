@@ -8,10 +8,10 @@ import json
 import sys
 import time
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 from totalorder.demo.journal import Journal, event_number, read_journal
 from totalorder.demo.proof import prove
@@ -63,14 +63,15 @@ class _Delivery:
 def produce(demo: Link) -> None:
     """Publishes its carriers' events on schedule. It is an ordinary Kafka producer that knows nothing of totalorder."""
     rows = [json.loads(line) for line in Path(demo.spec["events"]).read_text(encoding="utf-8").splitlines()]
-    with _Publisher(demo) as publisher:
+    with closing(_Publisher(demo)) as publisher:
         demo.report(ready=True)
         demo.await_order()
         while rows and rows[0][0] < 0:
             publisher.send(*rows.pop(0)[1:])
         start = demo.await_order()["start"]
         for due_s, *event in rows:
-            _wait_until(start + due_s)
+            if (left_s := start + due_s - time.time()) > 0:
+                time.sleep(left_s)
             publisher.send(*event)
     demo.report(count=publisher.acknowledged, done=True)
     demo.await_order()
@@ -90,12 +91,8 @@ class _Publisher:
         self._sent = 0
         self._failed: list[BaseException] = []
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def close(self) -> None:
+        """Waits for the acknowledgements."""
         self._client.flush(timeout=_FLUSH_TIMEOUT_S)
         self._client.close()
         self._journal.close()
@@ -125,7 +122,7 @@ def board(demo: Link, *, live: bool = False) -> None:
     spec = demo.spec
     fetching = {"fetch.min.bytes": str(_FETCH_MIN_BYTES), "fetch.max.wait.ms": str(_FETCH_MAX_WAIT_MS)}
     with (
-        Journal(Path(spec["journal"])) as journal,
+        closing(Journal(Path(spec["journal"]))) as journal,
         Subscriber(
             spec["airports"],
             id=spec["id"],
@@ -172,7 +169,7 @@ def plain(demo: Link) -> None:
     )
     airports = set(spec["airports"])
     consumer.assign([TopicPartition(*source) for source in partitions() if source[0] in spec["kafka_topics"]])
-    with Journal(Path(spec["journal"])) as journal:
+    with closing(Journal(Path(spec["journal"]))) as journal:
         delivery = _Delivery(demo, journal)
         demo.report(ready=True)
         while not demo.order().get("stop"):
@@ -189,12 +186,6 @@ def plain(demo: Link) -> None:
             delivery.show()
         delivery.show(now=True)
     consumer.close()
-
-
-def _wait_until(at_s: float) -> None:
-    left_s = at_s - time.time()
-    if left_s > 0:
-        time.sleep(left_s)
 
 
 ROLES: dict[str, Callable[[Link], None]] = {

@@ -9,7 +9,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -21,6 +21,19 @@ _COMMAND_WORKER = "totalorder.local.command"
 _TICK_S = 0.2
 _TAIL_LINES = 12
 _KILLED_S = 30.0
+
+
+class StallTimer:
+    """Bounds a wait by the time without progress, for work whose total time is unknown."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s, self._count, self._since_s = limit_s, -1, time.monotonic()
+
+    def has_stalled(self, count: int) -> bool:
+        """Returns whether `count` has not changed for longer than the limit."""
+        if count != self._count:
+            self._count, self._since_s = count, time.monotonic()
+        return time.monotonic() - self._since_s > self._limit_s
 
 
 class Process:
@@ -134,6 +147,13 @@ class Processes:
         """Starts a `totalorder` command in the same way."""
         return self._start(name, _COMMAND_WORKER, command, {"arguments": arguments})
 
+    def start_program(
+        self, name: str, *command: object, user: tuple[int, ...] = (), environment: Mapping[str, str] = {}
+    ) -> Process:
+        """Starts any program in the same way. `user`, if given, is the user id and group id to run it with."""
+        spec: dict[str, object] = {"command": list(map(str, command)), "user": user, "environment": environment}
+        return self._start(name, "totalorder.local.program", "program", spec)
+
     def _start(self, name: str, worker: str, role: str, spec: dict[str, object]) -> Process:
         log = self.folder / f"{name}.log"
         # Under spark-submit, these variables would make a job join this program's JVM instead of starting its own.
@@ -174,6 +194,14 @@ class Processes:
                     f"{what} took longer than {timeout_s:g} s",
                     remedy=f"Last status of each process:\n{self._last_output()}",
                 )
+
+    def until_reported(self, processes: Collection[Process], field: str, *, what: str, timeout_s: float) -> None:
+        """Waits like `until` for a field in the status of each process."""
+        self.until(lambda: all(field in process.status for process in processes), what=what, timeout_s=timeout_s)
+
+    def until_logged(self, process: Process, text: str, *, what: str, timeout_s: float) -> None:
+        """Waits like `until` for a text in a process's log."""
+        self.until(lambda: text in process.log_text(), what=what, timeout_s=timeout_s)
 
     def check(self) -> None:
         """Raises Error if a process has exited that was not dismissed."""

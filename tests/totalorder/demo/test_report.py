@@ -13,7 +13,7 @@ from totalorder.demo.audit import Stamps
 from totalorder.demo.journal import ROW
 from totalorder.demo.proof import Audited, Proof
 from totalorder.demo.report import Figures, expected_events, figures, timed
-from totalorder.demo.screen import figures_table, format_event
+from totalorder.demo.screen import format_event, render
 
 _AIRPORTS = ["EWR", "JFK", "LGA"]
 _COUNT = 30
@@ -107,7 +107,7 @@ def test_an_event_without_a_stamp_fails_the_run() -> None:
 
 def shown(found: Figures) -> str:
     out = StringIO()
-    Console(file=out, width=100).print(figures_table(found))
+    Console(file=out, width=100).print(render(found))
     return out.getvalue()
 
 

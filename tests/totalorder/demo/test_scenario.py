@@ -1,5 +1,6 @@
 """The demo's data and scenario: real flights in time order, and boards that overlap."""
 
+from contextlib import closing
 from itertools import combinations
 from pathlib import Path
 
@@ -93,14 +94,14 @@ def test_boards_overlap_and_one_of_them_changes() -> None:
 
 
 def test_carriers_are_shared_out_without_remainder(flights: Flights) -> None:
-    named = [carrier for producer in PRODUCERS for carrier in producer.carriers]
+    named = [carrier for carriers in PRODUCERS.values() for carrier in carriers]
     assert sorted(named) == sorted(set(flights.carrier.tolist()))
     assert producer_of(load_events(1)[0]) == "legacy"
 
 
 def test_a_journal_gives_back_its_rows_and_not_half_a_row(tmp_path: Path) -> None:
     path = tmp_path / "board"
-    with Journal(path) as journal:
+    with closing(Journal(path)) as journal:
         journal.add(event=event_number(9, 7), topic=3, g=1, at_ms=5)
         journal.add(event=event_number(0, 8), topic=2, g=2, at_ms=6)
     with path.open("ab") as file:

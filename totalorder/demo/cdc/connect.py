@@ -5,8 +5,7 @@ from collections.abc import Iterable, Mapping
 from itertools import count
 
 from totalorder.demo.cdc.postgres import USER, Postgres
-from totalorder.kafka.kafka_python import clients
-from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
+from totalorder.demo.sequencer import create_topics
 from totalorder.local.broker import HOST, free_port
 from totalorder.local.jars import jar_paths
 from totalorder.local.java import SHORT_RUN, find_java
@@ -90,19 +89,18 @@ class Connect:
     def create_topics(self, tables: Iterable[str]) -> list[str]:
         """Creates the connector's topics for tables such as "public.orders", and returns their names."""
         partitions = dict.fromkeys(tables, _PARTITIONS) | {"transaction": 1, "notification": 1}
-        topics = [NewTopic(name=f"{self._prefix}.{name}", partitions=n) for name, n in partitions.items()]
-        with clients.kafka_errors(self._servers), clients.admin(self._servers) as admin:
-            create(admin, topics)
-        return [topic.name for topic in topics]
+        topics = {f"{self._prefix}.{name}": count for name, count in partitions.items()}
+        create_topics(self._servers, topics)
+        return list(topics)
 
     def start(self) -> None:
         """Starts the worker, without waiting for it."""
         files = {self._folder / "worker.properties": self.worker, self._folder / "connector.properties": self.connector}
         for path, settings in files.items():
             path.write_text("".join(f"{name}={value}\n" for name, value in settings.items()), encoding="utf-8")
-        java = [str(find_java().executable), "-Xmx512m", *SHORT_RUN.split(), "-cp", self._class_path]
-        command = [*java, "org.apache.kafka.connect.cli.ConnectStandalone", *map(str, files)]
-        self.process = self._processes.start(f"{self._prefix}-{next(self._numbers)}", "program", command=command)
+        java = [find_java().executable, "-Xmx512m", *SHORT_RUN.split(), "-cp", self._class_path]
+        command = [*java, "org.apache.kafka.connect.cli.ConnectStandalone", *files]
+        self.process = self._processes.start_program(f"{self._prefix}-{next(self._numbers)}", *command)
 
     def kill(self) -> None:
         """Kills the worker, as in a crash."""

@@ -34,12 +34,8 @@ class Deployment:
         target = url or self.postgres.url(id).replace(f":{self.postgres.password}@", "@")
         words = ("--prefix", self.name, "--id", id, "--to", target, "--start-timeout", TIMEOUT_S, *flags)
         command = [sys.executable, "-m", "totalorder.cli", "cdc", "apply", "--domain", self.name, "-b", self.servers]
-        return self.processes.start(
-            f"apply-{id}-{next(self._numbers)}",
-            "program",
-            command=[*command, *map(str, words)],
-            environment={"PGPASSWORD": self.postgres.password},
-        )
+        name, environment = f"apply-{id}-{next(self._numbers)}", {"PGPASSWORD": self.postgres.password}
+        return self.processes.start_program(name, *command, *words, environment=environment)
 
     def until(self, done: Callable[[], object], what: str) -> None:
         """Waits until `done()` is true. Raises Error if that takes too long, or if a process exits."""
@@ -56,9 +52,7 @@ class Deployment:
 
 
 @contextmanager
-def deployed(
-    servers: str, name: str, worker: str = "totalorder.demo.cdc.worker", **connector: Any
-) -> Iterator[Deployment]:
-    """Starts PostgreSQL. `worker` is the module with the roles, and `connector` has arguments for Connect."""
-    with Processes(worker) as processes, Postgres(processes) as postgres:
+def deployed(servers: str, name: str, **connector: Any) -> Iterator[Deployment]:
+    """Starts PostgreSQL. `connector` has arguments for Connect."""
+    with Processes("totalorder.demo.cdc.worker") as processes, Postgres(processes) as postgres:
         yield Deployment(processes, postgres, servers, name, **connector)

@@ -53,7 +53,7 @@ class Postgres:
         folder = self._processes.folder / "postgres"
         folder.mkdir(mode=0o700)
         (folder / "password").write_text(self.password, encoding="utf-8")
-        user = None
+        user: tuple[Any, ...] = ()
         if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
             user = pwd.getpwnam("nobody")[2:4]
             self._processes.folder.chmod(0o711)
@@ -87,11 +87,10 @@ class Postgres:
             self._server.wait(TIMEOUT_S)
         self._processes.crash(self._server)
 
-    def _start(self, name: str, words: list[Any], user: tuple[Any, ...] | None = None) -> Process:
-        command = [str(word) for word in (self._programs / name, *words)]
-        environment = {"PGPASSWORD": self.password}
-        return self._processes.start(
-            f"{name}-{next(self._numbers)}", "program", command=command, user=user, environment=environment
+    def _start(self, name: str, words: list[Any], user: tuple[Any, ...] = ()) -> Process:
+        program, environment = self._programs / name, {"PGPASSWORD": self.password}
+        return self._processes.start_program(
+            f"{name}-{next(self._numbers)}", program, *words, user=user, environment=environment
         )
 
     def url(self, database: str) -> str:

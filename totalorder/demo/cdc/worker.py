@@ -1,25 +1,12 @@
-"""The roles of the processes of change data capture; `totalorder.demo.worker` describes how they are run."""
+"""The plain consumer of change data capture; `totalorder.demo.worker` describes how it is run."""
 
 import json
-import os
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from totalorder.local.link import Link
 
 _POLL_S = 0.2
-
-
-def program(demo: Link) -> None:
-    """Replaces this process with `command`. `user`, if given, is the user id and group id to run it with."""
-    if user := demo.spec.get("user"):
-        os.setgroups([])
-        os.setgid(user[1])
-        os.setuid(user[0])
-        os.chdir("/")
-    command = demo.spec["command"]
-    os.execve(command[0], command, {**os.environ, **demo.spec.get("environment", {})})
 
 
 def records(servers: str, topics: list[str]) -> Iterator[list[Any]]:
@@ -55,7 +42,5 @@ def plain(demo: Link) -> None:
                 demo.report(rows=rows, violations=violations)
 
 
-ROLES: dict[str, Callable[[Link], None]] = {"program": program, "plain": plain}
-
 if __name__ == "__main__":
-    ROLES[sys.argv[1]](Link())
+    plain(Link())

@@ -4,7 +4,6 @@ The demo starts Kafka, the sequencer and four relays that form a mesh. Halfway t
 that has the most clients. At the end it reads the order directly from Kafka and compares each client's events with it.
 
 clients  the clients, each with its topics and its filter
-command  runs a `totalorder` command as one of the demo's processes
 run      the phases of a run
 verdict  the comparison, and how it is shown
 """

@@ -16,9 +16,8 @@ from totalorder.demo.relay.clients import INTERESTS, TOPICS, Client, Record
 from totalorder.demo.relay.verdict import Verdict, compare
 from totalorder.demo.scenario import DOMAIN, KAFKA_TOPICS, kafka_topic_of
 from totalorder.demo.screen import Screen
-from totalorder.demo.sequencer import start_sequencer
+from totalorder.demo.sequencer import create_topics, start_sequencer
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 from totalorder.local.broker import LocalBroker
 from totalorder.local.processes import Process, Processes
 from totalorder.relay.client.status import fetch_status
@@ -81,8 +80,7 @@ class _Run:
     def start_sequencer(self) -> None:
         """Create the topics and run `totalorder sequence`."""
         self._screen.phase("sequencer", "Spark")
-        with kafka_clients.admin(self._servers) as admin:
-            create(admin, (NewTopic(name=topic, partitions=KAFKA_TOPICS[topic]) for topic in TOPICS))
+        create_topics(self._servers, KAFKA_TOPICS)
         start_sequencer(self._processes, self._servers, DOMAIN, TOPICS)
 
     def start_relays(self) -> None:

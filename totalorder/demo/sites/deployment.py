@@ -8,10 +8,8 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from totalorder.demo.sequencer import start_sequencer
+from totalorder.demo.sequencer import create_topics, start_sequencer
 from totalorder.demo.sites.proxy import FAR, NEAR, DelayingProxy
-from totalorder.kafka.kafka_python import clients
-from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
 from totalorder.local.broker import LocalBroker
 from totalorder.local.processes import Process, Processes
 from totalorder.sites.admin import FederationAdmin, create_membership_topic
@@ -74,11 +72,8 @@ class Deployment:
         for site, job in self.jobs.items():
             arguments = ["--domain", site, "--bootstrap-servers", self.brokers[site].bootstrap_servers]
             sampler = self.processes.start_command(f"sampler-{site}", "sample", *arguments)
-            self.processes.until(
-                lambda one=sampler: SAMPLER_READY in one.log_text(),  # type: ignore[misc]
-                what=f"Starting the sampler of {site}",
-                timeout_s=TIMEOUT_S,
-            )
+            what = f"Starting the sampler of {site}"
+            self.processes.until_logged(sampler, SAMPLER_READY, what=what, timeout_s=TIMEOUT_S)
             self.processes.crash(job)
         self.jobs = {}
 
@@ -123,8 +118,7 @@ def deployed(clusters: Sequence[Sequence[str]], on_progress: Callable[[str], obj
         deployment = Deployment(stack, by_site)
         for site, broker in by_site.items():
             on_progress(f"starting the Spark job of {site}")
-            with clients.kafka_errors(broker.bootstrap_servers), clients.admin(broker.bootstrap_servers) as admin:
-                create(admin, [NewTopic(name=topic_of(site), partitions=1)])
+            create_topics(broker.bootstrap_servers, {topic_of(site): 1})
             deployment.start_job(site)
         federation = Federation.load(deployment.direct)
         with closing(KafkaLinks(federation)) as links:

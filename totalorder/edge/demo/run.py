@@ -3,7 +3,7 @@
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 from rich.console import Console
 from rich.text import Text
@@ -42,7 +42,7 @@ def run_demo(*, kafka: bool = True, console: Console | None = None) -> None:
         servers = _start_broker(stack, console) if kafka else None
         console.print(f"Starting {len(MEMBERS)} members, A to H. Each is a process with its own UDP port and journal.")
         cluster = Cluster(stack.enter_context(Processes(MEMBER_PROGRAM)))
-        topic = stack.enter_context(TopicReader(servers, _TOPIC)) if servers else None
+        topic = stack.enter_context(closing(TopicReader(servers, _TOPIC))) if servers else None
         demo = _Demo(console, cluster, topic)
         demo.start()
         demo.lose_packets()
@@ -88,12 +88,12 @@ class _Demo:
         self._cluster.start(name for name in MEMBERS if name not in _CANDIDATES)
         self._cluster.until_connected()
         if self._until_gateways(["A"]):
-            self._print_progress("A, B and E have an uplink. A is elected as the gateway.")
+            self._console.print("A, B and E have an uplink. A is elected as the gateway.")
 
     def lose_packets(self) -> None:
         self._scene(f"1. The network drops {_LOSS:.0%} of all packets, from now on")
         self._cluster.set_faults(loss=_LOSS)
-        self._print_progress("All members publish at once. B2 is the second event of B. They deliver:")
+        self._console.print("All members publish at once. B2 is the second event of B. They deliver:")
         self._show(MEMBERS, self._publish(MEMBERS), kafka=True)
 
     def split(self) -> None:
@@ -101,13 +101,13 @@ class _Demo:
         self._cluster.set_faults(loss=_LOSS, side=_LEFT)
         self._cluster.until_connected(_LEFT, _RIGHT)
         if self._until_gateways(["A", "E"]):
-            self._print_progress("Both sides reach Kafka, so there are now two gateways: A and E.")
-        self._print_progress("Each side goes on with its own events:")
+            self._console.print("Both sides reach Kafka, so there are now two gateways: A and E.")
+        self._console.print("Each side goes on with its own events:")
         labels = self._publish(MEMBERS)
         for side in (_LEFT, _RIGHT):
             self._show(side, [label for label in labels if label[0] in side])
         self._until_uplinked(labels)
-        self._print_progress("The split heals. An event whose turn has passed is tagged as late (*):")
+        self._console.print("The split heals. An event whose turn has passed is tagged as late (*):")
         self._cluster.set_faults(loss=_LOSS)
         self._cluster.until_connected()
         self._show(MEMBERS, labels, kafka=True)
@@ -119,12 +119,12 @@ class _Demo:
         self._until_delivered(MEMBERS, labels)
         self._cluster.kill("A")
         labels += self._publish(MEMBERS[1:], each=1)
-        self._print_progress("The others do not wait for it:")
+        self._console.print("The others do not wait for it:")
         self._show(MEMBERS[1:], labels)
         if self._until_gateways(["B"]):
-            self._print_progress("B becomes the gateway and continues from the checkpoint in Kafka:")
+            self._console.print("B becomes the gateway and continues from the checkpoint in Kafka:")
             self._show("", labels, kafka=True)
-        self._print_progress("A restarts from its journal and catches up:")
+        self._console.print("A restarts from its journal and catches up:")
         self._cluster.start("A", uplink=self._uplink)
         self._show("A", labels)
         self._until_gateways(["A"])
@@ -176,10 +176,7 @@ class _Demo:
         row.rstrip()
         self._console.print(row)
         if any(entry.redelivered for entry in entries):
-            self._print_progress("Events tagged as redelivered (+) may have been delivered before the kill.")
+            self._console.print("Events tagged as redelivered (+) may have been delivered before the kill.")
 
     def _scene(self, title: str) -> None:
         self._console.print(f"\n{title}", style="bold")
-
-    def _print_progress(self, text: str) -> None:
-        self._console.print(text)

@@ -1,25 +1,21 @@
 """Reads the uplink topic as any Kafka consumer would."""
 
-from typing import Self
-
 from totalorder.edge.demo.history import Entry
 from totalorder.edge.uplink.formats import LATE_HEADER, PLACE_HEADER
 from totalorder.kafka.kafka_python import clients
 
 
 class TopicReader:
-    """Follows the committed records of a topic, which need not exist yet. Use it as a context manager."""
+    """Follows the committed records of a topic, which need not exist yet."""
 
     def __init__(self, servers: str, topic: str) -> None:
         self.servers, self._topic = servers, topic
         self._entries: list[Entry] = []
-
-    def __enter__(self) -> Self:
         self._consumer = clients.consumer(self.servers, auto_offset_reset="earliest", fetch_max_wait_ms=50)
         (self._partition,) = clients.assign(self._consumer, [(self._topic, 0)])
-        return self
 
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
+        """Closes the connection."""
         self._consumer.close()
 
     def read(self) -> list[Entry]:
