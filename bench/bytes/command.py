@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from totalorder.bench.bytes.cuts_log import CutsLog
 from totalorder.bench.bytes.delivery import DeliveryCost, ModeCost, delivery_cost
@@ -101,39 +101,28 @@ def measure(workload: Workload, min_subscriptions: int, plan: BytesPlan, bootstr
         StampsLog(bootstrap_servers, f"{name}-scalar") as scalar,
         CutsLog(bootstrap_servers, f"{name}-cuts") as cuts,
     ):
-        logs = _Logs(vector, scalar, cuts)
-        logs.cuts.write(settled, is_backlog=True)
-        by_batch = {size: _stored(domain, size, count, logs) for size, count in plan.batches.items()}
+        cuts.write(settled, is_backlog=True)
+        by_batch = {size: _stored(domain, size, count, (vector, scalar, cuts)) for size, count in plan.batches.items()}
     return Storage(mean_group=float(domain.group_sizes().mean()), by_batch=by_batch)
 
 
-class _Logs(NamedTuple):
-    """The logs to which each batch is written."""
-
-    vector: StampsLog
-    scalar: StampsLog
-    cuts: CutsLog
-
-    def sizes(self) -> list[int]:
-        return [log.size() for log in self]
-
-
-def _stored(domain: Domain, size: int, count: int, logs: _Logs) -> Stored:
-    began = logs.sizes()
+def _stored(domain: Domain, size: int, count: int, logs: tuple[StampsLog, StampsLog, CutsLog]) -> Stored:
+    vector_log, scalar_log, cuts_log = logs
+    began = [log.size() for log in logs]
     values = entries = group = 0
     groups = domain.group_sizes()
     for _ in range(count):
         batch = domain.next_batch(size)
         stamps = domain.run(batch).stamps
         records = encoded(stamps)
-        logs.vector.write(records)
-        logs.cuts.write(batch, is_backlog=size > STEADY_BATCH)
-        logs.scalar.write(encoded(without_entries(stamped, stamped.previous_digest) for stamped in stamps))
+        vector_log.write(records)
+        cuts_log.write(batch, is_backlog=size > STEADY_BATCH)
+        scalar_log.write(encoded(without_entries(stamped, stamped.previous_digest) for stamped in stamps))
         values += sum(len(record.value) for _, record in records)
         entries += sum(len(stamped.rows.entry_topic) for stamped in stamps)
         group += int(groups[batch.topic].sum())
     events = size * count
-    vector, scalar, cuts = (after - before for after, before in zip(logs.sizes(), began, strict=True))
+    vector, scalar, cuts = (log.size() - before for log, before in zip(logs, began, strict=True))
     return Stored(
         vector=vector / events,
         scalar=scalar / events,
@@ -160,7 +149,7 @@ def _json(two: Storage, one: Storage, cost: DeliveryCost) -> dict[str, Any]:
     return {
         **_figures(two),
         "m1": _figures(one),
-        "delivery": {"vector": _cost(cost.vector), "scalar": _cost(cost.scalar)},
+        "delivery": {mode: _cost(each) for mode, each in cost.items()},
     }
 
 
@@ -209,7 +198,7 @@ def _delivery_table(costs: Mapping[float, DeliveryCost]) -> Table:
                 *(f"{cost.delivered:.0%}", f"{cost.early:.0%}"),
             )
             for shape, both in costs.items()
-            for mode, cost in (("vector", both.vector), ("scalar", both.scalar))
+            for mode, cost in both.items()
         ],
     )
 

@@ -43,12 +43,8 @@ class ModeCost:
     """One subscriber's deliveries per event in the domain."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class DeliveryCost:
-    """The costs of both kinds of stamps, for the same subscribers and events."""
-
-    vector: ModeCost
-    scalar: ModeCost
+DeliveryCost = dict[str, ModeCost]
+"""The costs of "vector" and "scalar" stamps, for the same subscribers and events."""
 
 
 def delivery_cost(workload: Workload, *, subscribers: int, size: int, batches: int, readers: int) -> DeliveryCost:
@@ -65,7 +61,7 @@ def delivery_cost(workload: Workload, *, subscribers: int, size: int, batches: i
         scalar: [_subscriber(grant, grants[-1], scalar=scalar) for grant in grants[:readers]]
         for scalar in (False, True)
     }
-    return DeliveryCost(vector=_cost(machines[False], steps), scalar=_cost(machines[True], _scalar(steps)))
+    return {"vector": _cost(machines[False], steps), "scalar": _cost(machines[True], _scalar(steps))}
 
 
 def _scalar(steps: Iterable[Step]) -> list[Step]:

@@ -5,7 +5,6 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from random import Random
-from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,12 +20,6 @@ SETTLE_ROUNDS = 14
 """The simulation runs for at most TTL plus this many rounds after the last broadcast."""
 _CYCLON_WARM_UP_ROUNDS = 20
 _LATENCY_DRAWS = 1 << 14
-
-
-class ProcessFactory(Protocol):
-    """Makes the dissemination state of one process."""
-
-    def __call__(self, events: int, ttl: int, *, observed: bool) -> Process: ...
 
 
 @dataclass(slots=True)
@@ -51,7 +44,7 @@ class Simulation:
         fanout: The number of peers that get each ball.
     """
 
-    def __init__(self, scenario: Scenario, seed: int, factory: ProcessFactory | None = None) -> None:
+    def __init__(self, scenario: Scenario, seed: int, factory: Callable[..., Process] | None = None) -> None:
         self.scenario, self.fanout = scenario, fanout(scenario.processes)
         self._random, self._numbers = Random(seed), np.random.default_rng(seed)
         self._factory = factory or (EdgeProcess if scenario.algorithm is Algorithm.EDGE else PaperProcess)

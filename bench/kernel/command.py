@@ -1,11 +1,10 @@
 """`totalorder bench kernel`: stamps per second on one core, compiled and in plain Python, on the paper's workload."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 import numpy as np
 
-from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
+from totalorder.bench.harness.outcome import Outcome, Request, Table, cell, progress
 from totalorder.bench.harness.usage import best_of
 from totalorder.bench.kernel.twin import PlainStamper
 from totalorder.bench.workload import SHAPES, Ints, Workload, co_subscriptions, sequencing_groups
@@ -21,26 +20,30 @@ _BATCH = 10_000
 _REPEATS = 5
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Figures:
-    stamps_per_s: float
-    twin_per_s: float
-    mean_group: float
-    entries_per_event: float
-
-
 def run(request: Request) -> Outcome:
     """Measures CPU time for both shapes. The best repetition counts, because other load can only slow it down."""
     subscribers, events, twin_events = request.size.pick(
         smoke=(200, 2_000, 500), quick=(10_000, 200_000, 5_000), full=(10_000, 1_000_000, 20_000)
     )
-    found: dict[str, _Figures] = {}
+    data, rows = {}, []
     for shape in SHAPES:
         progress(f"shape {shape}: {subscribers:,} subscribers, each with {_SIZE} of {_TOPICS:,} topics")
         workload = Workload(topics=_TOPICS, shape=shape)
         members = groups_of(workload.subscriptions(subscribers, _SIZE), _TOPICS, _MIN_SUBSCRIPTIONS)
-        found[str(shape)] = _measured(members, workload.events(events), twin_events)
-    return Outcome(data={shape: _json(figures) for shape, figures in found.items()}, tables=[_table(found)])
+        rate, plain_rate, entries = _measured(members, workload.events(events), twin_events)
+        to_plain, to_paper = rate / plain_rate, rate / PAPER_STAMPS_PER_S
+        group = float(np.mean([len(peers) for peers in members]))
+        data[str(shape)] = {
+            "stamps_per_s": round(rate),
+            "ratio_to_twin": round(to_plain, 1),
+            "ratio_to_paper": round(to_paper, 1),
+            "mean_group": round(group, 1),
+            "entries_per_event": round(entries, 2),
+        }
+        speeds = (cell(value, 0) for value in (rate, plain_rate, to_plain, to_paper))
+        rows.append((str(shape), *speeds, cell(group, 1), cell(entries, 1)))
+    columns = ("shape", "kernel", "Python", "kernel : Python", "kernel : paper", "group size", "entries")
+    return Outcome(data=data, tables=[Table(title="Stamps per second on one core (m = 2)", columns=columns, rows=rows)])
 
 
 def groups_of(subscriptions: Ints, topics: int, min_subscriptions: int) -> list[Ints]:
@@ -49,7 +52,8 @@ def groups_of(subscriptions: Ints, topics: int, min_subscriptions: int) -> list[
     return [np.flatnonzero(row) for row in groups & ~np.eye(topics, dtype=bool)]
 
 
-def _measured(members: list[Ints], events: Ints, twin_events: int) -> _Figures:
+def _measured(members: list[Ints], events: Ints, twin_events: int) -> tuple[float, float, float]:
+    """Returns the stamps per second of the kernel and of plain Python, and the entries per event."""
     groups = _as_groups(members)
     warm()
     progress(f"  compiled kernel, {len(events):,} events, {_REPEATS} times")
@@ -58,12 +62,7 @@ def _measured(members: list[Ints], events: Ints, twin_events: int) -> _Figures:
     plain = events[:twin_events].tolist()
     by_topic = dict(enumerate(peers.tolist() for peers in members))
     _, twin_seconds = best_of(_REPEATS, lambda: _twin(by_topic, plain))
-    return _Figures(
-        stamps_per_s=len(events) / seconds,
-        twin_per_s=twin_events / twin_seconds,
-        mean_group=float(np.mean([len(peers) for peers in members])),
-        entries_per_event=entries / len(events),
-    )
+    return len(events) / seconds, twin_events / twin_seconds, entries / len(events)
 
 
 def _stamped(groups: Groups, events: Ints) -> int:
@@ -91,33 +90,4 @@ def _as_groups(members: list[Ints]) -> Groups:
         members=members,
         forced=[members[0][:0]] * size,
         topics=size,
-    )
-
-
-def _json(figures: _Figures) -> dict[str, float]:
-    return {
-        "stamps_per_s": round(figures.stamps_per_s),
-        "ratio_to_twin": round(figures.stamps_per_s / figures.twin_per_s, 1),
-        "ratio_to_paper": round(figures.stamps_per_s / PAPER_STAMPS_PER_S, 1),
-        "mean_group": round(figures.mean_group, 1),
-        "entries_per_event": round(figures.entries_per_event, 2),
-    }
-
-
-def _table(found: Mapping[str, _Figures]) -> Table:
-    return Table(
-        title="Stamps per second on one core (m = 2)",
-        columns=("shape", "kernel", "Python", "kernel : Python", "kernel : paper", "group size", "entries"),
-        rows=[
-            (
-                shape,
-                f"{figures.stamps_per_s:,.0f}",
-                f"{figures.twin_per_s:,.0f}",
-                f"{figures.stamps_per_s / figures.twin_per_s:,.0f}",
-                f"{figures.stamps_per_s / PAPER_STAMPS_PER_S:,.0f}",
-                f"{figures.mean_group:.1f}",
-                f"{figures.entries_per_event:.1f}",
-            )
-            for shape, figures in found.items()
-        ],
     )

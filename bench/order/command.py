@@ -27,7 +27,6 @@ from totalorder.bench.order.load import (
     publish_pairs,
 )
 from totalorder.bench.order.page import Judged, Variant, page, summary, tables
-from totalorder.config import Settings
 
 GAPS_MS = (0, 1, 3, 5, 10, 20)
 TOPIC_ORDER = "topic_order"
@@ -49,13 +48,12 @@ class OrderPlan:
     warm_up_s: float
 
     def variants(self) -> list[Variant]:
-        """Returns the variants to run. They include `topic_order` only if this installation has that setting."""
-        kinds = [
+        """Returns the variants to run."""
+        return [
             Variant(kind=kind, partitions=partitions)
             for partitions in self.partitions
             for kind in ("plain", "log-append", TOPIC_ORDER)
         ]
-        return [each for each in kinds if each.kind != TOPIC_ORDER or TOPIC_ORDER in Settings.model_fields]
 
 
 PLANS = {

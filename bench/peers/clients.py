@@ -1,4 +1,4 @@
-"""What the workers need from each peer's clients."""
+"""What the workers need from each peer's subscribers."""
 
 from collections.abc import Iterator
 from typing import Protocol
@@ -19,22 +19,6 @@ class PeerSubscriber(Protocol):
 
     def poll(self, timeout_s: float) -> Iterator[bytes]:
         """Waits up to `timeout_s` and yields payloads. An event counts as delivered when it is yielded."""
-
-    def close(self) -> None:
-        """Closes the connection."""
-
-
-class Publisher(Protocol):
-    """A producer client for one of the peers."""
-
-    def send(self, topic: int, value: bytes, timestamp_ms: int) -> None:
-        """Publishes one event that was created at `timestamp_ms` by its producer's clock."""
-
-    def pause(self, seconds: float) -> None:
-        """Waits until the next event is due, while the client keeps working."""
-
-    def flush(self) -> None:
-        """Waits for all acknowledgements, and raises if any event was not acknowledged."""
 
     def close(self) -> None:
         """Closes the connection."""

@@ -37,7 +37,7 @@ class KafkaPublisher:
         self._sent: list[Any] = []
 
     def send(self, topic: int, value: bytes, timestamp_ms: int) -> None:
-        """Publishes one event."""
+        """Publishes one event that was created at `timestamp_ms` by its producer's clock."""
         where, key = (SINGLE, topic_name(topic).encode()) if self._single else (topic_name(topic), None)
         self._sent.append(self._client.send(self._prefix + where, value=value, key=key, timestamp_ms=timestamp_ms))
 

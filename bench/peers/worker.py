@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from totalorder.bench.peers.clients import PeerSubscriber, Publisher
+from totalorder.bench.peers.clients import PeerSubscriber
 from totalorder.bench.peers.kafka import (
     KafkaPublisher,
     MergeSubscriber,
@@ -24,6 +24,7 @@ from totalorder.bench.peers.load import CLOCKS_MS, Load, Made, parse_payload, pa
 from totalorder.bench.peers.nats import NatsPublisher, NatsSubscriber
 from totalorder.local.link import Link
 
+Publisher = KafkaPublisher | NatsPublisher
 _POLL_S = 0.1
 
 

@@ -17,9 +17,10 @@ def run(request: Request) -> Outcome:
     progress("Table 1")
     table = experiments.table_1(request.size.pick(smoke=3, quick=20, full=100))
     found = experiments.sweeps(request.size)
+    costly, free = (experiments.compare(table, found, name) for name in (INCREMENTAL, FREE_INDEX))
     comparisons = {
-        costly.what: {"published": costly.published, "simulated": costly.ours, "free indexing": free.ours}
-        for costly, free in zip(*(experiments.compare(table, found, x) for x in (INCREMENTAL, FREE_INDEX)), strict=True)
+        what: {"published": stated, "simulated": simulated, "free indexing": free[what][1]}
+        for what, (stated, simulated) in costly.items()
     }
     data = {
         "table_1": {name: _summary(runs) for name, runs in table.items()},

@@ -3,7 +3,6 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
-from typing import NamedTuple
 
 from totalorder.bench.harness.outcome import Size, progress
 from totalorder.bench.replication import product, published
@@ -102,16 +101,10 @@ def sweeps(size: Size) -> dict[str, Sweep]:
     }
 
 
-class Comparison(NamedTuple):
-    """One published value and the corresponding simulated one."""
-
-    what: str
-    published: float
-    ours: float
-
-
-def compare(table: Mapping[str, Sequence[Metrics]], found: Mapping[str, Sweep], incremental: str) -> list[Comparison]:
-    """Return the simulated counterpart of each ratio and degree that the paper's text states.
+def compare(
+    table: Mapping[str, Sequence[Metrics]], found: Mapping[str, Sweep], incremental: str
+) -> dict[str, tuple[float, float]]:
+    """Return each ratio and degree that the paper's text states, with its simulated counterpart.
 
     `incremental` is INCREMENTAL or FREE_INDEX.
     """
@@ -127,7 +120,7 @@ def compare(table: Mapping[str, Sequence[Metrics]], found: Mapping[str, Sweep], 
     def ordering(sweep: str, name: str = incremental) -> list[float]:
         return found[sweep].line(name, "ordering_degree")
 
-    rows = {
+    return {
         "PDRD, Increm / Synch, most subscriptions": (
             published.RESUMPTION_BY_SUBSCRIPTIONS,
             ratios("subscriptions", "resumption_ms", incremental, SYNCHRONOUS)[-1],
@@ -166,4 +159,3 @@ def compare(table: Mapping[str, Sequence[Metrics]], found: Mapping[str, Sweep], 
             fmean(ratios("congestion", "finished_ms", UNBALANCED, "Synch-MS")),
         ),
     }
-    return [Comparison(what, *values) for what, values in rows.items()]

@@ -55,16 +55,9 @@ def ordering_degree(sequence: Sequence[int]) -> float:
     return sum(size - abs(rank - position) for rank, position in enumerate(by_rank)) / size**2
 
 
-class _Mean:
-    def __init__(self) -> None:
-        self._sum, self._weight = 0.0, 0
-
-    def add(self, value: float, weight: int) -> None:
-        self._sum += value * weight
-        self._weight += weight
-
-    def value(self) -> float | None:
-        return self._sum / self._weight if self._weight else None
+def _mean(weighted: Sequence[tuple[float, int]]) -> float | None:
+    total = sum(weight for _, weight in weighted)
+    return sum(value * weight for value, weight in weighted) / total if total else None
 
 
 def evaluate(workload: FailoverWorkload, trace: Trace) -> Metrics:
@@ -74,7 +67,7 @@ def evaluate(workload: FailoverWorkload, trace: Trace) -> Metrics:
     subscribers between two common publications, and would therefore accept the loss of a prefix or a suffix.
     """
     complete = ordered = True
-    lost, dropped, resumption, degree, last_pending = (_Mean() for _ in range(5))
+    lost, dropped, resumption, degree, last_pending = (list[tuple[float, int]]() for _ in range(5))
     alike = Counter((each.home, each.attribute, each.above) for each in workload.subscriptions)
     for (home, attribute, above), weight in alike.items():
         expected = [each for each in workload.publications if each.attribute == attribute and each.value > above]
@@ -84,25 +77,25 @@ def evaluate(workload: FailoverWorkload, trace: Trace) -> Metrics:
         required = [each for each in expected if each not in trace.exempt]
         complete &= sorted(sequence) == required
         ordered &= sequence == sorted(sequence)
-        for mean, wanted in ((lost, expected), (dropped, required)):
+        for shares, wanted in ((lost, expected), (dropped, required)):
             if wanted:
-                mean.add(len(set(wanted).difference(sequence)) / len(wanted), weight * len(wanted))
+                shares.append((len(set(wanted).difference(sequence)) / len(wanted), weight * len(wanted)))
         if sequence:
-            degree.add(ordering_degree([each.sequence for each in sequence]), weight)
+            degree.append((ordering_degree([each.sequence for each in sequence]), weight))
         first_ms = next((each.time_ms for each in received if each.via_replica), None)
         if first_ms is not None:
-            resumption.add(first_ms - trace.contacted_ms[home], weight)
+            resumption.append((first_ms - trace.contacted_ms[home], weight))
             pending = [each.time_ms for each in received if each.publication.sequence < workload.scenario.pending]
             if pending:
-                last_pending.add(max(0.0, pending[-1] - first_ms), weight)
+                last_pending.append((max(0.0, pending[-1] - first_ms), weight))
     return Metrics(
         complete=complete,
         ordered=ordered,
-        lost=lost.value() or 0.0,
-        dropped=dropped.value() or 0.0,
-        resumption_ms=resumption.value(),
-        ordering_degree=degree.value(),
-        last_pending_ms=last_pending.value(),
+        lost=_mean(lost) or 0.0,
+        dropped=_mean(dropped) or 0.0,
+        resumption_ms=_mean(resumption),
+        ordering_degree=_mean(degree),
+        last_pending_ms=_mean(last_pending),
         replication_ms=trace.replicated_ms,
         finished_ms=max((each[-1].time_ms for each in trace.deliveries.values() if each), default=0.0),
     )

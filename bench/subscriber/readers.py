@@ -7,7 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -269,10 +269,8 @@ def _kafka_python(reader: Reader, servers: str, topics: Sequence[str]) -> Iterat
         return count or poll()
 
     polled: deque[tuple[Any, int]] = deque()
-    try:
+    with closing(consumer):
         yield (commit, rest) if reader in COMMITTING else (poll, poll)
-    finally:
-        consumer.close()
 
 
 @contextmanager
@@ -296,10 +294,8 @@ def _confluent(reader: Reader, servers: str, topics: Sequence[str]) -> Iterator[
         consumer.commit(message=message, asynchronous=False)
         return 1
 
-    try:
+    with closing(consumer):
         yield {"poll": (poll, poll), "consume": (consume, consume), "commit": (commit, consume)}[reader.face]
-    finally:
-        consumer.close()
 
 
 def _new_group() -> str:

@@ -71,10 +71,10 @@ def test_a_scalar_batch_is_the_same_without_entries_and_holds_its_place_in_the_c
 
 def test_vector_and_scalar_stamps_deliver_the_same_but_only_vectors_deliver_early() -> None:
     cost = delivery_cost(Workload(topics=100, shape=0.349), subscribers=200, size=300, batches=2, readers=5)
-    assert cost.vector.delivered == cost.scalar.delivered > 0.2
-    assert cost.vector.early > 0.05
-    assert cost.scalar.early == 0
-    assert min(cost.vector.decode_us, cost.vector.gate_us, cost.scalar.decode_us, cost.scalar.gate_us) > 0
+    assert cost["vector"].delivered == cost["scalar"].delivered > 0.2
+    assert cost["vector"].early > 0.05
+    assert cost["scalar"].early == 0
+    assert min(cost["vector"].decode_us, cost["vector"].gate_us, cost["scalar"].decode_us, cost["scalar"].gate_us) > 0
 
 
 @pytest.mark.broker

@@ -18,9 +18,7 @@ from totalorder.errors import Error, SettingsError
 from totalorder.extras import require
 
 if TYPE_CHECKING:
-    from rich.table import Table as Drawn
-
-    from totalorder.bench.harness.outcome import Outcome, Table
+    from totalorder.bench.harness.outcome import Outcome
 
 _BENCHMARKS = {
     "kernel": "Stamps per second of the compiled kernel, compared with a Python version.",
@@ -219,18 +217,13 @@ def _ended_by_signals() -> Iterator[None]:
 
 def _show(outcome: "Outcome") -> None:
     from rich.console import Console
+    from rich.table import Table
 
     console = Console()
     for table in outcome.tables:
-        console.print(_drawn(table))
-
-
-def _drawn(table: "Table") -> "Drawn":
-    from rich.table import Table as Drawn
-
-    drawn = Drawn(title=table.title, title_justify="left")
-    for number, column in enumerate(table.columns):
-        drawn.add_column(column, justify="right" if number else "left")
-    for row in table.rows:
-        drawn.add_row(*row)
-    return drawn
+        drawn = Table(title=table.title, title_justify="left")
+        for number, column in enumerate(table.columns):
+            drawn.add_column(column, justify="right" if number else "left")
+        for row in table.rows:
+            drawn.add_row(*row)
+        console.print(drawn)

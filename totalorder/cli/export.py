@@ -1,7 +1,7 @@
 """`totalorder export`: writes the total order to an ordinary Kafka topic."""
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -13,8 +13,6 @@ from totalorder.cli.options import collecting_rarely, kafka_settings, logging_to
 from totalorder.errors import SettingsError
 
 if TYPE_CHECKING:
-    from pydantic import BaseModel
-
     from totalorder.export.settings import ExportSettings
 
 _HELP = """Write topics in their total order to one Kafka topic, which any client can read.
@@ -24,18 +22,12 @@ and timestamps. The export runs until Ctrl-C or SIGTERM, and the next process of
 """
 
 
-def _settings() -> Iterable[type["BaseModel"]]:
-    from totalorder.export.settings import ExportSettings
-
-    return (ExportSettings,)
-
-
 def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
         "export",
         short_help="Write topics in order to one topic, for any Kafka client.",
-        cls=command_of(_settings),
+        cls=command_of(["totalorder.export.settings:ExportSettings"]),
         help=_HELP,
     )(run)
 

@@ -3,7 +3,7 @@
 import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, NamedTuple, cast
 
@@ -152,13 +152,10 @@ def _transport(
     from totalorder.subscriber.validation import check_choice
 
     check_choice("--client", client, *CLIENTS)
-    transport = transport_of(cast("Client", client))(bootstrap_servers, settings)
-    try:
+    with closing(transport_of(cast("Client", client))(bootstrap_servers, settings)) as transport:
         if not transport.partitions(topic):
             raise _absent(topic, bootstrap_servers, settings)
         yield transport
-    finally:
-        transport.close()
 
 
 def _absent(topic: str, bootstrap_servers: str, settings: dict[str, str]) -> Error:
@@ -181,7 +178,7 @@ def _chosen(transport: "Transport", topic: str, places: Sequence[str] | None) ->
     """Returns the parked events at `places`, or all of them if there are no places."""
     found = _parked(transport, topic)
     if not places and not found:
-        _report_empty(topic)
+        print(f"nothing is parked on {topic}", file=sys.stderr)
     absent = [where for where in places or () if where not in found]
     if absent:
         raise _not_parked(", ".join(absent), topic)
@@ -243,10 +240,6 @@ def _require_compacted(transport: "Transport", topic: str) -> None:
             "run() parks only on compacted topics",
             remedy="Give the topic that was passed to run() as `park`",
         )
-
-
-def _report_empty(topic: str) -> None:
-    print(f"nothing is parked on {topic}", file=sys.stderr)
 
 
 def _report_foreign(topic: str, count: int) -> None:

@@ -4,14 +4,12 @@ import json
 import logging
 import signal
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from totalorder import wait_notice
 from totalorder.cli.federation import Federation, MaxWait, describe, place_of, source_of
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
@@ -26,18 +24,12 @@ from totalorder.cli.options import (
     kafka_settings,
     notice_if_slow,
 )
-from totalorder.cli.subscribe import Live, event_line, printing_warnings
-from totalorder.errors import Error, SettingsError
+from totalorder.cli.subscribe import ENDS, Live, print_events, printing_warnings
+from totalorder.errors import SettingsError
 from totalorder.user_input import split_mark, user_path
 
 if TYPE_CHECKING:
     from totalorder.kafka.factory import Client
-    from totalorder.relay import RelayReader
-    from totalorder.subscriber import Reader
-
-_LOG = logging.getLogger("totalorder.subscriber")
-_POLL_S = 0.5
-_ENDS = ("now", "end")
 
 
 def register(app: typer.Typer) -> None:
@@ -126,7 +118,7 @@ def run(
     from totalorder.subscriber import Reader
 
     is_endless = until is None and (follow or live)
-    end = None if is_endless else place_of("--until", "now" if until is None else until, *_ENDS)
+    end = None if is_endless else place_of("--until", "now" if until is None else until, *ENDS)
     with printing_warnings(as_json=as_json) as log:
         log.setLevel(logging.INFO)
         first = place_of("--start", start, "earliest", "now")
@@ -152,7 +144,7 @@ def run(
         with reader:
             signal.signal(signal.SIGTERM, lambda *_: reader.stop())
             try:
-                _print_all(reader, end, max_events, timeout_s, as_json=as_json)
+                print_events(reader, end, max_events, timeout_s, as_json=as_json)
             finally:
                 sys.stdout.flush()
                 position = str(reader.position)
@@ -171,32 +163,3 @@ def _token_of(file: Path | None) -> Callable[[], str] | None:
             raise SettingsError(f"Cannot read the token file: {file}: {error.strerror}") from None
 
     return token
-
-
-def _print_all(
-    reader: "Reader[Any] | RelayReader[Any]",
-    end: object,
-    max_events: int | None,
-    timeout_s: float | None,
-    *,
-    as_json: bool,
-) -> None:
-    """Print events until a limit is reached. Raise Error if none arrives for `timeout_s` before the end."""
-    printed, last, reported = 0, time.monotonic(), False
-    while (max_events is None or printed < max_events) and not reader.stopped:
-        event = reader.poll(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
-        if event is not None:
-            print(event_line(event, as_json=as_json), flush=end not in _ENDS)
-            printed, last = printed + 1, time.monotonic()
-            continue
-        silent_s = time.monotonic() - last
-        if reader.finished or (end is None and timeout_s is not None and silent_s >= timeout_s):
-            return
-        if timeout_s is not None and silent_s >= timeout_s:
-            raise Error(
-                f"No event arrived for {timeout_s:g} s, and {'the end' if end in _ENDS else end} is not reached",
-                remedy="Continue later from the last position with --start, or use a longer --timeout",
-            )
-        if not reported and end not in (None, *_ENDS) and silent_s >= wait_notice.LONG_S:
-            reported = True
-            _LOG.info("waiting for new events until the order reaches %s … (Ctrl-C stops)", end)

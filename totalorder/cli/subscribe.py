@@ -6,12 +6,13 @@ import logging
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Annotated, Literal, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 import typer
 
+from totalorder import wait_notice
 from totalorder.cli.federation import Federation, Home, MaxWait, describe, place_of, source_of, with_site
 from totalorder.cli.options import (
     DEFAULT_BOOTSTRAP_SERVERS,
@@ -38,8 +39,11 @@ from totalorder.text import few
 
 if TYPE_CHECKING:
     from totalorder.kafka.factory import Client
-    from totalorder.subscriber import Event, Lost, Subscriber
+    from totalorder.relay import RelayReader
+    from totalorder.subscriber import Event, Lost, Reader, Subscriber
 
+ENDS = ("now", "end")
+_LOG = logging.getLogger("totalorder.subscriber")
 _POLL_S = 0.5
 _MAX_NAMED = 10
 _OFFSETS = ("kafka_topic", "topic_id", "partition", "first_offset", "last_offset")
@@ -160,7 +164,7 @@ def run(
             signal.signal(signal.SIGTERM, lambda *_: subscriber.stop())
             if federation is None:
                 _print_start(subscriber, as_json=as_json)
-            _print_all(subscriber, max_events, timeout_s, as_json=as_json)
+            print_events(subscriber, None, max_events, timeout_s, as_json=as_json, on_printed=subscriber.ack)
             if end:
                 subscriber.unsubscribe(drain=False)
 
@@ -205,17 +209,35 @@ def _print_start(subscriber: "Subscriber", *, as_json: bool) -> None:
     print(output, file=sys.stderr, flush=True)
 
 
-def _print_all(subscriber: "Subscriber", max_events: int | None, timeout_s: float | None, *, as_json: bool) -> None:
-    printed, last = 0, time.monotonic()
-    while (max_events is None or printed < max_events) and not subscriber.stopped:
-        event = subscriber.poll(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
-        if event is None:
-            if subscriber.finished or (timeout_s is not None and time.monotonic() - last >= timeout_s):
-                return
+def print_events(
+    reader: "Subscriber[Any] | Reader[Any] | RelayReader[Any]",
+    end: object,
+    max_events: int | None,
+    timeout_s: float | None,
+    *,
+    as_json: bool,
+    on_printed: Callable[[Any], object] = lambda _: None,
+) -> None:
+    """Prints events until a limit is reached. Raises Error if none arrives for `timeout_s` before the end."""
+    printed, last, reported = 0, time.monotonic(), False
+    while (max_events is None or printed < max_events) and not reader.stopped:
+        event = reader.poll(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
+        if event is not None:
+            print(event_line(event, as_json=as_json), flush=end not in ENDS)
+            on_printed(event)
+            printed, last = printed + 1, time.monotonic()
             continue
-        print(event_line(event, as_json=as_json), flush=True)
-        subscriber.ack(event)
-        printed, last = printed + 1, time.monotonic()
+        silent_s = time.monotonic() - last
+        if reader.finished or (end is None and timeout_s is not None and silent_s >= timeout_s):
+            return
+        if timeout_s is not None and silent_s >= timeout_s:
+            raise Error(
+                f"No event arrived for {timeout_s:g} s, and {'the end' if end in ENDS else end} is not reached",
+                remedy="Continue later from the last position with --start, or use a longer --timeout",
+            )
+        if not reported and end not in (None, *ENDS) and silent_s >= wait_notice.LONG_S:
+            reported = True
+            _LOG.info("waiting for new events until the order reaches %s … (Ctrl-C stops)", end)
 
 
 def event_line(event: "Event | Lost", *, as_json: bool) -> str:

@@ -56,6 +56,8 @@ def subscribing(monkeypatch: pytest.MonkeyPatch, during: Callable[[], object], p
 
         def poll(self, _: float) -> None: ...
 
+        def ack(self, _: object) -> None: ...
+
         def metrics(self) -> SimpleNamespace:
             return SimpleNamespace(g=position_g)
 

@@ -1,16 +1,12 @@
 """`totalorder lineage`: runs the lineage job in the foreground, or compacts its tables."""
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
 from totalorder.cli.jobs.audit import time_of
 from totalorder.cli.jobs.options import SERVICE, ConfigFile, command_of, given_flags, shared_options
 from totalorder.errors import SettingsError
-
-if TYPE_CHECKING:
-    from pydantic import BaseModel
 
 _HELP = """Record a domain's history in Delta tables until Ctrl-C. It is safe to stop or kill it at any time.
 
@@ -19,15 +15,9 @@ TOTALORDER_ (TOTALORDER_TABLES=…). Flags override the environment, which overr
 """
 
 
-def _settings() -> Iterable[type["BaseModel"]]:
-    from totalorder.sinks.settings import LineageSettings
-
-    return (LineageSettings,)
-
-
 def register(app: typer.Typer) -> None:
     """Add the command."""
-    app.command("lineage", cls=command_of(_settings), help=_HELP)(run)
+    app.command("lineage", cls=command_of(["totalorder.sinks.settings:LineageSettings"]), help=_HELP)(run)
 
 
 @shared_options(*SERVICE, "broker_timeout_s", "standstill_timeout_s", "master", "spark")

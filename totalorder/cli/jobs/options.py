@@ -6,7 +6,8 @@ Like the command modules, it imports nothing heavy until a command runs.
 from collections.abc import Callable, Iterable, Mapping
 from inspect import Parameter, Signature, signature
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from pkgutil import resolve_name
+from typing import Annotated, Any
 
 import typer
 from typer.core import TyperOption
@@ -15,9 +16,6 @@ from totalorder.cli.admin.metrics_options import JobMetricsHost, MetricsPort
 from totalorder.cli.help import FORMER_FLAGS, Command
 from totalorder.cli.options import kafka_settings, pairs, spark_settings
 from totalorder.errors import SettingsError
-
-if TYPE_CHECKING:
-    from pydantic import BaseModel
 
 ConfigFile = Annotated[Path | None, typer.Option("--config", "-c", help="TOML file with settings.  [default: none]")]
 _LEADING: dict[str, object] = {
@@ -125,6 +123,7 @@ _TRAILING: dict[str, object] = {
         typer.Option("--spark", metavar="KEY=VALUE", help="A Spark setting. Repeatable.  [default: none]"),
     ],
 }
+_SEQUENCER_MODELS = ("totalorder.config:Settings", "totalorder.config:TopicSettings")
 _ALWAYS = ("domain", "bootstrap_servers", "kafka", "kafka_config")
 SEQUENCER = (*_LEADING, "broker_timeout_s", "master", "control_key_file")
 """The settings of every command that stamps or checks as the sequencer does."""
@@ -152,16 +151,8 @@ def shared_options(*names: str) -> Callable[[Callable[..., None]], Callable[...,
     return add
 
 
-def _sequencer_settings() -> Iterable[type["BaseModel"]]:
-    from totalorder.config import Settings, TopicSettings
-
-    return Settings, TopicSettings
-
-
-def command_of(
-    models: Callable[[], Iterable[type["BaseModel"]]] = _sequencer_settings, *, required: tuple[str, ...] = ()
-) -> type[Command]:
-    """Returns a command class whose help shows the defaults of these settings. The models are loaded only for help.
+def command_of(models: Iterable[str] = _SEQUENCER_MODELS, *, required: tuple[str, ...] = ()) -> type[Command]:
+    """Returns a command class whose help shows the defaults of these settings classes, which only help imports.
 
     `required` names the settings whose defaults this command does not use.
     """
@@ -169,7 +160,7 @@ def command_of(
     class JobCommand(Command):
         def format_help(self, ctx: Any, formatter: Any) -> None:
             """Formats the help with the defaults added, and with the setting's name for each renamed flag."""
-            fields = {name: field for model in models() for name, field in model.model_fields.items()}
+            fields = {name: field for model in models for name, field in resolve_name(model).model_fields.items()}
             for option in self.params:
                 field = fields.get(option.name or "")
                 if not isinstance(option, TyperOption) or field is None:
