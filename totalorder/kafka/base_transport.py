@@ -29,6 +29,7 @@ from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.errors import ANSWER_S, TAKES, UNREACHABLE, OutageTimer, is_outage, with_offset
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.admin import topic_configs
+from totalorder.kafka.kafka_python.connections import failure_of
 from totalorder.kafka.log.partitions import PartitionWriters
 from totalorder.kafka.topic_ids import AssignedConsumer, NamedPartition, TopicIdGuard
 from totalorder.kafka.transport import Partition, Record
@@ -120,9 +121,9 @@ class KafkaTransport(ABC):
     def _check_answers(self) -> None:
         """Raises an error unless the leaders of the assigned partitions respond."""
 
-    @abstractmethod
     def _failure(self) -> Exception | str | None:
         """Returns the reason why there is no connection, if it is known."""
+        return failure_of(self._admin)
 
     @abstractmethod
     def close(self) -> None:

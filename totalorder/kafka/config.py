@@ -178,7 +178,7 @@ def check_settings(kafka: Mapping[str, str]) -> None:
     if "SASL" in protocol:
         _refuse_incomplete_login(arguments)
     else:
-        logins_given = [name for name in settings if _LOGIN & _arguments(name, settings).keys()]
+        logins_given = [name for name in settings if _LOGIN & arguments_of(name, settings).keys()]
         _refuse_ineffective(logins_given, f"kafka.security.protocol={protocol} does not use SASL")
     if "SSL" not in protocol:
         stores_given = [name for name in settings if name in stores.SOURCES]
@@ -262,13 +262,15 @@ def _translated(settings: Mapping[str, str]) -> dict[str, Any]:
     check_tls_versions(settings)
     translated: dict[str, Any] = {}
     for name in settings:
-        translated |= _arguments(name, settings)
+        translated |= arguments_of(name, settings)
     check_hostname = translated.get("ssl_check_hostname", True)
     return translated | stores.python_arguments(stores.pem_settings(settings), check_hostname=check_hostname)
 
 
-def _arguments(name: str, settings: Mapping[str, str]) -> dict[str, Any]:
-    refuse_decided(name)
+def arguments_of(name: str, settings: Mapping[str, str]) -> dict[str, Any]:
+    """Validates one of the settings, and returns its kafka-python arguments. Raises SettingsError."""
+    if reason := DECIDED.get(name):
+        raise SettingsError(f"kafka.{name} cannot be set: {reason}", remedy="Remove the setting.")
     if name in JAVA_ONLY or name in TLS_VERSIONS or name in logins.NAMES or name in stores.NAMES:
         return {}
     if name == BACKOFF:  # kafka-python has no such argument, so its live transport makes the pause.
@@ -309,13 +311,6 @@ def _refuse_ineffective(names: list[str], reason: str) -> None:
 
 
 # --- one setting ------------------------------------------------------------------------------------------------------
-
-
-def refuse_decided(name: str) -> None:
-    """Raises SettingsError for a setting that totalorder controls."""
-    reason = DECIDED.get(name)
-    if reason:
-        raise SettingsError(f"kafka.{name} cannot be set: {reason}", remedy="Remove the setting.")
 
 
 def _argument(name: str) -> str:

@@ -34,7 +34,6 @@ from totalorder.kafka.fetching.fetcher import Fetcher, wait
 from totalorder.kafka.fetching.leaders import Leaders
 from totalorder.kafka.fetching.limits import FetchLimits
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.kafka.kafka_python.connections import failure_of
 from totalorder.kafka.topic_ids import CERTAIN_S, RECHECK_S
 from totalorder.kafka.transport import Partition, Record
 
@@ -111,10 +110,6 @@ class BuiltinTransport(KafkaTransport):
             for topic in found
             if topic["error_code"] == 0
         }
-
-    def _failure(self) -> Exception | str | None:
-        """See KafkaTransport."""
-        return failure_of(self._admin)
 
     # --- reading ------------------------------------------------------------------------------------------------------
 

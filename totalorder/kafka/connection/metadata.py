@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
-from kafka.errors import BrokerResponseError, RetriableError, for_code
+from kafka.errors import RetriableError, for_code
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.config import plain_names
@@ -89,7 +89,7 @@ class MetadataClient:
         """Returns the ids and leaders of the topics that exist. Raises Error if a broker refuses the request."""
         wanted = frozenset(names)
         with self._lock:
-            return self._again(lambda left_s: self._request_topics(wanted, left_s))
+            return self._again(lambda left_s: _whole(self._request_cluster(wanted, left_s))).topics
 
     def cluster(self, names: Iterable[str]) -> Cluster:
         """Returns one broker's metadata: the topics, the brokers' addresses and any transient errors.
@@ -193,9 +193,6 @@ class MetadataClient:
                 remedy="Check that all of them run and can be reached.",
             )
         return error
-
-    def _request_topics(self, names: frozenset[str], left_s: float) -> dict[str, TopicMetadata]:
-        return _whole(self._request_cluster(names, left_s)).topics
 
     def _request_ids(
         self, names: frozenset[str], whom: Callable[[Cluster], set[Address]], left_s: float
@@ -390,8 +387,7 @@ def refresh_interval_s(cluster: Cluster) -> float:
 def _checked(cluster: Cluster) -> Cluster:
     """Returns the metadata unless a topic has a permanent error."""
     for name, code in cluster.errors.items():
-        if not issubclass(for_code(code), RetriableError):
-            raise refused(name, for_code(code))
+        require_transient(name, code)
     return cluster
 
 
@@ -413,14 +409,9 @@ def _brokers(cluster: Cluster) -> set[Address]:
 
 
 def require_transient(topic: str, code: int) -> None:
-    """Raises an Error if the error code for a partition's offset is permanent."""
+    """Raises an Error if the error code for a topic, or for a partition's offset, is permanent."""
     if code != UNKNOWN_TOPIC and not issubclass(for_code(code), RetriableError):
-        raise refused(topic, for_code(code))
-
-
-def refused(topic: str, kind: type[BrokerResponseError]) -> Error:
-    """Returns the error that reports a permanent error code."""
-    return Error(
-        f"The Kafka brokers refused to return the offsets of topic {topic}: {kind.__name__}",
-        remedy="Allow this process's Kafka user to read and describe it.",
-    )
+        raise Error(
+            f"The Kafka brokers refused to return the offsets of topic {topic}: {for_code(code).__name__}",
+            remedy="Allow this process's Kafka user to read and describe it.",
+        )

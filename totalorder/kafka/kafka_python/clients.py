@@ -3,7 +3,6 @@
 import logging
 import re
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, TypeAlias
@@ -62,7 +61,8 @@ def consumer(
 ) -> KafkaConsumer:
     """Returns a read_committed consumer with no group, for demos and benchmarks. The caller assigns partitions.
 
-    Unlike LogReader, it does not limit the decompressed size of a batch.
+    Unlike LogReader, it does not limit the decompressed size of a batch. Its offset lookups raise KeyError if it knows
+    the leaders of only some of the partitions.
 
     `kafka` holds settings by Java name. `arguments` are kafka-python's own and take precedence. Raises SettingsError
     for unknown or invalid settings, and BrokerUnavailable if no broker responds within `connect_timeout_s`.
@@ -101,37 +101,6 @@ def admin(
 ) -> KafkaAdminClient:
     """Returns an admin client. Arguments and errors are those of `consumer`."""
     return _make("admin", bootstrap_servers, kafka, connect_timeout_s, arguments)
-
-
-class _Consumer(KafkaConsumer):  # type: ignore[misc]
-    """A consumer whose offset lookups wait for the leader of every partition.
-
-    kafka-python 3.0.12 waits only if it knows no leader at all. Otherwise it requests the missing metadata, omits those
-    partitions from the lookup, and raises KeyError for them.
-    """
-
-    def beginning_offsets(self, partitions: Iterable[TopicPartition], timeout_ms: float | None = None) -> Any:
-        """See KafkaConsumer."""
-        return self._with_all_leaders(super().beginning_offsets, list(partitions), timeout_ms)
-
-    def end_offsets(self, partitions: Iterable[TopicPartition], timeout_ms: float | None = None) -> Any:
-        """See KafkaConsumer."""
-        return self._with_all_leaders(super().end_offsets, list(partitions), timeout_ms)
-
-    def _with_all_leaders(
-        self, lookup: Callable[..., Any], partitions: list[TopicPartition], timeout_ms: float | None
-    ) -> Any:
-        left_ms = self.config["request_timeout_ms"] if timeout_ms is None else timeout_ms
-        deadline, backoff_ms = time.monotonic() + left_ms / 1000, self.config["retry_backoff_ms"]
-        while True:
-            try:
-                return lookup(partitions, timeout_ms=left_ms)
-            except KeyError as error:
-                (at,) = error.args
-                left_ms = (deadline - time.monotonic()) * 1000 - backoff_ms
-                if left_ms <= 0:
-                    raise KafkaTimeoutError(f"{at.topic}[{at.partition}] has no leader") from None
-            time.sleep(backoff_ms / 1000)
 
 
 class _Producer(KafkaProducer):  # type: ignore[misc]
@@ -181,7 +150,7 @@ class _Admin(KafkaAdminClient):  # type: ignore[misc]
             return metadata | {"brokers": [broker | {"broker_id": broker["node_id"]} for broker in metadata["brokers"]]}
 
 
-_MADE = {"consumer": _Consumer, "producer": _Producer, "admin": _Admin}
+_MADE = {"consumer": KafkaConsumer, "producer": _Producer, "admin": _Admin}
 
 
 def _make(

@@ -1,34 +1,26 @@
 """Translates Java-style Kafka client settings into the settings of a librdkafka consumer.
 
-The user's table of `kafka.*` settings (see `totalorder.kafka.config`) also applies to librdkafka, which reads events
-for the job. No setting is dropped silently: IGNORED lists those that do not apply, and an unknown name is an error.
+The user's table of `kafka.*` settings also applies to librdkafka, and `totalorder.kafka.config` parses it for both.
+No setting is dropped silently: IGNORED lists those that do not apply, and an unknown name is an error.
 """
 
-import difflib
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.auth import logins, stores, tokens
-from totalorder.kafka.auth.jaas import user_and_password
 from totalorder.kafka.config import (
     IGNORED,
-    JAVA_ONLY,
     KEEPALIVE,
-    TLS_VERSIONS,
+    arguments_of,
     check_tls_versions,
     is_true,
     plain_names,
-    refuse_decided,
     server_list,
 )
 from totalorder.kafka.throttling import THROTTLING
 
-Pairs = dict[str, str]
-
-PROTOCOLS = ("plaintext", "ssl", "sasl_plaintext", "sasl_ssl")
-MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "GSSAPI", logins.OAUTHBEARER, logins.MSK_IAM)
 _MAX_TIMEOUT_MS = 300_000
 """librdkafka refuses a longer socket.timeout.ms."""
 
@@ -66,6 +58,18 @@ OTHER_NAMES = {
     "ssl.ciphers": "ssl.cipher.suites",
 }
 """Settings that have another name in librdkafka but the same values."""
+_CONVERTED: Mapping[str, tuple[str, Callable[[Any], str]]] = {
+    "request_timeout_ms": ("socket.timeout.ms", lambda ms: str(min(ms, _MAX_TIMEOUT_MS))),
+    "sasl_mechanism": ("sasl.mechanism", str),
+    "sasl_plain_password": ("sasl.password", str),
+    "sasl_plain_username": ("sasl.username", str),
+    "security_protocol": ("security.protocol", str.lower),
+    "ssl_check_hostname": ("ssl.endpoint.identification.algorithm", lambda checks: "https" if checks else "none"),
+    # The system's default buffer size is -1 in Java and 0 in librdkafka.
+    "receive_buffer_bytes": ("socket.receive.buffer.bytes", lambda size: str(0 if size == -1 else size)),
+    "send_buffer_bytes": ("socket.send.buffer.bytes", lambda size: str(0 if size == -1 else size)),
+}
+"""For settings that need more than renaming: librdkafka's name and value for each of kafka-python's arguments."""
 REFUSED = {
     "proxy.url": "librdkafka does not support proxies",
     "sasl.kerberos.domain.name": "librdkafka always uses the broker's host name",
@@ -84,7 +88,6 @@ def consumer_settings(bootstrap_servers: str, kafka: Mapping[str, str]) -> dict[
     check_tls_versions(settings)
     translated: dict[str, Any] = {"throttle_cb": _note_throttling}
     for name in settings:
-        refuse_decided(name)
         translated |= _pairs(name, settings)
     translated |= stores.pem_settings(settings)
     servers = server_list(bootstrap_servers)
@@ -105,97 +108,14 @@ def _token(source: tokens.TokenSource, _config: object) -> tuple[str, float, str
     return token.value, token.expires_s, "totalorder", source.extensions
 
 
-def _pairs(name: str, settings: Mapping[str, str]) -> Pairs:
-    if name in SPECIAL:
-        return SPECIAL[name](settings)
-    if name in IGNORED or name in JAVA_ONLY or name in TLS_VERSIONS or name in logins.NAMES or name in stores.NAMES:
+def _pairs(name: str, settings: Mapping[str, str]) -> dict[str, str]:
+    if name in IGNORED:
         return {}
     if name in REFUSED:
         raise SettingsError(f"kafka.{name} cannot be set: {REFUSED[name]}", remedy="Remove the setting.")
     if name in SAME or name in OTHER_NAMES:
         return {OTHER_NAMES.get(name, name): settings[name]}
-    near = difflib.get_close_matches(name, known_names(), n=1)
-    raise SettingsError(
-        f"Unknown Kafka client setting for reading events: kafka.{name}",
-        remedy=f"Did you mean kafka.{near[0]}?" if near else "See the Java client's documentation for names.",
-    )
-
-
-def known_names() -> list[str]:
-    """Returns every accepted name, including the ignored ones."""
-    return sorted({*SAME, *OTHER_NAMES, *stores.NAMES, *IGNORED, *SPECIAL, *JAVA_ONLY, *TLS_VERSIONS, *logins.NAMES})
-
-
-def _protocol(settings: Mapping[str, str]) -> Pairs:
-    protocol = settings["security.protocol"].lower()
-    if protocol not in PROTOCOLS:
-        raise SettingsError(
-            f"Unsupported value: kafka.security.protocol={settings['security.protocol']!r}",
-            remedy=f"Use one of {', '.join(PROTOCOLS).upper()}.",
-        )
-    return {"security.protocol": protocol}
-
-
-def _mechanism(name: str) -> Callable[[Mapping[str, str]], Pairs]:
-    def translate(settings: Mapping[str, str]) -> Pairs:
-        if settings[name] not in MECHANISMS:
-            raise SettingsError(
-                f"Unsupported SASL mechanism for librdkafka: kafka.{name}={settings[name]!r}",
-                remedy=f"Use one of {', '.join(MECHANISMS)}.",
-            )
-        return {"sasl.mechanism": logins.OAUTHBEARER if logins.uses_tokens(settings) else settings[name]}
-
-    return translate
-
-
-def _jaas(settings: Mapping[str, str]) -> Pairs:
-    if logins.uses_tokens(settings):
-        return {}
-    user, password = user_and_password(settings["sasl.jaas.config"])
-    return {"sasl.username": user, "sasl.password": password}
-
-
-def _host_check(settings: Mapping[str, str]) -> Pairs:
-    algorithm = settings["ssl.endpoint.identification.algorithm"].lower()
-    if algorithm not in ("https", "", "none"):
-        raise SettingsError(
-            f"Unsupported value: kafka.ssl.endpoint.identification.algorithm={algorithm!r}",
-            remedy="Use https, or leave it empty.",
-        )
-    return {"ssl.endpoint.identification.algorithm": algorithm or "none"}
-
-
-def _checks_host(settings: Mapping[str, str]) -> Pairs:
-    return {"ssl.endpoint.identification.algorithm": "https" if is_true("ssl.check.hostname", settings) else "none"}
-
-
-def _timeout(settings: Mapping[str, str]) -> Pairs:
-    value = settings["request.timeout.ms"]
-    if not value.isdecimal():
-        raise SettingsError(f"kafka.request.timeout.ms={value!r} is not a whole number", remedy="Correct the value.")
-    return {"socket.timeout.ms": str(min(int(value), _MAX_TIMEOUT_MS))}
-
-
-def _buffer(direction: str) -> Callable[[Mapping[str, str]], Pairs]:
-    """Translates a socket buffer size. The system default is -1 in Java and 0 in librdkafka."""
-
-    def translate(settings: Mapping[str, str]) -> Pairs:
-        value = settings[f"{direction}.buffer.bytes"]
-        return {f"socket.{direction}.buffer.bytes": "0" if value == "-1" else value}
-
-    return translate
-
-
-SPECIAL: Mapping[str, Callable[[Mapping[str, str]], Pairs]] = {
-    "receive.buffer.bytes": _buffer("receive"),
-    "request.timeout.ms": _timeout,
-    "sasl.jaas.config": _jaas,
-    "sasl.mechanism": _mechanism("sasl.mechanism"),
-    "sasl.mechanisms": _mechanism("sasl.mechanisms"),
-    "security.protocol": _protocol,
-    "send.buffer.bytes": _buffer("send"),
-    "ssl.check.hostname": _checks_host,
-    "ssl.endpoint.identification.algorithm": _host_check,
-    KEEPALIVE: lambda settings: {KEEPALIVE: str(is_true(KEEPALIVE, settings)).lower()},
-}
-"""Settings that need more than renaming. Each function takes all settings and returns librdkafka's pairs."""
+    if name == KEEPALIVE:
+        return {name: str(is_true(name, settings)).lower()}
+    converted = ((_CONVERTED[argument], value) for argument, value in arguments_of(name, settings).items())
+    return {other: convert(value) for (other, convert), value in converted}

@@ -12,13 +12,12 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate, chain, groupby, islice, repeat
-from operator import is_, itemgetter, lt
+from operator import is_, itemgetter, lt, methodcaller
 from typing import Any, NamedTuple
 
 from confluent_kafka import OFFSET_END, KafkaException, Message, TopicPartition
 from kafka.errors import CorruptRecordError, KafkaError
 
-from totalorder.kafka.librdkafka.defaults import headers_of
 from totalorder.kafka.librdkafka.errors import END_OF_PARTITION, OFFSET_MISSING, translated
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record, records_of
@@ -36,6 +35,11 @@ _LEADERS_S = 0.2
 _OFFSET = itemgetter(Record._fields.index("offset"))
 _TIME_MS = _VALUE = itemgetter(1)
 """Extracts the time from the result of a message's timestamp(), and the value from a header."""
+headers_of = methodcaller("headers")
+"""Returns a message's headers, or raises SystemError if a header name is not UTF-8. In that case confluent-kafka 2.16
+sets an error and also returns a list with a null entry. Python checks for this in a call from C, but not at a hot call
+site that it has specialized. A plain `message.headers()` would accept the list and crash the process.
+"""
 _OF: Any = Message
 """Message, untyped, for mapping its methods over many messages. Its type stubs allow each method to return None."""
 

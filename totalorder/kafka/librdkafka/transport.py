@@ -36,10 +36,8 @@ from totalorder.kafka.base_transport import (
 )
 from totalorder.kafka.errors import ANSWER_S, is_outage
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.kafka.kafka_python.connections import failure_of
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.consumer import Doubts, FailedPartition, LibrdkafkaConsumer
-from totalorder.kafka.librdkafka.defaults import DECIDED
 from totalorder.kafka.librdkafka.errors import ClientErrors
 from totalorder.kafka.librdkafka.reconnecting import Departures
 from totalorder.kafka.librdkafka.topic_lookup import Descriptions, TopicLookup
@@ -56,7 +54,19 @@ _DEFAULTS = {
     "check.crcs": "true",
     "receive.message.max.bytes": "1000000000",  # must exceed whatever fetch.max.bytes is set to
 }
-_DECIDED = {"log_level": "0"}
+DECIDED = {
+    "group.id": "totalorder",  # confluent-kafka requires one, but we join no group and commit no offsets.
+    "enable.auto.commit": "false",
+    "enable.auto.offset.store": "false",
+    "auto.offset.reset": "error",
+    "isolation.level": "read_committed",
+    "enable.partition.eof": "true",
+    "allow.auto.create.topics": "false",
+    "max.poll.interval.ms": "86400000",  # The maximum. It matters only to group members.
+    "message.max.bytes": "1000",  # A producer setting, but fetch.max.bytes must exceed it.
+}
+"""Settings that the user cannot change."""
+_QUIET = {"log_level": "0"}
 _MAX_RECORDS = 100_000
 """The most records to take from librdkafka's queue at a time."""
 _AHEAD = 2
@@ -132,7 +142,7 @@ class LibrdkafkaTransport(KafkaTransport):
         )
         given = consumer_settings(bootstrap_servers, kafka or {})
         ahead = {"queued.min.messages": str(_AHEAD * self._limit)}
-        reading = _DEFAULTS | given | _DECIDED | DECIDED | ahead | dict(self._pacing)
+        reading = _DEFAULTS | given | _QUIET | DECIDED | ahead | dict(self._pacing)
         prompt_at_once = {"fetch.wait.max.ms": str(round(PROMPT_S * 1000))} | given
         leisurely = {"fetch.min.bytes": str(MANY_BYTES), "fetch.wait.max.ms": str(round(SLICE_S * 1000))} | given
         noting = {"error_cb": self._client_errors.note}
@@ -160,7 +170,7 @@ class LibrdkafkaTransport(KafkaTransport):
 
     def _failure(self) -> Exception | str | None:
         """See KafkaTransport."""
-        return failure_of(self._admin) or self._client_errors.failure
+        return super()._failure() or self._client_errors.failure
 
     # --- reading ------------------------------------------------------------------------------------------------------
 

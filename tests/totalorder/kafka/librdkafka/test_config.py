@@ -8,17 +8,17 @@ from confluent_kafka import Consumer
 
 from totalorder.errors import SettingsError
 from totalorder.kafka import config
+from totalorder.kafka.auth import logins
 from totalorder.kafka.auth.stores import FILES, NAMES as STORES
-from totalorder.kafka.librdkafka.config import (
-    IGNORED,
-    OTHER_NAMES,
-    REFUSED,
-    SAME,
-    SPECIAL,
-    consumer_settings,
-    known_names,
-)
+from totalorder.kafka.librdkafka.config import IGNORED, OTHER_NAMES, REFUSED, SAME, consumer_settings
 
+SPECIAL = {
+    *("receive.buffer.bytes", "request.timeout.ms", "sasl.jaas.config", "sasl.mechanism", "sasl.mechanisms"),
+    *("security.protocol", "send.buffer.bytes", "ssl.check.hostname", "ssl.endpoint.identification.algorithm"),
+    config.KEEPALIVE,
+}
+"""The settings whose values are converted. Each has its own case, here or in test_client_keys.py."""
+KNOWN = {*SAME, *OTHER_NAMES, *STORES, *IGNORED, *SPECIAL, *config.JAVA_ONLY, *config.TLS_VERSIONS, *logins.NAMES}
 SERVERS = {"bootstrap.servers": "localhost:9092", "throttle_cb": ANY}
 DOCS = Path(__file__).parents[4] / "docs/reference/kafka-settings.md"
 VALUES = {
@@ -45,17 +45,17 @@ def translated(**given: str) -> dict[str, str]:
 def test_every_name_that_other_clients_take_is_decided_on() -> None:
     """All clients share one table of settings, so a name that is valid for kafka-python must not stop the job here."""
     taken = {*config._names(), *config._SPECIAL}
-    assert taken - {*known_names()} == set(REFUSED)
+    assert taken - KNOWN == set(REFUSED)
 
 
 def test_setting_categories_do_not_overlap() -> None:
-    lists = [SAME, set(OTHER_NAMES), STORES, IGNORED, set(SPECIAL), set(REFUSED), set(config.DECIDED)]
+    lists = [SAME, set(OTHER_NAMES), STORES, IGNORED, SPECIAL, set(REFUSED), set(config.DECIDED)]
     assert sum(map(len, lists)) == len(set().union(*lists))
 
 
 def test_every_name_stands_in_the_documentation() -> None:
     text = DOCS.read_text(encoding="utf-8")
-    for name in (*known_names(), *REFUSED, *config.DECIDED):
+    for name in (*KNOWN, *REFUSED, *config.DECIDED):
         assert f"`{name}`" in text, name
 
 
@@ -89,7 +89,7 @@ def test_names_that_cannot_be_set(name: str) -> None:
 def test_an_unknown_name_is_refused_with_the_nearest() -> None:
     with pytest.raises(SettingsError, match=r"Unknown .*kafka\.sasl\.mechanim\. Did you mean kafka\.sasl\.mechanism\?"):
         translated(sasl_mechanim="PLAIN")
-    with pytest.raises(SettingsError, match=r"Unknown Kafka client setting for reading events: kafka\.ssl\.provider"):
+    with pytest.raises(SettingsError, match=r"Unknown Kafka client setting: kafka\.ssl\.provider"):
         translated(ssl_provider="x")
 
 
@@ -98,7 +98,7 @@ def test_security_settings_are_translated() -> None:
     assert translated(sasl_mechanism="SCRAM-SHA-512") == {"sasl.mechanism": "SCRAM-SHA-512"}
     assert translated(sasl_mechanisms="PLAIN") == {"sasl.mechanism": "PLAIN"}
     for bad in ({"security_protocol": "TLS"}, {"sasl_mechanism": "KERBEROS"}, {"sasl_mechanism": "plain"}):
-        with pytest.raises(SettingsError, match=r"Unsupported value|Unsupported SASL mechanism"):
+        with pytest.raises(SettingsError, match=r"Unsupported value"):
             translated(**bad)
     line = "org.apache.kafka.common.security.scram.ScramLoginModule required username='u' password=\"p;\";"
     assert translated(sasl_jaas_config=line) == {"sasl.username": "u", "sasl.password": "p;"}

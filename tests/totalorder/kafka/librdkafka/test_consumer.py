@@ -13,7 +13,7 @@ from waiting import BOUND_S, wait_until
 
 from totalorder.kafka.librdkafka import consumer as librdkafka_reader
 from totalorder.kafka.librdkafka.consumer import LibrdkafkaConsumer
-from totalorder.kafka.librdkafka.defaults import DECIDED
+from totalorder.kafka.librdkafka.transport import DECIDED
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record
 from totalorder.local.broker import LocalBroker
