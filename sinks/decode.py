@@ -10,50 +10,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from totalorder.errors import Contradiction, EventsLost, WireError
-from totalorder.sequencer.wire.control import (
-    Answer,
-    Ended,
-    Grant,
-    Rejection,
-    Renewed,
-    Repeated,
-    Retired,
-    Skipped,
-    decode_answer,
-)
+from totalorder.sequencer.wire.control import Answer, Ended, Grant, Rejection, Renewed, Repeated, Retired, Skipped
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler, is_key_cut
 from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.sinks import chunking
-from totalorder.sinks.schema import LOST, NEXT_OFFSETS, TABLES, TAKEN, Table
+from totalorder.sinks.schema import TABLES, TAKEN, Table
 
 Ints = npt.NDArray[np.int64]
 TIME = pa.timestamp("us", "UTC")
-_NEXT_OFFSETS = pa.list_(
-    pa.struct(
-        [
-            ("kafka_topic", pa.string()),
-            ("topic_id", pa.string()),
-            ("partition", pa.int32()),
-            ("next_offset", pa.int64()),
-        ]
-    )
-)
-_LOST = pa.list_(pa.struct([("partition", pa.int32()), ("begin_offset", pa.int64()), ("end_offset", pa.int64())]))
-_TAKEN = pa.list_(
-    pa.struct(
-        [
-            ("slice", pa.int32()),
-            ("kafka_topic", pa.string()),
-            ("topic_id", pa.string()),
-            ("partition", pa.int32()),
-            ("begin_offset", pa.int64()),
-            ("end_offset", pa.int64()),
-        ]
-    )
-)
 _TYPES = {
     "STRING": pa.string(),
     "INT": pa.int32(),
@@ -64,19 +31,25 @@ _TYPES = {
     "ARRAY<BIGINT>": pa.list_(pa.int64()),
     "ARRAY<STRING>": pa.list_(pa.string()),
     "MAP<STRING,BIGINT>": pa.map_(pa.string(), pa.int64()),
-    NEXT_OFFSETS: _NEXT_OFFSETS,
-    TAKEN: _TAKEN,
-    LOST: _LOST,
 }
+
+
+def _arrow_type(sql: str) -> pa.DataType:
+    """Converts a column's SQL type: one of `_TYPES`, or an array of structs of those."""
+    if sql in _TYPES:
+        return _TYPES[sql]
+    fields = (field.split(":") for field in sql.removeprefix("ARRAY<STRUCT<").removesuffix(">>").split(","))
+    return pa.list_(pa.struct([(name, _TYPES[kind]) for name, kind in fields]))
 
 
 def arrow_schema(table: Table) -> pa.Schema:
     """Returns a table's columns as an Arrow schema."""
-    return pa.schema([(column.name, _TYPES[column.type]) for column in table.columns])
+    return pa.schema([(column.name, _arrow_type(column.type)) for column in table.columns])
 
 
 SCHEMAS: Mapping[str, pa.Schema] = {name: arrow_schema(table) for name, table in TABLES.items()}
 """The Arrow schema of each table."""
+_TAKEN = _arrow_type(TAKEN)
 RECORD_KEY = ("kafka_topic", "topic_id", "partition", "offset")
 """The columns that locate an event in Kafka."""
 _KINDS = {
@@ -471,12 +444,6 @@ def _taken(cuts: Sequence[Cut]) -> pa.Array:
 
 
 # --- grants -----------------------------------------------------------------------------------------------------------
-
-
-def decode_answers(records: Iterable[LogRecord]) -> Iterator[tuple[LogRecord, Answer]]:
-    """Decodes the responses on the grants topic. Raises WireError if the sequencer cannot have written a record."""
-    for record in records:
-        yield record, decode_answer(record.value if record.value is not None else b"")
 
 
 def subscription_rows(domain: str, answers: Sequence[tuple[LogRecord, Answer]]) -> pa.Table:

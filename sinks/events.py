@@ -117,7 +117,7 @@ class EventLog:
     def _in_parts(self, ranges: Mapping[Source, tuple[int, int]]) -> Iterator[Ranges]:
         """Returns the parts of the ranges that Kafka still has, in chunks whose metadata fits in memory."""
         facts = self._facts({source.topic for source in ranges})
-        present = {source: kept for source, asked in ranges.items() for kept in _still_there(source, asked, facts)}
+        present = {source: kept for source, asked in ranges.items() for kept in still_there(source, asked, facts)}
         return _cut(present, chunking.AT_ONCE_BYTES // _HEAD_BYTES)
 
 
@@ -155,7 +155,8 @@ def _of_topics(found: pa.Table, ids: Mapping[str, str]) -> pa.Table:
     return found.append_column("topic_id", pa.array(list(ids.values()), pa.string()).take(index.combine_chunks()))
 
 
-def _still_there(source: Source, asked: tuple[int, int], facts: Mapping[str, TopicFacts]) -> Iterator[tuple[int, int]]:
+def still_there(source: Source, asked: tuple[int, int], facts: Mapping[str, TopicFacts]) -> Iterator[tuple[int, int]]:
+    """Yields the part of an offset range that Kafka still has, if there is one."""
     topic, topic_id, partition = source
     if _is_there(topic, topic_id, facts) and partition in facts[topic].earliest:
         first, end = max(asked[0], facts[topic].earliest[partition]), min(asked[1], facts[topic].latest[partition])

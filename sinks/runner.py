@@ -21,7 +21,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.errors import Contradiction, Error, SettingsError, StateError
 from totalorder.jobs.spark.process_io import configure_logging, end_process, listen
-from totalorder.jobs.spark.session import StartStopped, is_hosted, is_local, prepare
+from totalorder.jobs.spark.session import StartStopped, is_hosted, is_local, prepare, quietly
 from totalorder.jobs.spark.stall_detector import StallDetector
 from totalorder.jobs.spark.supplied import isolated
 from totalorder.jobs.spark.watchdog import Status, Watchdog, ask
@@ -40,7 +40,7 @@ from totalorder.sinks.bulk.executors import Executors
 from totalorder.sinks.decode import LogRecord
 from totalorder.sinks.events import EventLog
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
-from totalorder.sinks.session import QUICK, end_session, quietly, start_delta_session
+from totalorder.sinks.session import QUICK, end_session, start_delta_session
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.source import CatchUpProgress
 from totalorder.sinks.tables import LineageTables, Stopped
@@ -445,13 +445,12 @@ def _session(
 
 
 def _lock(directory: Path) -> CheckpointLock:
+    in_use = StateError(
+        f"Tables are in use: another lineage job writes to {directory}",
+        remedy="Stop that job first. Run only one lineage job per domain",
+    )
     try:
-        return CheckpointLock(directory, _FORMER_DRIVER_S)
-    except StateError as error:
-        raise StateError(
-            f"Tables are in use: another lineage job writes to {directory}",
-            remedy="Stop that job first. Run only one lineage job per domain",
-        ) from error
+        return CheckpointLock(directory, _FORMER_DRIVER_S, in_use)
     except OSError as error:
         if is_no_room(error):
             raise

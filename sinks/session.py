@@ -1,16 +1,14 @@
 """Spark sessions that can read and write Delta tables."""
 
-import contextlib
 import tempfile
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
-import structlog
 from pyspark.sql import SparkSession
 
 from totalorder.config import make_settings
-from totalorder.jobs.spark.session import start_session, stop_session
+from totalorder.jobs.spark.session import quietly, start_session, stop_session
 from totalorder.local.java import SHORT_RUN
 
 INTERPRETED = {"spark.sql.codegen.wholeStage": "false", "spark.sql.codegen.factoryMode": "NO_CODEGEN"}
@@ -66,12 +64,3 @@ def end_session(spark: SparkSession) -> None:
     """Stops a session. Errors are only logged, so that they do not hide an earlier exception."""
     with quietly("stop Spark"):
         stop_session(spark)
-
-
-@contextlib.contextmanager
-def quietly(step: str) -> Iterator[None]:
-    """Runs a shutdown step and logs any error instead of raising it, so that it cannot hide an earlier one."""
-    try:
-        yield
-    except Exception as error:
-        structlog.get_logger().warning("while stopping", step=step, error=str(error)[:200])

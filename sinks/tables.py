@@ -284,8 +284,8 @@ class LineageTables:
         self._versions[name], self._numbers[name] = self._version_with(name, mark), number
         self._empty.discard(name)
 
-    def _write(self, name: str, commit: Callable[[], None]) -> None:
-        """Commits in this job's turn, and again if the table's properties changed meanwhile.
+    def _write(self, name: str, commit: Callable[[], None], retried: tuple[str, ...] = (_ALTERED,)) -> None:
+        """Commits in this job's turn, and again after a `retried` error, by default a change of the properties.
 
         Where no lock is needed, a compaction may set the retention at any time.
         """
@@ -295,7 +295,7 @@ class LineageTables:
                     commit()
                 return
             except DELTA_ERRORS as error:
-                if _ALTERED not in str(error) or attempt == _ATTEMPTS - 1:
+                if not any(code in str(error) for code in retried) or attempt == _ATTEMPTS - 1:
                     raise
             self._require_own(name, TABLES[name], self._properties(name))
 
@@ -332,20 +332,11 @@ class LineageTables:
             self.append("sequencing_groups", rows)
             return
         changed = self._spark.createDataFrame(rows)
-        for attempt in range(_ATTEMPTS):
-            try:
-                self._merge_groups(changed)
-                return
-            except DELTA_ERRORS as error:  # a compaction may have run concurrently
-                if _CONFLICT not in str(error) or attempt == _ATTEMPTS - 1:
-                    raise
-
-    def _merge_groups(self, changed: DataFrame) -> None:
         same = " and ".join(f"old.{name} = new.{name}" for name in TABLES["sequencing_groups"].key)
         update = {"valid_to_g": "new.valid_to_g"}
         path = self.path("sequencing_groups")
         upsert = partial(delta_api.upsert, path, changed, on=same, update_if="old.valid_to_g is null", update=update)
-        self._write("sequencing_groups", upsert)
+        self._write("sequencing_groups", upsert, (_ALTERED, _CONFLICT))  # a compaction may have run concurrently
 
     def delete(self, name: str, condition: str) -> int:
         """Deletes rows for retention, and returns their number."""

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 import structlog
 
 from totalorder.errors import EventsLost, WireError
-from totalorder.sequencer.wire.control import Answer
+from totalorder.sequencer.wire.control import Answer, decode_answer
 from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sinks import chunking, decode
 from totalorder.sinks.bulk import plan
@@ -219,8 +219,8 @@ class LineageWriter:
     # --- grants -------------------------------------------------------------------------------------------------------
 
     def write_answers(self, records: Iterable[LogRecord], written: RowCounts) -> None:
-        """Writes records from the grants topic."""
-        answers = list(decode.decode_answers(records))
+        """Writes records from the grants topic. Raises WireError if the sequencer cannot have written one."""
+        answers = [(record, decode_answer(record.value or b"")) for record in records]
         if not answers:
             return
         rows = decode.subscription_rows(self._domain, answers)

@@ -12,7 +12,6 @@ The steps are ordered so that recovery can be killed at any point and run again:
 """
 
 import contextlib
-import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -49,9 +48,6 @@ SETTLE_S = 5.0
 _REPORT_EVERY_S = 5.0
 _LOCK_S = 5.0
 _MAX_NAMED = 10
-_MAX_SNAPSHOTS = 4
-"""How many snapshots recovery tries, newest first. There are normally at most two. There can be more if another client
-writes to the state topic or the sequencer has no permission to delete from it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -252,7 +248,7 @@ class _Recovery:
             log_reader.written_ranges(settings) if check else log_reader.settle(settings, settle_s, self._on_progress)
         )
         newest = log_reader.newest_cuts(settings, ranges)
-        marks = log_reader.marks(settings, _MAX_SNAPSHOTS) if settings.own_topics.state in self._own else []
+        marks = log_reader.marks(settings) if settings.own_topics.state in self._own else []
         if not marks:
             self._require_cuts(newest)
         with contextlib.ExitStack() as stack:
@@ -276,14 +272,8 @@ class _Recovery:
 
     def _record(self, incarnation: int) -> DomainRecord:
         left_out = self._settings.own_topics.replaceable()
-        return DomainRecord(
-            identity=secrets.token_hex(16),
-            incarnation=incarnation,
-            fixed={name: getattr(self._wanted, name) for name in FIXED},
-            own_ids={name: topic.topic_id for name, topic in self._own.items() if name not in left_out},
-            topics=(),
-            orders=((),),
-        )
+        ids = {name: topic.topic_id for name, topic in self._own.items() if name not in left_out}
+        return replace(DomainRecord.begin(self._wanted, topics=(), own_ids=ids), incarnation=incarnation, orders=((),))
 
     # --- replaying the history ----------------------------------------------------------------------------------------
 

@@ -21,12 +21,12 @@ from totalorder.config import Settings
 from totalorder.control_keys import read_signatures
 from totalorder.errors import Error, StateError
 from totalorder.jobs.reading.reader import check_job_settings
-from totalorder.jobs.spark.session import is_hosted, is_local, prepare, start_session, stop_session
+from totalorder.jobs.spark.session import is_hosted, is_local, prepare, quietly, start_session, stop_session
 from totalorder.jobs.spark.stall_detector import StallDetector
 from totalorder.jobs.spark.watchdog import Status, Watchdog, ask
 from totalorder.jobs.spark.worker_errors import error_from, explained, failure_message, text_of
 from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
-from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
+from totalorder.jobs.storage.files import files_of
 from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.retry import BrokerMonitor, retry_until
 from totalorder.local.spark_versions import check_session
@@ -103,7 +103,8 @@ class Sequencer:
         self._done = threading.Event()
         self._failure: Error | None = None
         self._lock: CheckpointLock | None = None
-        self._topics: TopicAdmin | None = None
+        self._ends: list[tuple[str, Callable[[], None]]] = []
+        """The named steps that release what the job has opened. They run in reverse order."""
         self._guard: TruncationGuard | None = None
         self._signatures: Signatures | None = None
         self._watcher: threading.Thread | None = None
@@ -218,6 +219,7 @@ class Sequencer:
             check_session(self._given_spark)
         if settings.checkpoint_is_local:
             self._lock = CheckpointLock(Path(settings.checkpoint_dir), _FORMER_DRIVER_S)
+            self._ends.append(("unlock", self._lock.release))
         else:
             self._log.warning(
                 "no lock",
@@ -225,21 +227,18 @@ class Sequencer:
                 reason="a remote checkpoint cannot be locked, so make sure that only one sequencer uses it",
             )
             self._session()
-        self._topics = TopicAdmin(settings)
-        store = self._make_store()
-        self._keeper = RecordKeeper(settings, self._log, store, self._topics, on_change=self._runner.update_record)
+        topics = TopicAdmin(settings)
+        self._ends.append(("close_topics", topics.close))
+        store = files_of(settings.checkpoint_dir, self._session)
+        self._keeper = RecordKeeper(settings, self._log, store, topics, on_change=self._runner.update_record)
         startup = Startup(settings, self._log, self._keeper, self._signatures)
         retry_until(startup.run, settings.broker_timeout_s, self._stopping)
         self._guard = TruncationGuard(settings, store)
+        self._ends.append(("close_guard", self._guard.close))
         retry_until(
             partial(self._guard.start, self._keeper.record, self._stopping), settings.broker_timeout_s, self._stopping
         )
         settle(store, query_checkpoint(settings, store))
-
-    def _make_store(self) -> FileStore:
-        if self.settings.checkpoint_is_local:
-            return LocalStore(Path(self.settings.checkpoint_dir))
-        return HadoopStore(self._session(), self.settings.checkpoint_dir)
 
     @property
     def _disks(self) -> tuple[str, ...]:
@@ -255,6 +254,7 @@ class Sequencer:
                 self._spark = start_session(
                     self.settings, beside=self._given_spark, inherited_fd=fd, stopping=self._stopping
                 )
+            self._ends.append(("stop_spark", partial(stop_session, self._spark)))
         return self._spark
 
     def _start_query(self) -> None:
@@ -265,7 +265,8 @@ class Sequencer:
                 self._runner.start(self._session(), self._keeper, self._signatures)
         except (PySparkException, Py4JError) as error:
             failure, text = self._explained(error), text_of(error)
-            self._attempt(self._stop_query)
+            with quietly("stop_query", self._log):
+                self._stop_query()
             self._runner.pause_or_raise(failure, text)
 
     # --- while it runs ------------------------------------------------------------------------------------------------
@@ -418,40 +419,14 @@ class Sequencer:
         self._watchdog.stop()
 
     def _end(self) -> None:
-        for step in (
-            self._stop_query,
-            self._runner.remove_mailbox,
-            self._batches.flush,
-            self._close_guard,
-            self._stop_spark,
-            self._close_topics,
-            self._unlock,
+        for name, step in (
+            ("stop_query", self._stop_query),
+            ("remove_mailbox", self._runner.remove_mailbox),
+            ("flush", self._batches.flush),
+            *reversed(self._ends),
         ):
-            self._attempt(step)
+            with quietly(name, self._log):
+                step()
+        self._ends.clear()
         with contextlib.suppress(OSError):  # Under spark-submit, the log pipe closes when the JVM exits.
             self._log.info("sequencer stopped", batches=self.processed.batches, g=self.processed.g)
-
-    def _attempt(self, step: Callable[[], None]) -> None:
-        """Runs a shutdown step and logs any failure, so that it neither hides the job's error nor skips later steps."""
-        try:
-            step()
-        except Exception as error:
-            with contextlib.suppress(OSError):
-                self._log.warning("while stopping", step=step.__name__.strip("_"), error=text_of(error)[:200])
-
-    def _close_guard(self) -> None:
-        if self._guard is not None:
-            self._guard.close()
-
-    def _stop_spark(self) -> None:
-        if self._spark is not None:
-            stop_session(self._spark)
-            self._spark = None
-
-    def _close_topics(self) -> None:
-        if self._topics is not None:
-            self._topics.close()
-
-    def _unlock(self) -> None:
-        if self._lock is not None:
-            self._lock.release()

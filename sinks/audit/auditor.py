@@ -40,9 +40,10 @@ from pyspark.sql.types import (
 from pyspark.sql.udtf import UserDefinedTableFunction
 
 from totalorder.errors import RUN_UPGRADE, SettingsError
+from totalorder.jobs.storage.files import files_of
 from totalorder.sinks.audit.cycles import CycleFinder
 from totalorder.sinks.audit.failures import spark_errors
-from totalorder.sinks.audit.progress import ProgressFiles, files_of
+from totalorder.sinks.audit.progress import ProgressFiles
 from totalorder.sinks.audit.window import WHOLE, Window
 from totalorder.sinks.delta_api import is_table
 from totalorder.sinks.local_reader import read_small

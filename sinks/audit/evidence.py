@@ -14,12 +14,12 @@ from pyspark.sql import SparkSession
 
 from totalorder.errors import Error, SettingsError, StateError
 from totalorder.jobs.storage.commit_lock import LOCK_FILE, CommitLock, FileLock, TicketLock
-from totalorder.jobs.storage.files import HadoopStore, LocalStore
+from totalorder.jobs.storage.files import HadoopStore, LocalStore, files_of
 from totalorder.sinks.audit import auditor as auditors, boundary
 from totalorder.sinks.audit.auditor import READ_ORDER, Auditor, StepReporter, open_table, words_used
 from totalorder.sinks.audit.embedded import EmbeddedAuditor
 from totalorder.sinks.audit.failures import spark_errors
-from totalorder.sinks.audit.progress import FOLDER, ProgressFiles, files_of
+from totalorder.sinks.audit.progress import FOLDER, ProgressFiles
 from totalorder.sinks.audit.window import Boundary, Window
 from totalorder.sinks.local_reader import open_local
 from totalorder.sinks.schema import TABLES

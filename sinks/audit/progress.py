@@ -5,15 +5,13 @@
 
 import json
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from pathlib import Path
 
 import pyarrow as pa
-from pyspark.sql import SparkSession
 
 from totalorder.errors import StateError
-from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
+from totalorder.jobs.storage.files import FileStore
 from totalorder.sinks.audit.window import WHOLE, Boundary, Window, baseline_of
 
 FOLDER = "_audit"
@@ -44,11 +42,6 @@ class Progress:
     """The boundary up to which retention deletes rows."""
     unproven_g: int | None = None
     """The lowest position of the deliveries that have arrived since the audits last passed."""
-
-
-def files_of(root: str, spark: Callable[[], SparkSession]) -> LocalStore | HadoopStore:
-    """Returns the files under a root. Only a URI needs Spark."""
-    return HadoopStore(spark(), root) if "://" in root else LocalStore(Path(root))
 
 
 class ProgressFiles:

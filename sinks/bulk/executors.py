@@ -13,12 +13,13 @@ from pyspark.sql import SparkSession
 
 from totalorder.jobs.reading import task as reading
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
+from totalorder.jobs.spark.session import quietly
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.sinks.bulk import plan, rows
 from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, Ranges, ReceiptsPlan
 from totalorder.sinks.delta_api import DELTA_ERRORS
+from totalorder.sinks.events import still_there
 from totalorder.sinks.schema import TABLES
-from totalorder.sinks.session import quietly
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables
 
@@ -66,13 +67,7 @@ class Executors:
 
     def _is_all_there(self, ranges: Ranges) -> bool:
         facts = self._facts({source.topic for source in ranges})
-        return all(
-            topic in facts
-            and facts[topic].topic_id == topic_id
-            and facts[topic].earliest.get(partition, end) <= first
-            and end <= facts[topic].latest[partition]
-            for (topic, topic_id, partition), (first, end) in ranges.items()
-        )
+        return all(asked in still_there(source, asked, facts) for source, asked in ranges.items())
 
     def _append(self, name: str, tasks: Sequence[T], expand: Callable[[T], Iterable[pa.Table]]) -> bool:
         """Commits the rows of all tasks at once, or returns False if Spark fails, as on executors without totalorder.

@@ -48,7 +48,7 @@ def read_checkpoint(store: FileStore, where: str) -> CheckpointFacts:
     """Reads the domain record and the newest entries of Spark's logs. Raises StateError if any is damaged."""
     text = _text(store, RECORD, where)
     record = DomainRecord.decode(text, f"{where}/{RECORD}") if text is not None else None
-    planned, committed = newest_planned(store), _newest(store, "commits")
+    planned, committed = newest_batch(store, "offsets"), newest_batch(store, "commits")
     _check_commit(store, committed, where)
     _, next_offsets = _planned(store, record, committed, where)
     planned_ms, planned_offsets = _planned(store, record, planned, where)
@@ -83,7 +83,7 @@ def read_seeds(store: FileStore, record: DomainRecord, where: str) -> tuple[byte
     The result is empty if that batch is committed or the checkpoint was not recovered. Raises StateError if a state is
     missing or damaged.
     """
-    if record.recovered is None or _newest(store, "commits") >= 0:
+    if record.recovered is None or newest_batch(store, "commits") >= 0:
         return ()
     return tuple(_seed(store, shard, digest, where) for shard, digest in enumerate(record.recovered.seeds))
 
@@ -116,7 +116,8 @@ def _text(store: FileStore, name: str, where: str) -> str | None:
         raise StateError(f"Cannot read checkpoint file {where}/{name}: {error}", remedy=_REMEDY) from error
 
 
-def _newest(store: FileStore, log: str) -> int:
+def newest_batch(store: FileStore, log: str) -> int:
+    """Returns the newest batch in Spark's log "offsets" or "commits", or -1 if there is none."""
     return max((int(name) for name in store.names(f"{QUERY}/{log}") if name.isdecimal()), default=-1)
 
 
@@ -146,14 +147,9 @@ def _planned(store: FileStore, record: DomainRecord | None, batch: int, where: s
         return int(json.loads(metadata)["batchTimestampMs"]), offsets_at(record, end)
 
 
-def newest_planned(store: FileStore) -> int:
-    """Returns the newest batch in Spark's write-ahead log, or -1 if there is none."""
-    return _newest(store, "offsets")
-
-
 def logged_end(store: FileStore, where: str) -> str:
     """Returns the source's offset in the newest entry of Spark's write-ahead log as JSON, which is null without one."""
-    if (batch := newest_planned(store)) < 0:
+    if (batch := newest_batch(store, "offsets")) < 0:
         return "null"
     with _readable(store, batch, where) as (_, source, _):
         return source

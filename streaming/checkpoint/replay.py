@@ -29,10 +29,7 @@ class EarlierOutput:
 
     def before(self, *, is_retry: bool) -> OutputTail:
         """Returns the output that precedes a task. A task that Spark retries may itself have written some."""
-        if not is_retry:
-            return self.at_start
-        names = self.settings.own_topics
-        return read_written(self.settings, {names.stamps: self.settings.stamps_partitions, names.grants: 1})
+        return read_written(self.settings) if is_retry else self.at_start
 
 
 def require_identical(written: OutputTail, stamped: StampedBatch, answers: Sequence[Answer]) -> None:

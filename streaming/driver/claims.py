@@ -19,16 +19,19 @@ class FirstClaim:
     offset: int
 
 
-def first_claim(settings: Settings, incarnation: int) -> FirstClaim | None:
-    """Returns the winning claim for this incarnation, or None if there is none. Can raise BrokerUnavailable."""
-    with LogReader.of(settings) as reader:
-        return _known(reader, settings).get(incarnation)
+def known(settings: Settings, before: int | None = None) -> dict[int, FirstClaim]:
+    """Returns the winning claim of every incarnation so far, or below offset `before`. Can raise BrokerUnavailable.
 
-
-def known(settings: Settings) -> dict[int, FirstClaim]:
-    """Returns the winning claim of every incarnation so far. Can raise BrokerUnavailable."""
+    A claim counts only after a claim for the previous incarnation. Otherwise a stray claim could reserve a future one.
+    A trimmed topic starts with a repetition of a winning claim, which stands for all claims up to it (`trimming`).
+    """
+    found: dict[int, FirstClaim] = {}
     with LogReader.of(settings) as reader:
-        return _known(reader, settings)
+        ((start, _),) = reader.held({settings.own_topics.control: 1}).values()
+        for offset, claim in _claims(reader, settings, 0, before):
+            if claim.incarnation == max(found, default=0) + 1 or 0 < start == offset:
+                found[claim.incarnation] = FirstClaim(owner=claim.owner, offset=offset)
+    return found
 
 
 def hold(settings: Settings, record: DomainRecord) -> FirstClaim:
@@ -38,8 +41,7 @@ def hold(settings: Settings, record: DomainRecord) -> FirstClaim:
     """
     claim = _claim_of(record)
     offset = repeat(settings, record)
-    with LogReader.of(settings) as reader:
-        first = _known(reader, settings, offset + 1).get(claim.incarnation)
+    first = known(settings, offset + 1).get(claim.incarnation)
     if first is None:
         raise PreflightFailed(f"Cannot claim incarnation {claim.incarnation}: the previous one has no valid claim")
     if first.owner != record.identity:
@@ -81,20 +83,6 @@ def is_anothers(settings: Settings, first: FirstClaim) -> str:
         f"{settings.checkpoint_dir}. Use that checkpoint or another domain. If the checkpoint is lost, rebuild it with "
         "`totalorder recover`. If nothing was stamped yet, delete all of the domain's topics"
     )
-
-
-def _known(reader: LogReader, settings: Settings, before: int | None = None) -> dict[int, FirstClaim]:
-    """Returns the winning claims below offset `before`.
-
-    A claim counts only after a claim for the previous incarnation. Otherwise a stray claim could reserve a future one.
-    A trimmed topic starts with a repetition of a winning claim, which stands for all claims up to it (`trimming`).
-    """
-    found: dict[int, FirstClaim] = {}
-    ((start, _),) = reader.held({settings.own_topics.control: 1}).values()
-    for offset, claim in _claims(reader, settings, 0, before):
-        if claim.incarnation == max(found, default=0) + 1 or 0 < start == offset:
-            found[claim.incarnation] = FirstClaim(owner=claim.owner, offset=offset)
-    return found
 
 
 def _claims(reader: LogReader, settings: Settings, from_offset: int, before: int | None) -> Iterator[tuple[int, Claim]]:

@@ -13,14 +13,12 @@ from totalorder.control_keys import read_signatures
 from totalorder.errors import EnvironmentProblem, Error, SettingsError
 from totalorder.jobs.storage.files import FileStore
 from totalorder.jobs.topics import own_topics, permissions
-from totalorder.jobs.topics.output_tail import read_written
 from totalorder.jobs.topics.topic_admin import TopicAdmin, creation_problems
 from totalorder.kafka.config import spark_options
 from totalorder.kafka.connection.broker import MIN_KAFKA, Connector
 from totalorder.kafka.connection.protocol import LIST_OFFSETS, METADATA
-from totalorder.streaming.checkpoint.directory import CheckpointFacts, read_checkpoint
-from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION
-from totalorder.streaming.driver import claims, preflight
+from totalorder.streaming.checkpoint.directory import read_checkpoint
+from totalorder.streaming.driver import log_reader, preflight
 from totalorder.text import did_you_mean, few
 
 Status = Literal["ok", "warning", "failed", "skipped"]
@@ -173,7 +171,9 @@ class _Checks:
         if admin is None or self._has_failed("connection", "broker version", "permissions", "topics"):
             self._add("checkpoint", "skipped", f"{state}, but was not compared with Kafka")
             return
-        facts = self._facts(admin, checkpoint)
+        recorded = set(checkpoint.record.topic_ids if checkpoint.record else ())
+        found = admin.facts(settings.own_topics.own() | self._events | recorded)
+        facts = log_reader.preflight_facts(settings, found, checkpoint)
         preflight.check(settings, facts)
         for problems in preflight.validate_selected(settings, facts)[1].values():
             self._add("topics", "warning", f"The job will leave out a topic. {'. '.join(problems)}")
@@ -181,19 +181,6 @@ class _Checks:
             if (risk := preflight.compaction_risk(facts.topics[name])) is not None:
                 self._add("topics", "warning", f"Event topic {name} is compacted, and its {risk}")
         self._add("checkpoint", "ok", f"{state} and agrees with the settings and with Kafka")
-
-    def _facts(self, admin: TopicAdmin, checkpoint: CheckpointFacts) -> preflight.Facts:
-        settings, record = self._settings, checkpoint.record
-        found = admin.facts(settings.own_topics.own() | self._events | set(record.topic_ids if record else ()))
-        claim = successor = None
-        if settings.own_topics.control in found:
-            if record is None or record.claim is None:
-                claim = claims.first_claim(settings, record.incarnation if record else FIRST_INCARNATION)
-            if record is not None:
-                reached = checkpoint.next_offsets.get(preflight.control_of(settings, record), 0)
-                successor = claims.successor(settings, record, reached)
-        written = read_written(settings, {name: len(topic.latest) for name, topic in found.items()})
-        return preflight.Facts(topics=found, checkpoint=checkpoint, written=written, claim=claim, successor=successor)
 
 
 def _require_writable(directory: Path) -> None:

@@ -9,20 +9,41 @@ from operator import gt
 
 from totalorder.config import Settings
 from totalorder.errors import StateError, WireError
+from totalorder.jobs.topics.facts import TopicFacts
+from totalorder.jobs.topics.output_tail import read_written
 from totalorder.kafka.log.reader import LogReader, Ranges
 from totalorder.kafka.topic_ids import NamedPartition
-from totalorder.kafka.transport import Record
+from totalorder.kafka.transport import Record, headers_of
 from totalorder.sequencer.recovery import StampsLog, Verdicts
 from totalorder.sequencer.snapshot import Snapshot, SnapshotAssembler, SnapshotMark, decode_mark
 from totalorder.sequencer.wire.control import Answer, Grant, answer_key, decode_answer
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.stamps import StampedBatch
+from totalorder.streaming.checkpoint.directory import CheckpointFacts
+from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION
+from totalorder.streaming.driver import claims
+from totalorder.streaming.driver.preflight import Facts, control_of
 
+_MAX_SNAPSHOTS = 4
+"""How many snapshots recovery tries, newest first. There are normally at most two. There can be more if another client
+writes to the state topic or the sequencer has no permission to delete from it."""
 _AHEAD, _AHEAD_BYTES = 256, 64_000_000
 """A stamps partition is paused when this many of its batches, or bytes, are waiting for another partition."""
 _NEWEST_CUTS = 512
 """This many records at the end of the cuts topic include a key cut, even if many of them are duplicates."""
+
+
+def preflight_facts(settings: Settings, topics: Mapping[str, TopicFacts], checkpoint: CheckpointFacts) -> Facts:
+    """Reads the claims and the job's last output, which the preflight checks need. `topics` are those that exist."""
+    record, claim, successor = checkpoint.record, None, None
+    has_control = settings.own_topics.control in topics
+    if has_control and (record is None or record.claim is None):
+        claim = claims.known(settings).get(record.incarnation if record else FIRST_INCARNATION)
+    written = read_written(settings, {name: len(topic.latest) for name, topic in topics.items()})
+    if has_control and record is not None:
+        successor = claims.successor(settings, record, checkpoint.next_offsets.get(control_of(settings, record), 0))
+    return Facts(topics=topics, checkpoint=checkpoint, written=written, claim=claim, successor=successor)
 
 
 def written_ranges(settings: Settings) -> Ranges:
@@ -37,34 +58,31 @@ def ends_of(ranges: Ranges) -> dict[NamedPartition, int]:
     return {at: end for at, (_, end) in ranges.items()}
 
 
-def marks(settings: Settings, limit: int) -> list[SnapshotMark]:
+def marks(settings: Settings, limit: int = _MAX_SNAPSHOTS) -> list[SnapshotMark]:
     """Returns the marks of up to `limit` complete snapshots, newest first. Can raise BrokerUnavailable.
 
     Malformed records are ignored, because an older mark may still be valid.
     """
     found: deque[SnapshotMark] = deque(maxlen=limit)
-    with LogReader.of(settings) as reader:
-        ranges = reader.held({settings.own_topics.state: 1})
-        for record in reader.records(ranges, trimmed=True):
-            with contextlib.suppress(WireError):
-                if (mark := decode_mark(record.value, _headers(record), settings.domain)) is not None:
-                    found.append(mark)
+    for record in _state_records(settings):
+        with contextlib.suppress(WireError):
+            if (mark := decode_mark(record.value, headers_of(record), settings.domain)) is not None:
+                found.append(mark)
     return list(reversed(found))
 
 
 def snapshot(settings: Settings, mark: SnapshotMark) -> Snapshot:
     """Reads the snapshot of a mark. Raises StateError or WireError if it is incomplete or malformed."""
     assembler = SnapshotAssembler(mark=mark)
-    with LogReader.of(settings) as reader:
-        ranges = reader.held({settings.own_topics.state: 1})
-        for record in reader.records(ranges, trimmed=True):
-            with contextlib.suppress(WireError):
-                assembler.add(record.value, _headers(record))
+    for record in _state_records(settings):
+        with contextlib.suppress(WireError):
+            assembler.add(record.value, headers_of(record))
     return assembler.snapshot()
 
 
-def _headers(record: Record) -> dict[str, bytes]:
-    return {name: value for name, value in record.headers if value is not None}
+def _state_records(settings: Settings) -> Iterator[Record]:
+    with LogReader.of(settings) as reader:
+        yield from reader.records(reader.held({settings.own_topics.state: 1}), trimmed=True)
 
 
 def ranges_after(ranges: Ranges, mark: SnapshotMark, stamps: str) -> Ranges:
@@ -88,7 +106,7 @@ def batches(settings: Settings, ranges: Ranges, log: StampsLog) -> Iterator[tupl
 
     with LogReader.of(settings) as reader:
         for record in reader.records(mine, is_ahead=is_ahead):
-            log.add(record.partition, record.value, _headers(record), record.offset)
+            log.add(record.partition, record.value, headers_of(record), record.offset)
             while (batch := log.take()) is not None:
                 yield batch
 
@@ -190,7 +208,7 @@ def _newest(settings: Settings, at: NamedPartition, begin: int, end: int, after:
     assembler = CutsAssembler(domain=settings.domain, after=after)
     with LogReader.of(settings) as reader:
         for record in reader.records({at: (begin, end)}):
-            assembler.add(record.value, _headers(record))
+            assembler.add(record.value, headers_of(record))
     return assembler.newest
 
 

@@ -50,11 +50,6 @@ class Facts:
     there: Collection[str] = ()
 
 
-def written_partitions(settings: Settings) -> dict[str, int]:
-    """Returns the partition count of each topic that the job writes batches to."""
-    return {settings.own_topics.stamps: settings.stamps_partitions, settings.own_topics.grants: 1}
-
-
 def check(settings: Settings, facts: Facts) -> None:
     """Raises PreflightFailed with every problem that the facts show."""
     record = facts.checkpoint.record

@@ -67,7 +67,7 @@ class RecordKeeper:
     def refresh_before_restart(self) -> None:
         """Checks for deleted topics and lost events, and rereads the stamps tails, before the query restarts."""
         self._record_deleted_topics()
-        written = read_written(self._settings, preflight.written_partitions(self._settings))
+        written = read_written(self._settings)
         self.written = written
         if self._settings.on_data_loss == "record":
             checkpoint = read_checkpoint(self.store, self._settings.checkpoint_dir)

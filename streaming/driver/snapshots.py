@@ -18,7 +18,7 @@ from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.log import writer
 from totalorder.kafka.log.reader import LogReader
 from totalorder.sequencer.snapshot import SnapshotMark, encode_mark
-from totalorder.streaming.checkpoint.directory import newest_planned, offsets_at, planned_end
+from totalorder.streaming.checkpoint.directory import newest_batch, offsets_at, planned_end
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver import claims
 from totalorder.streaming.query.progress import BatchProgress
@@ -126,7 +126,7 @@ class Snapshots:
         end = planned_end(store, record, written.planned, settings.checkpoint_dir)
         _, stamps_ends = self._ends()
         # A batch is planned before it writes, so these end offsets are this batch's only if no later one is planned.
-        is_last = newest_planned(store) == written.planned
+        is_last = newest_batch(store, "offsets") == written.planned
         return SnapshotMark(
             domain=settings.domain,
             incarnation=record.incarnation,

@@ -7,12 +7,10 @@ from structlog.typing import FilteringBoundLogger
 
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed
-from totalorder.jobs.topics.output_tail import read_written
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.directory import RECORD, CheckpointFacts, read_checkpoint
-from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION, DomainRecord
+from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver import claims, log_reader, preflight
-from totalorder.streaming.driver.claims import FirstClaim
 from totalorder.streaming.driver.preflight import Facts
 from totalorder.streaming.driver.record_keeper import RecordKeeper
 from totalorder.streaming.query.operators import choose_operator
@@ -65,17 +63,9 @@ class Startup:
         settings, record = self._settings, checkpoint.record
         names = settings.own_topics.own() | set(settings.topics) | self._topics.selected_ids().keys()
         found = self._topics.facts(names | (record.topic_ids.keys() if record else set()))
-        claim = None
-        if (record is None or record.claim is None) and settings.own_topics.control in found:
-            claim = claims.first_claim(settings, record.incarnation if record else FIRST_INCARNATION)
-        facts = Facts(
-            topics=found,
-            checkpoint=checkpoint,
-            written=read_written(settings, {name: len(topic.latest) for name, topic in found.items()}),
-            claim=claim,
-            successor=self._successor(checkpoint) if settings.own_topics.control in found else None,
-            there=() if found.keys() >= set(settings.topics) else self._topics.names(),
-        )
+        facts = log_reader.preflight_facts(settings, found, checkpoint)
+        if not found.keys() >= set(settings.topics):
+            facts = replace(facts, there=self._topics.names())
         preflight.check(settings, facts)
         return facts
 
@@ -87,13 +77,6 @@ class Startup:
             verdicts = log_reader.verdicts(settings, log_reader.written_ranges(settings))
             with contextlib.closing(log_reader.requests(settings, reached.get(control, 0))) as requests:
                 verdicts.require_same(requests, self._signatures)
-
-    def _successor(self, checkpoint: CheckpointFacts) -> FirstClaim | None:
-        """Returns the claim of a checkpoint that took over the domain, if the unread control records contain one."""
-        if checkpoint.record is None:
-            return None
-        reached = checkpoint.next_offsets.get(preflight.control_of(self._settings, checkpoint.record), 0)
-        return claims.successor(self._settings, checkpoint.record, reached)
 
     def _with_own_topics(self, facts: Facts) -> Facts:
         """Creates the domain's missing topics and returns the updated facts.

@@ -15,9 +15,6 @@ from totalorder.kafka.log.reader import LogReader
 from totalorder.sequencer.wire.control import claim_in
 from totalorder.streaming.driver import claims, log_reader
 
-_MAX_SNAPSHOTS = 4
-"""Recovery may fall back on this many snapshots."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class Trim:
@@ -57,7 +54,7 @@ def trim_control(settings: Settings, *, before_ms: int, check: bool = False) -> 
 def _covered(settings: Settings) -> int:
     """Returns the offset from which a recovery may read requests."""
     incarnation = max(claims.known(settings), default=0)
-    marks = [mark for mark in log_reader.marks(settings, _MAX_SNAPSHOTS) if mark.incarnation == incarnation]
+    marks = [mark for mark in log_reader.marks(settings) if mark.incarnation == incarnation]
     if not marks:
         raise StateError(
             f"Cannot trim: {settings.own_topics.state} has no snapshot of incarnation {incarnation}",

@@ -68,7 +68,7 @@ def test_a_start_failure_after_a_stop_request_counts_as_a_stop(sequencer: Sequen
 
 def test_failed_cleanup_hides_no_error_and_skips_no_later_step(sequencer: Sequencer) -> None:
     ended = []
-    sequencer._unlock = lambda: ended.append("unlocked")  # type: ignore[method-assign]
+    sequencer._ends.append(("unlock", lambda: ended.append("unlocked")))
     with capture_logs():
         sequencer._release()
     assert ended == ["unlocked"]

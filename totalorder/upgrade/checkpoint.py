@@ -15,7 +15,7 @@ from totalorder.errors import StateError
 from totalorder.jobs.spark.session import apply, query_conf
 from totalorder.jobs.spark.supplied import isolated
 from totalorder.jobs.storage.checkpoint_lock import LOCK
-from totalorder.jobs.storage.files import FileStore, HadoopStore, LocalStore
+from totalorder.jobs.storage.files import files_of
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, initial_state, step
@@ -24,7 +24,7 @@ from totalorder.sequencer.state import State
 from totalorder.sequencer.state_validation import require_sound
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.checkpoint.directory import QUERY, RECORD, settle
+from totalorder.streaming.checkpoint.directory import QUERY, RECORD, newest_batch, settle
 from totalorder.streaming.checkpoint.domain_record import UPGRADING, DomainRecord, EventTopic
 from totalorder.streaming.query.shard_keys import shard_keys
 from totalorder.streaming.recover import recover
@@ -46,7 +46,7 @@ class Checkpoint:
         self._is_local = "://" not in location
         self._where = str(Path(location).absolute()) if self._is_local else location.rstrip("/")
         self._spark = spark
-        self._store: FileStore = LocalStore(Path(location)) if self._is_local else HadoopStore(spark(), location)
+        self._store = files_of(location, spark)
 
     def version(self) -> object:
         """Returns the version in `domain.json`. Raises StateError if there is no checkpoint."""
@@ -92,7 +92,7 @@ class Checkpoint:
 
     def final_state(self, settings: Settings, record: OldRecord, logs: Logs) -> FinalState:
         """Reads the committed state, and replays the batch after it if the job had already planned one."""
-        committed, planned = self._newest("commits"), self._newest("offsets")
+        committed, planned = newest_batch(self._store, "commits"), newest_batch(self._store, "offsets")
         state = self._state(settings, record, committed)
         ends = dict(record.starts) | (self._plan(committed, record)[1] if committed >= 0 else {})
         if planned <= committed:
@@ -102,9 +102,6 @@ class Checkpoint:
         batch = Batch.of(time_ms, _rows(logs, ranges, settings, record), cut=state.hot.batch + 1)
         after, effects = step(state, batch, record.starts)
         return FinalState(committed=state, state=after, effects=effects, ends=ends | planned_ends)
-
-    def _newest(self, log: str) -> int:
-        return max((int(name) for name in self._store.names(f"{QUERY}/{log}") if name.isdecimal()), default=-1)
 
     def _plan(self, batch: int, record: OldRecord) -> tuple[int, dict[Source, int]]:
         return formats.old_plan(self._text(f"{QUERY}/offsets/{batch}"), record.topic_ids)

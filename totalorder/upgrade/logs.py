@@ -3,14 +3,13 @@
 import hashlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
 
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed, StateError
 from totalorder.jobs.topics.topic_admin import TopicAdmin
-from totalorder.kafka.kafka_python import admin, clients
 from totalorder.kafka.log.reader import LogReader, Ranges
 from totalorder.kafka.log.writer import LogWriter
 from totalorder.kafka.topic_ids import NamedPartition
@@ -45,20 +44,14 @@ class Logs:
 
     def __init__(self, settings: Settings) -> None:
         self._settings, self._names = settings, settings.own_topics
-        with ExitStack() as stack:
-            self.topics = stack.enter_context(closing(TopicAdmin(settings)))
-            self._reader = stack.enter_context(LogReader.of(settings))
-            stack.enter_context(clients.kafka_errors(settings.bootstrap_servers))
-            self._admin = stack.enter_context(
-                clients.admin(settings.bootstrap_servers, settings.kafka, connect_timeout_s=settings.broker_timeout_s)
-            )
-            self._open = stack.pop_all()
+        self._reader, self.topics = LogReader.of(settings), TopicAdmin(settings)  # The reader connects on first use.
 
     def __enter__(self) -> "Logs":
         return self
 
-    def __exit__(self, *error: Any) -> None:
-        self._open.__exit__(*error)  # This converts Kafka's errors in the block.
+    def __exit__(self, *_: object) -> None:
+        self._reader.close()
+        self.topics.close()
 
     def require(self, topic_ids: Mapping[str, str]) -> None:
         """Raises PreflightFailed unless Kafka has these topics with these ids."""
@@ -127,7 +120,7 @@ class Logs:
         """
         configs = {"cleanup.policy": "compact" if enabled else "delete", "retention.ms": "-1", "retention.bytes": "-1"}
         names = (self._names.grants, self._names.positions)
-        for name, reason in admin.set_topic_configs(self._admin, names, configs, check=check).items():
+        for name, reason in self.topics.set_configs(names, configs, check=check).items():
             raise PreflightFailed(
                 f"Cannot change the configuration of {name}: {reason}",
                 remedy="Run this command as a principal that has AlterConfigs on the domain's topics",
@@ -140,6 +133,6 @@ class Logs:
 
     def trim(self, topic: str, starts: Sequence[int]) -> None:
         """Deletes the records before the given offset in each partition of a topic."""
-        held = self.ranges(topic)
-        if before := {at: starts[at.partition] for at, (begin, _) in held.items() if begin < starts[at.partition]}:
-            admin.trim(self._admin, before)
+        for (_, partition), (begin, _) in self.ranges(topic).items():
+            if begin < starts[partition]:
+                self.topics.trim(topic, starts[partition], partition)

@@ -214,19 +214,12 @@ def _create_topics(settings: Settings, logs: Logs) -> None:
     logs.topics.create(topic for topic in wanted if topic.name in (names.cuts, names.state, names.receipts))
 
 
-@contextlib.contextmanager
-def _locked(location: str, job: str) -> Iterator[None]:
-    """Holds the lock that a job holds on a local directory. A URI has no lock."""
-    with contextlib.ExitStack() as stack:
-        if "://" not in location and Path(location).is_dir():
-            try:
-                stack.enter_context(CheckpointLock(Path(location), _LOCK_S))
-            except StateError as error:
-                raise StateError(
-                    f"Domain is still active: {job} or another upgrade is using {location}",
-                    remedy="Stop it, and run this command again",
-                ) from error
-        yield
+def _locked(location: str, job: str) -> contextlib.AbstractContextManager[object]:
+    """Takes the lock that a job holds on a local directory. A URI has no lock."""
+    if "://" in location or not Path(location).is_dir():
+        return contextlib.nullcontext()
+    what = f"Domain is still active: {job} or another upgrade is using {location}"
+    return CheckpointLock(Path(location), _LOCK_S, StateError(what, remedy="Stop it, and run this command again"))
 
 
 @contextlib.contextmanager

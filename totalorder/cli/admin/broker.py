@@ -4,9 +4,9 @@ import json
 import signal
 import sys
 import time
+from collections.abc import Mapping
 from contextlib import closing, nullcontext
 from pathlib import Path
-from types import FrameType
 from typing import Annotated, NoReturn
 
 import typer
@@ -58,15 +58,16 @@ def run(
     data_dir = None if data_dir is None else user_path(data_dir)
     if port is None and all(is_port_free(_USUAL_PORT + index) for index in range(nodes)):
         port = _USUAL_PORT
-    signal.signal(signal.SIGTERM, _interrupt)
-    on_hangup(_interrupt)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    on_hangup(signal.default_int_handler)
     try:
         if nodes > 1:
             _run_cluster(nodes, port or None, data_dir, as_json=as_json)
         with closing(LocalBroker(port=port or None, data_dir=data_dir)) as broker:
             with nullcontext() if as_json else notice_if_slow("starting Kafka…"):
                 broker.start()
-            _announce(broker.bootstrap_servers, broker.data_dir, broker.log_path, as_json=as_json)
+            logs, lines = {"log": str(broker.log_path)}, [f"  log  {broker.log_path}"]
+            _announce(broker.bootstrap_servers, broker.data_dir, logs, lines, as_json=as_json)
             broker.wait()
             raise BrokerUnavailable(f"The broker exited unexpectedly; the end of its log:\n{broker.log_tail()}")
     except KeyboardInterrupt:
@@ -86,13 +87,9 @@ def _run_cluster(count: int, port: int | None, data_dir: Path | None, *, as_json
             {"id": number, "address": node.bootstrap_servers, "pid": node.pid, "log": str(node.log_path)}
             for number, node in running.items()
         ]
-        if as_json:
-            where = {"bootstrap_servers": cluster.bootstrap_servers, "data_dir": str(cluster.data_dir)}
-            print(json.dumps({**where, "log": nodes[0]["log"], "nodes": nodes}), flush=True)
-        else:
-            lines = [f"  node {node['id']}  pid {node['pid']}  log {node['log']}" for node in nodes]
-            head = f"Kafka listens on {cluster.bootstrap_servers}\n  data {cluster.data_dir}"
-            print(head, *lines, "Ctrl-C stops it.", sep="\n", flush=True)
+        logs = {"log": nodes[0]["log"], "nodes": nodes}
+        lines = [f"  node {node['id']}  pid {node['pid']}  log {node['log']}" for node in nodes]
+        _announce(cluster.bootstrap_servers, cluster.data_dir, logs, lines, as_json=as_json)
         while True:
             time.sleep(_POLL_S)
             for number in [number for number, node in running.items() if not node.running]:
@@ -105,14 +102,9 @@ def _run_cluster(count: int, port: int | None, data_dir: Path | None, *, as_json
                 print(f"Node {number} exited. The other {len(running)} continue.", file=sys.stderr, flush=True)
 
 
-def _interrupt(_number: int, _frame: FrameType | None) -> None:
-    raise KeyboardInterrupt
-
-
-def _announce(bootstrap_servers: str, data_dir: Path, log: Path, *, as_json: bool) -> None:
+def _announce(servers: str, data_dir: Path, logs: Mapping[str, object], lines: list[str], *, as_json: bool) -> None:
+    """Prints where Kafka is. `logs` and `lines` describe the log files, for JSON and as text."""
     if as_json:
-        print(
-            json.dumps({"bootstrap_servers": bootstrap_servers, "data_dir": str(data_dir), "log": str(log)}), flush=True
-        )
-        return
-    print(f"Kafka listens on {bootstrap_servers}\n  data {data_dir}\n  log  {log}\nCtrl-C stops it.", flush=True)
+        print(json.dumps({"bootstrap_servers": servers, "data_dir": str(data_dir), **logs}), flush=True)
+    else:
+        print(f"Kafka listens on {servers}", f"  data {data_dir}", *lines, "Ctrl-C stops it.", sep="\n", flush=True)

@@ -422,6 +422,16 @@ def stop_session(spark: SparkSession, timeout_s: float = _JAVA_END_S) -> None:
             _end(gateway, process, timeout_s)
 
 
+@contextlib.contextmanager
+def quietly(step: str, log: Any = None) -> Iterator[None]:
+    """Runs a shutdown step and logs any error, so that it neither hides an earlier error nor skips later steps."""
+    try:
+        yield
+    except Exception as error:
+        with contextlib.suppress(OSError):
+            (log or structlog.get_logger()).warning("while stopping", step=step, error=text_of(error)[:200])
+
+
 def _end(gateway: Any, process: Any, timeout_s: float = _JAVA_END_S) -> None:
     with contextlib.suppress(Py4JError, OSError):
         gateway.shutdown()

@@ -12,7 +12,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -114,32 +114,6 @@ class MonitoredJob(Protocol):
         """Called when the job has failed and its threads will not return."""
 
 
-class Probe:
-    """Polls the JVM's status in a separate thread."""
-
-    def __init__(self, ask: Callable[[], Status]) -> None:
-        self._request_status = ask
-        self.answer = Status()
-        self.asked_s: float | None = None
-        """When the outstanding request was sent, or None if there is none."""
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="totalorder-probe", daemon=True)
-
-    def start(self) -> None:
-        """Starts polling."""
-        self._thread.start()
-
-    def stop(self) -> None:
-        """Stops polling after the current request."""
-        self._over.set()
-
-    def _run(self) -> None:
-        while not self._over.wait(_PERIOD_S):
-            self.asked_s = time.monotonic()
-            self.answer = self._request_status()
-            self.asked_s = None
-
-
 class Watchdog:
     """Watches one run of a job. If the job stalls for too long, `verdict` is set to the error that must end it.
 
@@ -153,9 +127,10 @@ class Watchdog:
         self._job, self._standstill, self._log, self._owns_java = job, standstill, log, owns_java
         self._works_here = works_here
         self.verdict: Error | None = None
-        self._probe = Probe(job.ask)
+        self._status = Status()
+        self._asked_s: float | None = None
+        """When the outstanding request for the status was sent, or None if there is none."""
         self._over = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="totalorder-standstill", daemon=True)
         self._paces: dict[int, tuple[int, float, int]] = {}
         """For each process: its CPU ticks, when they were read, and how many times it was found busy."""
         self._end_again_s = 0.0
@@ -163,18 +138,23 @@ class Watchdog:
 
     def start(self) -> None:
         """Starts watching."""
-        self._probe.start()
-        self._thread.start()
+        threading.Thread(target=self._poll_status, name="totalorder-probe", daemon=True).start()
+        threading.Thread(target=self._run, name="totalorder-standstill", daemon=True).start()
 
     def stop(self) -> None:
         """Stops watching, after the job has ended."""
         self._over.set()
-        self._probe.stop()
 
     def require_movement(self) -> None:
         """Raises the verdict, if there is one."""
         if self.verdict is not None:
             raise self.verdict
+
+    def _poll_status(self) -> None:
+        while not self._over.wait(_PERIOD_S):
+            self._asked_s = time.monotonic()
+            self._status = self._job.ask()
+            self._asked_s = None
 
     def _run(self) -> None:
         while not self._over.wait(_PERIOD_S):
@@ -186,12 +166,12 @@ class Watchdog:
 
     @property
     def _is_silent(self) -> bool:
-        asked_s = self._probe.asked_s
+        asked_s = self._asked_s
         return asked_s is not None and time.monotonic() - asked_s >= _SILENT_S
 
     def sight(self) -> JobObservation:
         """Observes the job's current state."""
-        status, java = self._probe.answer, java_process()
+        status, java = self._status, java_process()
         step = self._job.step(status)
         is_stopped = java is not None and procfs.is_stopped(java)
         if self._is_silent or is_stopped:

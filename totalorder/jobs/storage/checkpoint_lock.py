@@ -20,24 +20,24 @@ class CheckpointLock:
     never deleted. Its existence alone does not mean that the checkpoint is locked.
     """
 
-    def __init__(self, directory: Path, wait_s: float) -> None:
-        """Takes the lock, or raises StateError if a running job holds it. Waits up to `wait_s` for a killed job."""
+    def __init__(self, directory: Path, wait_s: float, in_use: StateError | None = None) -> None:
+        """Takes the lock, or raises StateError (`in_use`) if a job holds it. Waits up to `wait_s` for a killed job."""
         directory.mkdir(parents=True, exist_ok=True)
         self.fd = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
         try:
-            self._take(directory, wait_s)
+            self._take(directory, wait_s, in_use)
             os.ftruncate(self.fd, 0)
             os.pwrite(self.fd, str(os.getpid()).encode(), 0)
         except BaseException:
             self.release()
             raise
 
-    def _take(self, directory: Path, wait_s: float) -> None:
+    def _take(self, directory: Path, wait_s: float, in_use: StateError | None) -> None:
         deadline = monotonic() + wait_s
         while not self._try():
             holder = os.pread(self.fd, 20, 0).decode(errors="replace").strip()
             if _alive(holder) or monotonic() > deadline:
-                raise StateError(
+                raise in_use or StateError(
                     f"Checkpoint is in use by another sequencer: {directory} (process {holder or 'unknown'})",
                     remedy="Stop that sequencer first. Two drivers on one checkpoint would write conflicting stamps",
                 )

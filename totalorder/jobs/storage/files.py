@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -173,6 +174,11 @@ class HadoopStore:
     def _beside(self, name: str, suffix: str) -> Any:
         folder, slash, file = name.rpartition("/")
         return self._at(f"{folder}{slash}_{file}.{suffix}")
+
+
+def files_of(root: str, spark: Callable[[], SparkSession]) -> LocalStore | HadoopStore:
+    """Returns the files under a root. Only a URI needs Spark."""
+    return HadoopStore(spark(), root) if "://" in root else LocalStore(Path(root))
 
 
 def _is_missing(error: Py4JJavaError) -> bool:

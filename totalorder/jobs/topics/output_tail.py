@@ -78,12 +78,15 @@ class OutputTail:
         return self.answered[1] >= offsets.get(control, 0)
 
 
-def read_written(settings: Settings, partitions: Mapping[str, int]) -> OutputTail:
+def read_written(settings: Settings, partitions: Mapping[str, int] | None = None) -> OutputTail:
     """Reads the end of the stamps and grants topics. `partitions` has the partition count of each existing topic.
 
-    Raises WireError for a record that the sequencer cannot have written, or BrokerUnavailable.
+    By default, both exist with the partition counts of the settings. Raises WireError for a record that the sequencer
+    cannot have written, or BrokerUnavailable.
     """
     topics = settings.own_topics
+    if partitions is None:
+        partitions = {topics.stamps: settings.stamps_partitions, topics.grants: 1}
     counts = {topic: partitions.get(topic, 0) for topic in (topics.stamps, topics.grants)}
     if not any(counts.values()):
         return OutputTail()

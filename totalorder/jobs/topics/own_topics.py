@@ -2,10 +2,10 @@
 
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
-from typing import Protocol
 
 from totalorder.config import Settings
 from totalorder.errors import SettingsError
+from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.kafka.kafka_python.replication import MAX_REPLICAS as MAX_REPLICAS, min_in_sync
 from totalorder.kafka.kafka_python.topic_creation import (
     APPEND_TIME,
@@ -29,16 +29,6 @@ _SIZE, _IN_SYNC, _UNCLEAN = "max.message.bytes", "min.insync.replicas", "unclean
 _KEEPS_ALL = {_POLICY: "delete", "retention.ms": "-1"}
 _OPTIONAL = (("segment.ms", "segment.bytes", "min.cleanable.dirty.ratio", "delete.retention.ms"), (_UNCLEAN,), (_SIZE,))
 """Defaults that the protocol does not rely on, in the order in which they are given up if a broker refuses a topic."""
-
-
-class Described(Protocol):
-    """The part of a topic's description that these checks need."""
-
-    @property
-    def latest(self) -> Mapping[int, int]: ...
-
-    @property
-    def configs(self) -> Mapping[str, str]: ...
 
 
 # --- definitions ------------------------------------------------------------------------------------------------------
@@ -119,7 +109,7 @@ def replaceable(settings: Settings) -> frozenset[str]:
 # --- checks -----------------------------------------------------------------------------------------------------------
 
 
-def own_problems(settings: Settings, topics: Mapping[str, Described]) -> Iterator[str]:
+def own_problems(settings: Settings, topics: Mapping[str, TopicFacts]) -> Iterator[str]:
     """Yields the problems of the domain's own topics: those that exist, and those that the job would create.
 
     A new domain is also refused for its `risks`. A domain that is in use gets only warnings for them, because stopping

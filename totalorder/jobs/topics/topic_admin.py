@@ -228,9 +228,13 @@ class TopicAdmin:
         """Increases a topic's partition count to `partitions`. With `check`, the broker only validates the request."""
         self._call(lambda: self._admin.create_partitions({name: partitions}, validate_only=check))
 
-    def trim(self, name: str, before: int) -> None:
-        """Deletes the records before an offset from a single-partition topic."""
-        self._call(requests.trim, self._admin, {(name, 0): before})
+    def trim(self, name: str, before: int, partition: int = 0) -> None:
+        """Deletes the records before an offset from a partition."""
+        self._call(requests.trim, self._admin, {(name, partition): before})
+
+    def set_configs(self, names: Iterable[str], configs: Mapping[str, str], *, check: bool) -> dict[str, str]:
+        """See `admin.set_topic_configs`."""
+        return dict(self._call(requests.set_topic_configs, self._admin, names, configs, check=check))
 
     def _metadata(self, names: Iterable[str]) -> list[dict[str, Any]]:
         wanted = sorted(set(names))

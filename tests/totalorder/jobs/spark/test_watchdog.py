@@ -279,7 +279,7 @@ def test_a_java_that_does_not_answer_is_named_and_killed_if_it_is_the_jobs_own(
         job = Job()
         job.is_resting = True
         watch = watchdog_of(job, family, monkeypatch, owns_java=owns_java)
-        watch._probe.asked_s = 0.0
+        watch._asked_s = 0.0
         sight = watch.sight()
         assert (sight.where, sight.waits_for) == (
             "a call to Spark",
