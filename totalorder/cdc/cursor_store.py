@@ -11,6 +11,7 @@ from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.subscriber.positions.store import Execute, PositionStore, StoreConnections
 
+CURSORS_TABLE = "totalorder_cursors"
 _ID = "domain = :domain AND subscriber = :id"
 _CREATE = """
 CREATE TABLE IF NOT EXISTS totalorder_cursors (
@@ -52,19 +53,9 @@ class SqlCursors:
 
     def load(self) -> str | None:
         """Return the text of the saved cursor. Creates the table if it is missing."""
-        store = self._store
-        with store.wrapping_errors("be read", _NOT_STARTED):
-            try:
-                row = self._read(waits=True)
-            except store.failures:
-                try:
-                    with store.own(waits=True) as execute:
-                        execute(_CREATE, {})
-                except store.failures:
-                    with suppress(*store.failures):  # another process may have created it at the same time
-                        return None if (row := self._read(waits=True)) is None else row[0]
-                    raise
-                row = self._read(waits=True)
+        with self._store.wrapping_errors("be read", _NOT_STARTED):
+            self._store.create_table(CURSORS_TABLE, _CREATE)
+            row = self._read(waits=True)
         return None if row is None else row[0]
 
     def _read(self, *, waits: bool) -> tuple[str, str] | None:

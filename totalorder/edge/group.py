@@ -11,8 +11,7 @@ from totalorder.edge.core.events import MAX_VALUE_BYTES, EdgeEvent, Missed, Plac
 from totalorder.edge.core.member import Member, MemberSettings
 from totalorder.edge.core.messages import ROUND_S
 from totalorder.edge.faults import Faults
-from totalorder.edge.node import Node
-from totalorder.edge.port import UplinkRunner
+from totalorder.edge.node import Node, UplinkRunner
 from totalorder.edge.settings import NodeSettings, check_member, check_name, check_range
 from totalorder.errors import EventsLost, LimitExceeded, SettingsError
 from totalorder.user_input import format_address, parse_address, user_path

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from queue import Empty, SimpleQueue
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from totalorder.edge import directory
 from totalorder.edge.core.events import EdgeEvent, Missed, Place, StoredEvent
@@ -27,7 +27,6 @@ from totalorder.edge.journal import Journal, explain
 from totalorder.edge.keys import parse_keys, read_keys
 from totalorder.edge.monitor import LOG, Monitor
 from totalorder.edge.network import Network
-from totalorder.edge.port import UplinkRunner
 from totalorder.edge.settings import NodeSettings
 from totalorder.errors import Defect, Error, SettingsError, StateError, SubscriptionEnded
 from totalorder.user_input import format_address
@@ -40,6 +39,13 @@ _LINGER_ROUNDS = 100
 _UPLINK_STOP_ROUNDS = 250
 _RESOLVE_S = 10.0
 _INBOX_LOW, _INBOX_BATCH = 64, 512
+
+
+class UplinkRunner(Protocol):
+    """What `EdgeGroup(uplink=...)` accepts."""
+
+    def run(self, port: "GatewayPort", stop: threading.Event) -> None:
+        """Act as a gateway candidate until `stop` is set. An exception ends the uplink but not the member."""
 
 
 class Node:
@@ -219,7 +225,7 @@ class Node:
         self.started.set_result(None)
 
     def _run_uplink(self, uplink: UplinkRunner) -> None:
-        port = _Port(self)
+        port = GatewayPort(self)
         try:
             uplink.run(port, self._closing)
         except Exception as cause:
@@ -383,8 +389,8 @@ class Node:
         directory.write_status(self.settings.directory, self.monitor.status())
 
 
-class _Port:
-    """The node's implementation of `GatewayPort`."""
+class GatewayPort:
+    """What a member offers to its gateway, with the names of the `group` and the `member`. Any thread may use it."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -395,21 +401,31 @@ class _Port:
         return after_end if future.exception() else future.result()
 
     def set_reachable(self, reachable: bool) -> None:
+        """Report whether this member can reach Kafka. Only members that can are candidates. At first it cannot."""
         self._node.call(lambda member: member.set_reachable(reachable))
 
     def elected(self) -> bool:
+        """Return whether this member has the least name among the live candidates. Two members may both think so."""
         return self._result(lambda member: member.elected, False)
 
     def read(self, vector: Mapping[int, int], limit: int = 500) -> list[StoredEvent]:
+        """Return up to `limit` events beyond the vector, sorted by place, with at most about 1 MB of values.
+
+        The list ends before the first event that the member has held for less than 2 s, and before any event that is
+        known to be missing. It is empty once the member has stopped.
+        """
         return self._result(lambda member: member.read_for_uplink(vector, limit), [])
 
     def uplinked(self) -> Mapping[int, int]:
+        """Return the vector of the events that the group knows to be in Kafka."""
         sources = self._node.member.log.sources
         return self._result(lambda _: {s: state.uplinked for s, state in sources.items() if state.uplinked}, {})
 
     def report_checkpoint(self, vector: Mapping[int, int]) -> None:
+        """Report that Kafka has committed these events. The member passes this on, and journals may then trim them."""
         copy = dict(vector)
         self._node.call(lambda member: member.report_checkpoint(copy))
 
     def report_status(self, status: Mapping[str, str | int | float | bool | None]) -> None:
+        """Set what `totalorder edge status` shows about the uplink."""
         self._node.monitor.uplink = dict(status)

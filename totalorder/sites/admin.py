@@ -4,9 +4,8 @@ Each operation writes identical records at several sites. If it fails halfway, r
 """
 
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from totalorder.errors import Error, SettingsError, StateError
 from totalorder.sequencer.wire.names import DomainTopics
@@ -14,18 +13,11 @@ from totalorder.sites.core.membership import NEVER, NOTICE_MS, Entry, Member, Me
 from totalorder.sites.core.saved import KEY_PREFIX, decode_saved
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.directory import WAIT_S, unreachable
+from totalorder.sites.session.threads import KafkaLinks
 
 T = TypeVar("T")
 REJOIN_DELAY_MS = 15_000
 """By default, a rejoin takes effect this long after the newest slice of any site."""
-
-
-class AdminLinks(Protocol):
-    """The part of `Links` that is used here, with the requests of `KafkaSiteClient`."""
-
-    def call(self, site: str, request: Callable[[Any], T]) -> "Future[T]": ...
-    def wait(self, timeout_s: float) -> None: ...
-    def now(self) -> float: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +41,7 @@ class _Response(NamedTuple):
 class FederationAdmin:
     """One operation on a federation. The constructor reads all sites, and waits `timeout_s` for unreachable ones."""
 
-    def __init__(self, federation: Federation, links: AdminLinks, timeout_s: float) -> None:
+    def __init__(self, federation: Federation, links: KafkaLinks, timeout_s: float) -> None:
         self._federation, self._links, self._timeout_s = federation, links, timeout_s
         self._membership = Membership(federation.name, federation.ranks)
         self._responses: dict[str, _Response] = {}

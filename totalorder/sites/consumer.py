@@ -13,7 +13,6 @@ from totalorder.sites.core.schedule import Topics, topic_names
 from totalorder.sites.events import SiteBatch, SiteItem, SitePart, batch_of, loss_error
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.directory import SiteDirectory
-from totalorder.sites.session.links import Links
 from totalorder.sites.session.runs import payload_of
 from totalorder.sites.session.stream import MergedStream, SiteWait
 from totalorder.sites.session.threads import KafkaLinks
@@ -72,7 +71,7 @@ class FederationSource(StreamSource):
         super().__init__(options)
         self._federation = Federation.load(options.federation)
         self._domains = {site.name: site.domain for site in self._federation.sites}
-        self.links: Links = options.links or KafkaLinks(
+        self.links: KafkaLinks = options.links or KafkaLinks(
             self._federation, client=options.client, live=options.live, max_buffered=options.max_buffered
         )
         self.stream = MergedStream(SiteDirectory(self._federation, self.links), options)

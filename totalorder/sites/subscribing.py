@@ -13,8 +13,8 @@ from totalorder.sites.core.merge import Delivery, Item, Lane
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Topics, topic_names
 from totalorder.sites.events import SitePart, is_from, last_delivery
+from totalorder.sites.session.client import KafkaSiteClient
 from totalorder.sites.session.directory import WAIT_S
-from totalorder.sites.session.links import SiteClient
 from totalorder.sites.session.receipts import SiteReceipts
 from totalorder.sites.session.subscription import Subscription
 from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
@@ -161,7 +161,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         )
         self._dead_letters = topic
 
-    def _writer(self, topic: str, site: str, client: SiteClient) -> DeadLetterWriter:
+    def _writer(self, topic: str, site: str, client: KafkaSiteClient) -> DeadLetterWriter:
         """Check the dead-letter topic at a site, and return its writer. This runs in the site's thread."""
         options, read = self.options, self.stream.merge.topics.get(site, frozenset())
         writer = DeadLetterWriter(
@@ -176,7 +176,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
     def unpark(self, event: Any) -> None:
         """See SubscriptionSource."""
 
-        def write(site: str, client: SiteClient) -> None:
+        def write(site: str, client: KafkaSiteClient) -> None:
             self._writer(self._dead_letters, site, client).unpark(event)
 
         self.stream.directory.gather([event.site], write, self.options.outage_timeout_s, skips=False)
@@ -189,7 +189,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         if not event.is_stamped:
             event = Event._make(event)._replace(g=stamp.g if stamp else 0, n=stamp.n if stamp else 0)
 
-        def write(site: str, client: SiteClient) -> str:
+        def write(site: str, client: KafkaSiteClient) -> str:
             return self._writer(self._dead_letters, site, client).park(event, error, attempts)
 
         return f"{site}/{self.stream.directory.gather([site], write, self.options.outage_timeout_s, skips=False)[site]}"

@@ -15,25 +15,6 @@ Until = AnyPosition | datetime | Literal["now", "end"] | None
 
 def check_start(value: object, *words: str, name: str = "start") -> None:
     """Raise SettingsError unless the value is a position, a datetime with a time zone, or one of `words`."""
-    _check(name, value, words)
-
-
-def check_until(value: object) -> None:
-    """Raise SettingsError unless the value is None, "now", "end", a position or a datetime with a time zone."""
-    if value is not None:
-        _check("until", value, ("now", "end"))
-
-
-def refuse_end(until: object, source: str) -> None:
-    """Raise SettingsError for `until="end"`, which this source cannot provide."""
-    if until == "end":
-        raise SettingsError(
-            f'until="end" is not available with {source}: it needs the end offsets of one Kafka cluster',
-            remedy='Use until="now", which can lack the newest events, or read one domain from Kafka',
-        )
-
-
-def _check(name: str, value: object, words: tuple[str, ...]) -> None:
     if isinstance(value, datetime):
         if value.tzinfo is None:
             raise SettingsError(
@@ -44,6 +25,21 @@ def _check(name: str, value: object, words: tuple[str, ...]) -> None:
         raise SettingsError(
             f"{name} = {value!r} is unknown",
             remedy=f"Use {', '.join(map(repr, words))}, a position (see parse_position) or a datetime",
+        )
+
+
+def check_until(value: object) -> None:
+    """Raise SettingsError unless the value is None, "now", "end", a position or a datetime with a time zone."""
+    if value is not None:
+        check_start(value, "now", "end", name="until")
+
+
+def refuse_end(until: object, source: str) -> None:
+    """Raise SettingsError for `until="end"`, which this source cannot provide."""
+    if until == "end":
+        raise SettingsError(
+            f'until="end" is not available with {source}: it needs the end offsets of one Kafka cluster',
+            remedy='Use until="now", which can lack the newest events, or read one domain from Kafka',
         )
 
 

@@ -1,4 +1,4 @@
-"""Simulated sites, and `Links` to them that delay, chunk and fail in a seeded way."""
+"""Simulated sites, and links to them that delay, chunk and fail in a seeded way."""
 
 import random
 from collections import deque
@@ -15,8 +15,8 @@ from totalorder.sites.core.merge import Item
 from totalorder.sites.core.position import Within
 from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.federation import Federation, Site
-from totalorder.sites.session.links import Update
 from totalorder.sites.session.runs import TimedRun
+from totalorder.sites.session.threads import Update
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.live.events import LiveEvent

@@ -11,6 +11,7 @@ from sqlalchemy import inspect, text
 from totalorder.cdc.assembly.choice import Choice
 from totalorder.cdc.assembly.progress import ANY_TIME
 from totalorder.cdc.changes import Transaction
+from totalorder.cdc.cursor_store import CURSORS_TABLE
 from totalorder.cdc.errors import NEW_SNAPSHOT
 from totalorder.cdc.replica.coverage import Coverage
 from totalorder.cdc.replica.database import connected
@@ -31,7 +32,6 @@ _MAX_TRANSACTIONS = 2_000
 """The most source transactions in one commit."""
 _POLL_S = 0.5
 _MAX_NAMED = 10
-_CURSORS = "totalorder_cursors"
 _WAITING = "waiting for a snapshot"
 
 
@@ -141,9 +141,9 @@ class Applier:
         target.connection.rollback()
 
     def _has_cursor(self, target: Target) -> bool:
-        if not inspect(target.connection).has_table(_CURSORS):
+        if not inspect(target.connection).has_table(CURSORS_TABLE):
             return False
-        query = text(f"SELECT 1 FROM {_CURSORS} WHERE domain = :domain AND subscriber = :id")  # noqa: S608
+        query = text(f"SELECT 1 FROM {CURSORS_TABLE} WHERE domain = :domain AND subscriber = :id")  # noqa: S608
         values = {name: self._options[name] for name in ("domain", "id")}
         return target.connection.execute(query, values).first() is not None
 

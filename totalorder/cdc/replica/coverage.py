@@ -10,7 +10,7 @@ from totalorder.cdc.assembly.choice import Choice, Columns, matches
 from totalorder.cdc.errors import RESYNC
 from totalorder.cdc.replica.database import choose_tables
 from totalorder.cdc.replica.keys import Seen
-from totalorder.cdc.replica.tables import Table, with_partitions
+from totalorder.cdc.replica.tables import Table, qualified, with_partitions
 from totalorder.cdc.replica.target import Target, message_of
 from totalorder.cdc.replica.writer import CannotApply, Writer
 from totalorder.errors import SettingsError, StoreUnavailable
@@ -18,10 +18,6 @@ from totalorder.text import few
 
 _OWN_TABLES = ("*.totalorder_*",)
 _MAX_NAMED = 10
-
-
-def _qualified(names: Sequence[str]) -> list[str]:
-    return [name if "." in name else f"public.{name}" for name in names]
 
 
 class Coverage(Choice):
@@ -41,8 +37,8 @@ class Coverage(Choice):
     def __init__(
         self, target: Target, names: Sequence[str], exclude: Sequence[str], exclude_columns: Sequence[str] = ()
     ) -> None:
-        self._target, self._named, self._exclude_columns = target, _qualified(names), exclude_columns
-        self.excluded = [*_qualified(exclude), *_OWN_TABLES]
+        self._target, self._named, self._exclude_columns = target, list(map(qualified, names)), exclude_columns
+        self.excluded = [*map(qualified, exclude), *_OWN_TABLES]
         self._seen: dict[str, Seen] = {}
         self._written: dict[str, Table] = {}
         self.refresh()

@@ -9,7 +9,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError
 
 from totalorder.cdc.replica.postgres import PostgresTarget
 from totalorder.cdc.replica.sqlite import SqliteTarget
-from totalorder.cdc.replica.tables import Dependencies, Table
+from totalorder.cdc.replica.tables import Dependencies, Table, qualified
 from totalorder.cdc.replica.target import Target, message_of
 from totalorder.errors import SettingsError, StoreUnavailable
 from totalorder.text import few
@@ -64,7 +64,7 @@ def choose_tables(target: Target, names: Iterable[str] = ()) -> tuple[dict[str, 
     Without `names`, these are all tables. A partitioned table counts as its partitions, as it does for the connector.
     """
     found = {table.name: table for table in target.read_tables() if not table.path[-1].startswith(_OWN_TABLES)}
-    wanted = [name if "." in name else f"public.{name}" for name in names]
+    wanted = list(map(qualified, names))
     problems = [
         f"The target has no table {name}. Create it, or correct --table" for name in wanted if name not in found
     ]

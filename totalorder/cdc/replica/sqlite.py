@@ -7,7 +7,7 @@ from typing import Any
 
 from sqlalchemy.exc import IntegrityError
 
-from totalorder.cdc.replica.tables import Column, ForeignKey, Table
+from totalorder.cdc.replica.tables import Column, ForeignKey, Table, qualified
 from totalorder.cdc.replica.target import Columns, Rows, Target
 
 _TABLES = r"SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\'"
@@ -62,7 +62,7 @@ class SqliteTarget(Target):
                 if parent := spelled.get(written.lower()):
                     links.append(
                         ForeignKey(
-                            parent=_source_name(parent),
+                            parent=qualified(parent),
                             parent_columns=frozenset(part.to for part in parts if part.to) or keys[parent],
                             follows=on_update in _ACTIONS,
                             on_delete=_ACTIONS.get(on_delete, ""),
@@ -73,7 +73,7 @@ class SqliteTarget(Target):
             identity_key = next(identities, frozenset())
             tables.append(
                 Table(
-                    name=_source_name(name),
+                    name=qualified(name),
                     path=("main", name),
                     columns={each.name: _column(each) for each in columns},
                     key=keys[name],
@@ -116,7 +116,7 @@ class SqliteTarget(Target):
         row = self.run('SELECT "table", parent FROM pragma_foreign_key_check LIMIT 1').first()
         if row is None:
             return None
-        return f"a row of {_source_name(row.table)} violates its foreign key to {_source_name(row.parent)}"
+        return f"a row of {qualified(row.table)} violates its foreign key to {qualified(row.parent)}"
 
     def versions(self, tables: Sequence[Table]) -> list[str]:
         return [self._version()] * len(tables)
@@ -159,10 +159,6 @@ class SqliteTarget(Target):
 
     def _run_with(self, statement: str, rows: Rows) -> int:
         return self.connection.exec_driver_sql(statement, list(map(tuple, rows))).rowcount
-
-
-def _source_name(name: str) -> str:
-    return name if "." in name else f"public.{name}"
 
 
 def _column(row: Any) -> Column:

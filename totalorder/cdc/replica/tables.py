@@ -100,6 +100,11 @@ class Table:
         return ".".join(part if _PLAIN_NAME.fullmatch(part) else '"' + part.replace('"', '""') + '"' for part in parts)
 
 
+def qualified(name: str) -> str:
+    """Returns a table's name with its schema, which is `public` unless the name has one."""
+    return name if "." in name else f"public.{name}"
+
+
 def with_partitions(names: Iterable[str], tables: Mapping[str, Table]) -> set[str]:
     """Returns the named tables and their partitions at every level."""
     found = set(names)

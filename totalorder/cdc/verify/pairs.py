@@ -7,8 +7,6 @@ from totalorder.cdc.replica.tables import Table, with_partitions
 from totalorder.cdc.source.selection import Selection
 from totalorder.errors import SettingsError
 
-CURSORS = "totalorder_cursors"
-
 
 @dataclass(frozen=True, kw_only=True)
 class Pair:

@@ -4,10 +4,11 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
+from totalorder.cdc.cursor_store import CURSORS_TABLE
 from totalorder.cdc.replica.database import connected
 from totalorder.cdc.source.catalog import read_tables
 from totalorder.cdc.source.selection import Selection
-from totalorder.cdc.verify.pairs import CURSORS, Plan
+from totalorder.cdc.verify.pairs import Plan
 from totalorder.cdc.verify.progress import Progress
 from totalorder.cdc.verify.readers import PostgresReader, Reader, Unreadable, reader_of
 from totalorder.cdc.verify.rows import Comparison, scratch_file
@@ -66,7 +67,7 @@ def verify(
             _check_servers(source, replica)
             plan = Plan({name: each.table for name, each in originals.items()}, copies, selection)
             oids = [originals[name].oid for name in plan.published]
-            cursors = next((table for table in copies.values() if table.path[-1] == CURSORS), None)
+            cursors = next((table for table in copies.values() if table.path[-1] == CURSORS_TABLE), None)
             progress = Progress(source, replica, oids, cursors=cursors, id=id, caught_up=caught_up)
             for text in plan.differences:
                 report.add(Verdict.DIFFERENT, "", text)

@@ -10,7 +10,7 @@ from concurrent.futures import Future, wait
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from totalorder.edge.port import GatewayPort
+from totalorder.edge.node import GatewayPort
 from totalorder.edge.uplink import formats
 from totalorder.edge.uplink.gateway import Action, Commit, Connect, Failure, Fence, Gateway, ReadCheckpoint, State
 from totalorder.errors import BrokerUnavailable, Error, Fenced, SettingsError

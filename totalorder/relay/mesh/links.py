@@ -12,13 +12,14 @@ import ssl
 import time
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any
 
 from totalorder.errors import Error, SettingsError, WireError
 from totalorder.relay.mesh import wire
 from totalorder.relay.mesh.settings import split_address
 from totalorder.relay.mesh.tls import TlsContexts, describe
-from totalorder.relay.overlay.messages import Message, Peer
+from totalorder.relay.overlay.messages import Message
+from totalorder.relay.overlay.node import OverlayNode
 from totalorder.relay.server.sessions import send_progress
 from totalorder.relay.server.settings import is_loopback
 from totalorder.user_input import format_address
@@ -37,22 +38,6 @@ _LOG = logging.getLogger("totalorder.relay.mesh")
 _PROBLEM_S = 60.0
 _PROBLEMS = 20
 _FAILURES = (OSError, EOFError, Error)
-
-
-class LinkListener(Protocol):
-    """Receives what happens on links. It is never called from within `send` or `has_room`."""
-
-    def received(self, sender: Peer, message: Message) -> None:
-        """Handles a valid message."""
-
-    def receiving(self, sender: Peer) -> None:
-        """Handles a further part of a message that arrives slowly."""
-
-    def link_down(self, address: str) -> None:
-        """Handles a link that has failed. The messages that were queued on it are lost."""
-
-    def link_drained(self, address: str) -> None:
-        """Handles a link that has room again."""
 
 
 @dataclass(slots=True)
@@ -87,13 +72,14 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 class Links:
-    """All links of one relay. It takes over `listener`, and opens a link when it first sends to an address."""
+    """All links of one relay. It takes over `listener`, and opens a link when it first sends to an address.
 
-    def __init__(
-        self, listener: socket.socket, me: Peer, order: str, tls: TlsContexts | None, events: LinkListener
-    ) -> None:
-        self._listener, self._me, self._order, self._tls, self._events = listener, me, order, tls, events
-        self._hello = wire.encode(wire.Hello(wire.VERSION, order, me))
+    It passes valid messages and changes of links to `node`, but never from within `send` or `has_room`.
+    """
+
+    def __init__(self, listener: socket.socket, node: OverlayNode, order: str, tls: TlsContexts | None) -> None:
+        self._listener, self._node, self._order, self._tls = listener, node, order, tls
+        self._hello = wire.encode(wire.Hello(wire.VERSION, order, node.me))
         self._outbound: dict[str, _Outbound] = {}
         self._accepted: dict[asyncio.Task[None], float] = {}  # when each last received data
         self._handshakes: dict[asyncio.Task[None], None] = {}
@@ -144,7 +130,7 @@ class Links:
                 del self._outbound[address]
                 link.task.cancel()
                 if link.queued:
-                    self._events.link_down(address)
+                    self._node.link_down(address, time.monotonic())
         for task, received_at in self._accepted.items():
             if now - received_at > 2 * IDLE_S:
                 task.cancel()
@@ -184,7 +170,7 @@ class Links:
                 reader, writer = await self._connect(address)
                 writer.write(self._hello)
                 peer = wire.decode_hello(await wire.read_frame(reader, wire.MAX_HELLO_BYTES), self._order)
-            if peer != self._me:  # --join may name this relay in another spelling
+            if peer != self._node.me:  # --join may name this relay in another spelling
                 self._problems.pop(address, None)
                 link.transport = writer.transport
                 pump = self._spawn(self._pump(address, link, writer))
@@ -199,7 +185,7 @@ class Links:
                 writer.transport.abort()
             if self._outbound.get(address) is link and not self._closed:
                 del self._outbound[address]
-                self._events.link_down(address)
+                self._node.link_down(address, time.monotonic())
 
     async def _connect(self, address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         host, port = split_address("a relay", address)
@@ -225,7 +211,7 @@ class Links:
             link.queued, link.written_at = link.queued - len(data), time.monotonic()
             if link.blocked and link.queued < WINDOW_BYTES:
                 link.blocked = False
-                self._events.link_drained(address)
+                self._node.link_drained(address, time.monotonic())
                 await asyncio.sleep(0)  # a child that catches up must not monopolise the loop
 
     async def _accept(self) -> None:
@@ -265,12 +251,12 @@ class Links:
 
             def on_progress() -> None:
                 self._accepted[task] = time.monotonic()
-                self._events.receiving(peer)
+                self._node.receiving(peer, time.monotonic())
 
             while True:
                 self._accepted[task] = time.monotonic()
                 body = await wire.read_frame(reader, wire.MAX_MESSAGE_BYTES, on_progress)
-                self._events.received(peer, wire.decode_message(body))
+                self._node.receive(peer, wire.decode_message(body), time.monotonic())
         except (WireError, ssl.SSLError) as error:
             self._warn(f"{origin} {type(error)}", f"Refused a link from {origin}: {self._explain(error)}")
         except _FAILURES:

@@ -61,7 +61,6 @@ class MeshSource:
         self.peer = Peer(settings.replaces or secrets.token_hex(16), address, time.time_ns() // 1000)
         """This relay's id and address."""
         self._store = store
-        self._links = Links(listener, self.peer, order, self._tls, self)
         self._root = RootReader(self._feed, self, is_live=store.rings.is_live)
         self._node = OverlayNode(
             self.peer,
@@ -72,6 +71,7 @@ class MeshSource:
             now=time.monotonic(),
             tuning=self._tuning,
         )
+        self._links = Links(listener, self._node, order, self._tls)
         self._ticker = asyncio.create_task(self._keep_ticking())
         _LOG.info("Listening for relays on %s with id %s", address, self.peer.hex_id)
 
@@ -132,24 +132,6 @@ class MeshSource:
         """See Host."""
         details = ", ".join(f"{name}={value!r}" for name, value in fields.items())
         _LOG.log(_LEVELS.get(event, logging.INFO), "%s: %s", event[0].upper() + event[1:], details)
-
-    # The links' LinkListener
-
-    def received(self, sender: Peer, message: Message) -> None:
-        """See LinkListener."""
-        self._node.receive(sender, message, time.monotonic())
-
-    def receiving(self, sender: Peer) -> None:
-        """See LinkListener."""
-        self._node.receiving(sender, time.monotonic())
-
-    def link_down(self, address: str) -> None:
-        """See LinkListener."""
-        self._node.link_down(address, time.monotonic())
-
-    def link_drained(self, address: str) -> None:
-        """See LinkListener."""
-        self._node.link_drained(address, time.monotonic())
 
     # The root reader's SpanSink
 

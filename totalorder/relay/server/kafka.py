@@ -10,7 +10,7 @@ from totalorder.errors import SettingsError
 from totalorder.relay.core.errors import DomainRecreated
 from totalorder.relay.core.spans import WHOLE_DOMAIN, Entry, EventEntry, LiveSpan, LossEntry
 from totalorder.relay.live.chunks import LiveChunker
-from totalorder.relay.server.feed import Chunk, FeedStart
+from totalorder.relay.server.feed import Chunk, FeedStart, locate
 from totalorder.subscriber import AsyncReader, Event, LivePosition, Lost, Position
 from totalorder.subscriber.batch import EventBatch, bytes_of, columns_of
 from totalorder.subscriber.delivery.budget import BATCH_BYTES
@@ -38,8 +38,7 @@ class KafkaFeed:
     async def open(self) -> Position:
         """See Feed."""
         if self._origin is None:
-            async with aclosing(self.read(frozenset({WHOLE_DOMAIN}), "now")) as chunks:
-                await anext(chunks)
+            await locate(self, frozenset({WHOLE_DOMAIN}), "now")
         assert self._origin is not None
         return self._origin
 

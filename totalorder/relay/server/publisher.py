@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.errors import refusal_of
@@ -22,18 +22,6 @@ class Published(NamedTuple):
 
     partition: int
     offset: int
-
-
-class Publisher(Protocol):
-    """Writes events."""
-
-    async def publish(
-        self, topic: str, key: bytes | None, value: bytes, headers: Sequence[tuple[str, bytes]]
-    ) -> Published:
-        """Return once all replicas have the event, or raise Refusal."""
-
-    async def close(self) -> None:
-        """Release all resources."""
 
 
 class KafkaPublisher:
@@ -62,7 +50,7 @@ class KafkaPublisher:
     async def publish(
         self, topic: str, key: bytes | None, value: bytes, headers: Sequence[tuple[str, bytes]]
     ) -> Published:
-        """See Publisher."""
+        """Return once all replicas have the event, or raise Refusal."""
         if self._overdue:
             raise Refusal("unavailable", "Kafka is not confirming events; this one was not published")
         loop = asyncio.get_running_loop()
@@ -109,6 +97,6 @@ class KafkaPublisher:
         self._overdue -= 1
 
     async def close(self) -> None:
-        """See Publisher."""
+        """Release all resources."""
         self._sender.shutdown(wait=False, cancel_futures=True)
         await asyncio.to_thread(self._producer.close, timeout=2)

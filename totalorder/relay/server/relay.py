@@ -17,7 +17,7 @@ from totalorder.relay.core.sources import SpanSource
 from totalorder.relay.server.admission import Admission
 from totalorder.relay.server.fanout import Fanout
 from totalorder.relay.server.feed import Feed
-from totalorder.relay.server.publisher import CONFIRM_TIMEOUT_S, Publisher
+from totalorder.relay.server.publisher import CONFIRM_TIMEOUT_S, KafkaPublisher
 from totalorder.relay.server.replays import Replays
 from totalorder.relay.server.root import FeedSource
 from totalorder.relay.server.routes import Gate, Routes
@@ -57,7 +57,7 @@ class Relay:
         feed: Feed,
         *,
         source: SpanSource | None = None,
-        publisher: Publisher | None = None,
+        publisher: KafkaPublisher | None = None,
     ) -> None:
         self.settings, self._feed, self._publisher = settings, feed, publisher
         self._source, self._reads_all = source or FeedSource(feed), source is None

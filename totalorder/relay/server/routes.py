@@ -13,7 +13,7 @@ from aiohttp.typedefs import Handler
 from totalorder.relay.core.errors import CODES, Refusal, quoted
 from totalorder.relay.core.frames import encode_error
 from totalorder.relay.server.origins import OriginPolicy
-from totalorder.relay.server.publisher import Publisher
+from totalorder.relay.server.publisher import KafkaPublisher
 from totalorder.relay.server.settings import RelaySettings
 from totalorder.relay.server.streams import Streams, check_parameters
 from totalorder.relay.tokens import UNRESTRICTED, Permissions, TokenVerifier
@@ -87,7 +87,7 @@ class Routes:
         domain: str,
         *,
         gate: Gate,
-        publisher: Publisher | None,
+        publisher: KafkaPublisher | None,
         counters: Counter[str],
         health: Callable[[], dict[str, Any]],
         status: Callable[[], dict[str, Any]],

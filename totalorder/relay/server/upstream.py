@@ -14,7 +14,7 @@ from totalorder.relay.client.stream import Connector, Update, WrongOrder, endpoi
 from totalorder.relay.core.errors import AccessDenied, DomainRecreated
 from totalorder.relay.core.spans import WHOLE_DOMAIN, LiveSpan
 from totalorder.relay.live.chunks import LiveChunker
-from totalorder.relay.server.feed import Chunk, FeedStart
+from totalorder.relay.server.feed import Chunk, FeedStart, locate
 from totalorder.subscriber import Position
 from totalorder.subscriber.filters import Filter
 from totalorder.subscriber.live_position import confirmed_of
@@ -64,8 +64,7 @@ class UpstreamFeed:
     async def open(self) -> Position:
         """See Feed."""
         if self._origin is None:
-            async with aclosing(self.read(self._trees, "now")) as chunks:
-                await anext(chunks)
+            await locate(self, self._trees, "now")
         assert self._origin is not None
         return self._origin
 

@@ -32,7 +32,7 @@ _POLL_S, _LOCATE_S = 0.2, 50.0
 
 
 class KafkaSiteClient:
-    """Implements `links.SiteClient`. It connects in the constructor, and belongs to one thread."""
+    """Connects in the constructor, and belongs to one thread. A request may be repeated after BrokerUnavailable."""
 
     def __init__(self, site: Site, client: Client = "kafka-python") -> None:
         self.site, self._client, self._names = site, client, DomainTopics(domain=site.domain)
@@ -51,7 +51,7 @@ class KafkaSiteClient:
         return reader_arguments(self.site, self._client)
 
     def membership(self) -> tuple[str, list[bytes | None]]:
-        """See SiteClient."""
+        """Return the id of the stamps topic, and all records of the membership topic."""
         if not (log := self.transport.topic_id(self._names.stamps)):
             raise SettingsError(
                 f"Domain not found: site {self.site.name!r} has no topic {self._names.stamps}",
@@ -65,7 +65,10 @@ class KafkaSiteClient:
         return log, list(self._members)
 
     def locate(self, topics: frozenset[str], start: datetime | Literal["earliest", "now"]) -> int:
-        """See SiteClient. Events from before the slice log have no place in the order, so "earliest" skips them."""
+        """Return the g after which the site's events follow `start`.
+
+        Events from before the slice log have no place in the order, so "earliest" skips them.
+        """
         if start != "earliest":
             return self._resolve(topics, start)
         self.newest_ms()
@@ -90,7 +93,8 @@ class KafkaSiteClient:
         return int(source.position.g)
 
     def stamp_of(self, log: str, g: int, event: Within) -> int:
-        """See SiteClient. The window belongs to no choice of topics, so the slice log verifies the event."""
+        """Return the g of a live event that follows `g`. Raises SequencerUnavailable if it is not stamped soon."""
+        # The window belongs to no choice of topics, so the slice log verifies the event.
         record, confirmed = RecordRef(event.topic, event.partition, event.offset), Position(self.site.domain, log, 0)
         start = LivePosition(confirmed.at(max(g, 0)), "e", event[:5], record, Window(UNBOUNDED, 1, 0, 0))
         try:
@@ -103,7 +107,7 @@ class KafkaSiteClient:
             ) from None
 
     def newest_ms(self) -> int:
-        """See SiteClient."""
+        """Return the time of the site's newest slice."""
         at, log = self._slices_at, self._slices
         end = self.transport.end_offsets([at])[at] if self._partitions(at.topic) else 0
         if log.layout is None or not 0 <= end - log.next_offset <= 2 * KEY_EVERY:
@@ -137,7 +141,7 @@ class KafkaSiteClient:
         return [(record.offset, record.value) for record in read_range(self.transport, self._slices_at, start, end)]
 
     def read(self, subscriber: str, prefix: bytes) -> dict[bytes, bytes]:
-        """See SiteClient."""
+        """Return the current records under a key prefix, from the id's partition of the positions topic."""
         return self._read(self._partition_of(self._names.positions, subscriber), prefix)
 
     def read_all(self, prefix: bytes) -> dict[bytes, bytes]:
@@ -165,11 +169,11 @@ class KafkaSiteClient:
         return dict(found)
 
     def write(self, subscriber: str, key: bytes, value: bytes | None) -> None:
-        """See SiteClient."""
+        """Write a record to the id's partition of the positions topic."""
         self.transport.send(self._partition_of(self._names.positions, subscriber), key, value)
 
     def send_receipts(self, subscriber: str, records: Iterable[WireRecord]) -> None:
-        """See SiteClient."""
+        """Write to the id's partition of the receipts topic."""
         at = self._partition_of(self._names.receipts, subscriber)
         for record in records:
             self.transport.send(at, subscriber.encode(), record.value, headers=record.headers)

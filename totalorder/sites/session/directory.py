@@ -8,7 +8,8 @@ from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.sites.core.membership import Entry, Membership
 from totalorder.sites.core.merge import Merge
 from totalorder.sites.federation import Federation
-from totalorder.sites.session.links import Links, SiteClient
+from totalorder.sites.session.client import KafkaSiteClient
+from totalorder.sites.session.threads import KafkaLinks
 
 T = TypeVar("T")
 WAIT_S = 0.1
@@ -24,7 +25,7 @@ class _Poll(NamedTuple):
 class SiteDirectory:
     """Reads the membership records of the sites in use, and passes them to `merge` once it is set."""
 
-    def __init__(self, federation: Federation, links: Links) -> None:
+    def __init__(self, federation: Federation, links: KafkaLinks) -> None:
         self.federation, self.links = federation, links
         self.membership = Membership(federation.name, federation.ranks)
         self.merge: Merge | None = None
@@ -122,7 +123,12 @@ class SiteDirectory:
             self._add(values)
 
     def gather(
-        self, sites: Iterable[str], request: Callable[[str, SiteClient], T], timeout_s: float, *, skips: bool = True
+        self,
+        sites: Iterable[str],
+        request: Callable[[str, KafkaSiteClient], T],
+        timeout_s: float,
+        *,
+        skips: bool = True,
     ) -> dict[str, T]:
         """Make a request at each site, with retries, and return the results. With `skips`, sealed sites are left out.
 
@@ -152,7 +158,7 @@ class SiteDirectory:
             self.links.wait(WAIT_S)
             self.poll()
 
-    def _start(self, site: str, request: Callable[[str, SiteClient], T]) -> "Future[T]":
+    def _start(self, site: str, request: Callable[[str, KafkaSiteClient], T]) -> "Future[T]":
         return self.links.call(site, lambda client: request(site, client))
 
 

@@ -22,8 +22,8 @@ from totalorder.sites.core.saved import (
     key_prefix,
     predecessor,
 )
+from totalorder.sites.session.client import KafkaSiteClient
 from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory, unreachable
-from totalorder.sites.session.links import SiteClient
 
 
 class Ownership:
@@ -121,7 +121,7 @@ class Ownership:
         self.save(progress, timeout_s, confirms=True)
         former, self._former, value = self._former, {}, self._record(progress)
 
-        def replace(site: str, client: SiteClient) -> list[Saved]:
+        def replace(site: str, client: KafkaSiteClient) -> list[Saved]:
             records = self._exchange(value, site, client)
             for key in sorted(former.get(site, ())):
                 client.write(self._id, key, None)
@@ -177,11 +177,11 @@ class Ownership:
             Saved(process=self.process, counter=self._counter, home=self.home, sites=sites, progress=progress)
         )
 
-    def _write(self, value: bytes | None, _: str, client: SiteClient) -> list[Saved]:
+    def _write(self, value: bytes | None, _: str, client: KafkaSiteClient) -> list[Saved]:
         if value is not None:
             client.write(self._id, key_of(self._prefix, self.process), value)
         return []
 
-    def _exchange(self, value: bytes | None, site: str, client: SiteClient) -> list[Saved]:
+    def _exchange(self, value: bytes | None, site: str, client: KafkaSiteClient) -> list[Saved]:
         self._write(value, site, client)
         return [decode_saved(found) for found in client.read(self._id, self._prefix).values()]

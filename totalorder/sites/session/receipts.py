@@ -23,7 +23,7 @@ from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.events import SitePart
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.directory import WAIT_S
-from totalorder.sites.session.links import Links
+from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.event import Lost
 
 _SEND_S = 1.0
@@ -54,7 +54,9 @@ class _Receipt(NamedTuple):
 class SiteReceipts:
     """Sends receipts in the background. A failed send is repeated."""
 
-    def __init__(self, federation: Federation, links: Links, subscriber: str, process: Process, restart: int) -> None:
+    def __init__(
+        self, federation: Federation, links: KafkaLinks, subscriber: str, process: Process, restart: int
+    ) -> None:
         self._federation, self._links, self._process = federation, links, process
         self._name = f"{subscriber}@{federation.name}" + (f":{restart}" if restart else "")
         self._waiting: dict[str, list[_Receipt]] = {}

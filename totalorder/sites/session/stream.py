@@ -14,7 +14,7 @@ from totalorder.sites.core.merge import Lane, Merge, Tolerance
 from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition, log_digest
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory
-from totalorder.sites.session.links import SITE_BYTES, Follower
+from totalorder.sites.session.threads import SITE_BYTES, ThreadFollower
 from totalorder.subscriber.delivery.budget import BUFFER_BYTES
 from totalorder.subscriber.monitoring.monitor import News, Stalled, Wait
 from totalorder.subscriber.options import Options
@@ -47,7 +47,7 @@ class _Feed:
 
     topics: frozenset[str]
     moved_at: float
-    follower: Follower | None = None
+    follower: ThreadFollower | None = None
     retry_at: float = 0.0
     error: Error | None = None
     warned_s: float = 0.0

@@ -1,4 +1,4 @@
-"""Implements `Links` on Kafka. Each site has a thread for requests and one for its stream.
+"""The links between a subscriber and its sites. Each site has a thread for requests and one for its stream.
 
 A call to an unreachable broker blocks for seconds, and must not delay the other sites. The threads only move data: all
 decisions are made in the application's thread.
@@ -7,12 +7,12 @@ decisions are made in the application's thread.
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from operator import attrgetter
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from totalorder.errors import BrokerUnavailable, Contradiction, EventsLost, SequencerUnavailable
 from totalorder.kafka.factory import Client
@@ -22,7 +22,6 @@ from totalorder.sites.core.position import UNKNOWN_G, Within
 from totalorder.sites.core.stamps import AwaitedStamps
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.client import KafkaSiteClient, reader_arguments
-from totalorder.sites.session.links import SITE_BYTES, Update
 from totalorder.sites.session.runs import TimedRun
 from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber.batch import bytes_of
@@ -30,13 +29,23 @@ from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.position import Position
 
 T = TypeVar("T")
+SITE_BYTES = 8 << 20
+"""The bytes of one site's events at which its follower stops reading, and at which the merge takes no more."""
 _POLL_S = 0.2
 _CLOSE_S = 5.0
 """How long `close` waits for the threads. One that is blocked on an unreachable site ends by itself later."""
 
 
+class Update(NamedTuple):
+    """The next items of a site's stream, with the arguments of `Lane.add`."""
+
+    items: Sequence[Item]
+    frontier_ms: int
+    g: int
+
+
 class ThreadFollower:
-    """Implements `Follower` by running a generator of updates in a thread."""
+    """The stream of one site, which runs `updates` in a thread. It buffers a bounded amount, and then stops reading."""
 
     def __init__(self, name: str, updates: Iterator[Update | None], capacity: int, news: threading.Event) -> None:
         self._updates, self._capacity, self._news = updates, capacity, news
@@ -67,7 +76,7 @@ class ThreadFollower:
             self._news.set()
 
     def take(self) -> Update | None:
-        """See Follower."""
+        """Return the next update, or None. After the last one, it raises the error that ended the stream."""
         if not self._outbox:
             return None
         if isinstance(entry := self._outbox.popleft(), BaseException):
@@ -77,7 +86,7 @@ class ThreadFollower:
         return entry[0]
 
     def close(self) -> None:
-        """See Follower."""
+        """End the stream."""
         self._is_closed = True
         self._room.set()
 
@@ -109,7 +118,10 @@ class _Requests:
 
 
 class KafkaLinks:
-    """See `Links`. `live` and `max_buffered` are passed to each site's Reader."""
+    """Connections to the sites of a federation, made when they are first used. No method blocks on a site.
+
+    `live` and `max_buffered` are passed to each site's Reader. `now` returns a monotonic time in seconds.
+    """
 
     def __init__(
         self, federation: Federation, *, client: Client = "kafka-python", live: bool = False, max_buffered: int = 1_000
@@ -121,7 +133,7 @@ class KafkaLinks:
         self.now = time.monotonic
 
     def call(self, site: str, request: Callable[[KafkaSiteClient], T]) -> "Future[T]":
-        """See Links."""
+        """Start a request. Those to one site run in order."""
         if site not in self._requests:
             self._requests[site] = _Requests(self._federation.site(site), self._client, self._news)
         result: Future[T] = Future()
@@ -129,7 +141,10 @@ class KafkaLinks:
         return result
 
     def follow(self, site: str, log: str, topics: frozenset[str], g: int, within: Within | None) -> ThreadFollower:
-        """See Links."""
+        """Start a stream of the events after `g` of the stamps topic `log`. Without topics it has only a frontier.
+
+        With `within`, the stream waits for that event's stamp and starts after it.
+        """
         where = self._federation.site(site)
         updates = self._events(where, log, topics, g, within) if topics else self._times(where)
         follower = ThreadFollower(f"totalorder-{site}-stream", updates, self._max_buffered, self._news)
@@ -195,12 +210,12 @@ class KafkaLinks:
         return Item(slice_ms, found.g, found.topic, found, size=size)
 
     def wait(self, timeout_s: float) -> None:
-        """See Links."""
+        """Wait until a request has finished or a stream has an update, since the previous call."""
         self._news.wait(timeout_s)
         self._news.clear()
 
     def close(self) -> None:
-        """See Links."""
+        """Close all connections."""
         for follower in self._followers:
             follower.close()
         for requests in self._requests.values():

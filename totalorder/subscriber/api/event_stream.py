@@ -105,7 +105,7 @@ class EventStream(ABC, Generic[Handed]):
         if timeout_s is not ITERATE_S:
             check_timeout(timeout_s)
         if (item := self._poll_at_once()) is None:
-            item = self._await(self._source.take, timeout_s)
+            item = self._await((self._source.marked_filter or self._source).take, timeout_s)
             if self._deserializer is not None:
                 item = with_payload(item, self._deserializer)
         return item  # type: ignore[no-any-return]
@@ -122,8 +122,8 @@ class EventStream(ABC, Generic[Handed]):
         check_count("max_events", max_events)
         check_timeout(timeout_s)
         source = self._source
-        take, watched = partial(source.take_batch, max_events), (lambda: source.progress) if progress else None
-        found = self._await(take, timeout_s, watched) or source.empty_batch()
+        take = partial((source.marked_filter or source).take_batch, max_events)
+        found = self._await(take, timeout_s, (lambda: source.progress) if progress else None) or source.empty_batch()
         return found if self._deserializer is None else found.with_deserializer(self._deserializer)
 
     def _await(

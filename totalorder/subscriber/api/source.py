@@ -28,6 +28,8 @@ class StreamSource(ABC):
 
     has_fast_path = False
     """Whether `take_at_once` can return an event."""
+    marked_filter: Any = None
+    """While this is a MarkedEventFilter, call its `take`, `take_batch` and `write_position` instead of the source's."""
     is_stopped = is_draining = False
     """`stop` sets these, from any thread. A draining source sets `is_stopped` when it has drained."""
 

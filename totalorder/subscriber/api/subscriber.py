@@ -222,7 +222,7 @@ class Subscriber(EventStream[Handed]):
 
             source = FederationSubscriptionSource(options, self._guard)
         if source.marks is not None and source.marks.inherited:
-            MarkedEventFilter(source, source.marks)
+            source.marked_filter = MarkedEventFilter(source, source.marks)
         return source
 
     def metrics(self) -> Metrics:
@@ -310,7 +310,7 @@ class Subscriber(EventStream[Handed]):
             )
         try:
             with self._guard.reporting_defects():
-                self._source.write_position(within, event)
+                (self._source.marked_filter or self._source).write_position(within, event)
         except (Fenced, StateError, Defect) as error:
             self._guard.failure = error
             raise

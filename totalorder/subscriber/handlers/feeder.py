@@ -124,7 +124,7 @@ class Feeder:
         if self._deferred is not None:
             raise self._deferred
         try:
-            return None if self._source.is_stopped else self._source.take_batch(room)
+            return None if self._source.is_stopped else (self._source.marked_filter or self._source).take_batch(room)
         except (EventsLost, SubscriptionEnded) as error:
             if is_empty:
                 raise
@@ -163,7 +163,7 @@ class Feeder:
         with self._guard:
             assert source.marks is not None, "only a store has unsaved events"
             try:
-                source.marks.replace(marks, partial(source.write_position, item=events[-1]))
+                source.marks.replace(marks, partial((source.marked_filter or source).write_position, item=events[-1]))
             except StoreUnavailable as error:  # it must not reach the guard, which would end the Subscriber
                 failure = error
         if failure is None:

@@ -20,7 +20,7 @@ only once an event has come that no process has received before."""
 
 
 class MarkedEventFilter:
-    """Stands in for three methods of a source until the position has passed the inherited marks.
+    """Stands between the front end and a source, as its `marked_filter`, until the position has passed the marks.
 
     It therefore serves every way of reading: `run` with or without `concurrency`, and polling by hand. The
     application's next acknowledgement covers a skipped event and deletes its mark. If none is due, this class does.
@@ -36,13 +36,11 @@ class MarkedEventFilter:
         self._skipped: Event | Lost | None = None
         self._settle_at = 0.0
         self._had_fast_path, source.has_fast_path = source.has_fast_path, False
-        self._take, self._take_batch, self._write_position = source.take, source.take_batch, source.write_position
-        vars(source).update(take=self.take, take_batch=self.take_batch, write_position=self.write_position)
 
     def take(self) -> Event | Lost | None:
         """See StreamSource."""
         self._settle()
-        while (event := self._take()) and not self._passes(event):
+        while (event := self._source.take()) and not self._passes(event):
             if self._source.news:
                 return None
         return event
@@ -50,7 +48,7 @@ class MarkedEventFilter:
     def take_batch(self, max_events: int) -> EventBatch[Any] | None:
         """See StreamSource."""
         self._settle()
-        while batch := self._take_batch(max_events):
+        while batch := self._source.take_batch(max_events):
             if all(passes := list(map(self._passes, batch))):
                 break
             batch, lost = batch.select(passes[len(batch.lost) :]), tuple(compress(batch.lost, passes))
@@ -61,7 +59,7 @@ class MarkedEventFilter:
 
     def write_position(self, connection: Any, item: Delivered) -> None:
         """See SubscriptionSource."""
-        self._write_position(connection, item)
+        self._source.write_position(connection, item)
         self._marks.delete(connection, [mark for sequence, mark in self._seen if sequence <= item.sequence])
 
     def _passes(self, event: Event | Lost) -> bool:
@@ -92,6 +90,5 @@ class MarkedEventFilter:
             self._seen.popleft()
         self._settle_at = source.clock() + _SETTLE_S
         if not self._unseen and committed >= self._through and self._marks.forget_inherited():
-            for name in ("take", "take_batch", "write_position"):
-                delattr(source, name)
+            source.marked_filter = None
             source.has_fast_path = self._had_fast_path and not source.is_draining

@@ -1,5 +1,5 @@
 """Logs, callbacks and metrics of a subscriber.
 
-`Monitor` decides what to report and how often, from times that it is given. `Reporter` writes that to the log and
-queues the callbacks. `topic_checks` detects mistyped topics and events that no sequencer stamps.
+`Monitor` reports waits and stalls, from times that it is given. `Reporter` extends it with a session's grants, changes
+and losses. `topic_checks` detects mistyped topics and events that no sequencer stamps.
 """

@@ -1,10 +1,11 @@
-"""Decides what a Subscriber or Reader reports to the log, callbacks and metrics. Uses no clock and no I/O.
+"""Reports the waits of a Subscriber or Reader to the log, callbacks and metrics. Uses no clock.
 
 The sequencer writes stamps only for events and responses only for requests. So the monitor watches for output that is
 due: the stamps of fetched events and the response to a lease renewal. An idle topic is never a stall.
 """
 
 import logging
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -12,11 +13,12 @@ from typing import Final
 from totalorder.subscriber.delivery.waits import Wait as Wait
 from totalorder.text import few
 
+_LOG = logging.getLogger("totalorder.subscriber")
 LOG_WAIT_S: Final = 3.0
 """A wait of at least this many seconds is logged."""
 _AGAIN_S, _MAX_AGAIN_S = 10.0, 600.0
 """The first and the longest interval between reports of a continuing stall."""
-_LOG_INTERVAL_S = 60.0
+LOG_INTERVAL_S = 60.0
 _MAX_NAMED = 10
 _STEP_S = 2.0
 """At most this much time counts between two checks, because an application that is not polling is not waiting."""
@@ -71,15 +73,6 @@ News = Granted | Changed | Stalled
 
 
 @dataclass(frozen=True, kw_only=True)
-class LogEntry:
-    """A log line with its `logging` level and an optional notification for the callbacks."""
-
-    level: int
-    text: str
-    news: News | None = None
-
-
-@dataclass(frozen=True, kw_only=True)
 class Hold:
     """The longest current wait of a subscriber.
 
@@ -103,77 +96,36 @@ class _ReportedStall:
 
 
 class Monitor:
-    """Decides what to report. Each input returns the log entries that are due. `id` is None for a Reader."""
+    """Decides when a wait is logged and when it is a stall. `id` is None for a Reader."""
 
     def __init__(self, *, id: str | None, domain: str, stalled_after_s: float) -> None:  # noqa: A002
         self._id, self._domain, self._stalled_after_s = id, domain, stalled_after_s
+        self.news: deque[News] = deque()
+        """Notifications for the callbacks. No event is delivered until they have run."""
         self._seen_s = 0.0
         """The observed time: seconds during which the application was polling."""
         self._checked_at: float | None = None
         self._since: dict[Wait, float] = {}
         """When each wait started, in observed time."""
         self._requested_at: float | None = None
-        self._logged_at = -_LOG_INTERVAL_S
+        self._logged_at = -LOG_INTERVAL_S
         self._reported: _ReportedStall | None = None
         self._quiet_until = 0.0
         """After a stall ends, the waits queued after it get until this time before they count as a stall."""
-        self._incarnation = 0
-        self._vanished = ""
-        """The id of the last topic reported as deleted."""
         self._stamped_at: float | None = None
         self._lagged_at: dict[int, float] = {}
         """When old stamps last arrived, by partition. They show that this process is catching up, which is no stall."""
-        self._lost = 0
-        self._lost_at: float | None = None
 
-    # --- events -------------------------------------------------------------------------------------------------------
+    def _report(self, level: int, text: str, news: News | None = None) -> None:
+        _LOG.log(level, "%s", text)
+        if news is not None:
+            self.news.append(news)
 
-    def granted(self, g: int, topics: tuple[str, ...], generation: int, former: int) -> list[LogEntry]:
-        """Report a grant. `former` is the generation of the process that was taken over, or 0."""
-        over = f", after generation {former} of another process" if former else ""
-        text = f"granted to {self._who} at g {g}: {named(topics)} (generation {generation}{over})"
-        return [LogEntry(level=logging.INFO, text=text, news=Granted(g=g, topics=topics, generation=generation))]
-
-    def changed(self, g: int, topics: tuple[str, ...]) -> list[LogEntry]:
-        """Report that the next events belong to another set of topics."""
-        text = f"{self._who} continues after g {g} with {named(topics)}"
-        return [LogEntry(level=logging.INFO, text=text, news=Changed(g=g, topics=topics))]
-
-    def stamped(self, incarnation: int, partition: int, age_s: float) -> list[LogEntry]:
+    def note_stamps(self, partition: int, age_s: float) -> None:
         """Record that a batch arrived in a stamps partition, `age_s` seconds after it was stamped."""
         self._stamped_at = self._seen_s
         if age_s > self._stalled_after_s:
             self._lagged_at[partition] = self._seen_s
-        before, self._incarnation = self._incarnation, max(incarnation, self._incarnation)
-        if self._id is None or not 0 < before < incarnation:
-            return []  # for a Reader, a recovery is just history
-        text = f"the sequencer of domain {self._domain!r} was replaced by a recovered one, incarnation {incarnation}"
-        return [LogEntry(level=logging.WARNING, text=text)]
-
-    def vanished(self, topic: str, topic_id: str) -> list[LogEntry]:
-        """Report a deleted topic once, although this is called for each of its partitions."""
-        if topic_id == self._vanished:
-            return []
-        self._vanished = topic_id
-        text = f"Kafka topic {topic!r} with id {topic_id} was deleted or recreated"
-        return [LogEntry(level=logging.WARNING, text=text)]
-
-    def lost(self, what: str, now: float) -> list[LogEntry]:
-        """Report a skipped loss, at most once a minute."""
-        self._lost += 1
-        if self._lost_at is not None and now < self._lost_at + _LOG_INTERVAL_S:
-            return []
-        more = f", and {self._lost - 1} more losses since the last report" if self._lost > 1 else ""
-        self._lost, self._lost_at = 0, now
-        return [LogEntry(level=logging.WARNING, text=f"{self._who} skips records that Kafka has deleted: {what}{more}")]
-
-    def unsaved(self, why: str) -> list[LogEntry]:
-        """Report that the position could not be saved on close."""
-        text = (
-            f"{self._who} was closed without saving its position: events acknowledged since the last save will be "
-            f"redelivered. {why}"
-        )
-        return [LogEntry(level=logging.WARNING, text=text)]
 
     def renewal_sent(self) -> None:
         """Record that a lease renewal was sent."""
@@ -184,14 +136,7 @@ class Monitor:
         """Record that the renewal got a response."""
         self._requested_at = None
 
-    def refused(self, why: str) -> list[LogEntry]:
-        """Report a rejected renewal, which also counts as a response."""
-        self.renewal_done()
-        return [LogEntry(level=logging.WARNING, text=f"{self._who} will stop when its lease expires: {why}")]
-
-    # --- waits and stalls ---------------------------------------------------------------------------------------------
-
-    def check(self, now: float, waits: Iterable[Wait], *, silent_s: float = 0.0) -> list[LogEntry]:
+    def update(self, now: float, waits: Iterable[Wait], *, silent_s: float = 0.0) -> None:
         """Update the current waits. A non-zero `silent_s` (a broker outage) explains and replaces all of them."""
         if self._checked_at is not None:
             self._seen_s += min(now - self._checked_at, _STEP_S)
@@ -203,7 +148,7 @@ class Monitor:
         if self._requested_at is not None and not silent_s:
             since[Wait(kind="renewal")] = self._requested_at
         self._since = since
-        return self._due_entries()
+        self._report_waits()
 
     def _read_since(self, wait: Wait) -> float:
         """Return when this process last lagged in the stamps partition that could end the wait."""
@@ -222,30 +167,26 @@ class Monitor:
         """Whether a reported stall is still in progress."""
         return self._reported is not None
 
-    def _due_entries(self) -> list[LogEntry]:
-        entries = []
+    def _report_waits(self) -> None:
         if self._reported is not None and self._since.get(self._reported.wait) != self._reported.since:
-            entries.append(self._stall(self._reported, over=True))
+            self._report_stall(self._reported, over=True)
             self._reported, self._quiet_until = None, self._seen_s + self._stalled_after_s
         hold = self.hold
         if self._reported is not None:
             if self._seen_s >= self._reported.again_at:
-                entries.append(self._stall(self._reported))
+                self._report_stall(self._reported)
         elif hold is not None and self._is_stall(hold) and self._seen_s >= self._quiet_until:
             self._reported = _ReportedStall(wait=hold.wait, since=self._since[hold.wait], again_at=self._seen_s)
-            entries.append(self._stall(self._reported))
-        elif hold is not None and hold.for_s >= LOG_WAIT_S and self._seen_s >= self._logged_at + _LOG_INTERVAL_S:
+            self._report_stall(self._reported)
+        elif hold is not None and hold.for_s >= LOG_WAIT_S and self._seen_s >= self._logged_at + LOG_INTERVAL_S:
             self._logged_at = self._seen_s
-            entries.append(
-                LogEntry(level=logging.INFO, text=f"{self._who} has been waiting {hold.for_s:.0f} s for {hold.wait}")
-            )
-        return entries
+            self._report(logging.INFO, f"{self._who} has been waiting {hold.for_s:.0f} s for {hold.wait}")
 
     def _is_stall(self, hold: Hold) -> bool:
         """Return whether a wait is a stall. Reading history never is, however long it takes."""
         return hold.for_s >= self._stalled_after_s and hold.wait.kind != "history"
 
-    def _stall(self, stall: _ReportedStall, *, over: bool = False) -> LogEntry:
+    def _report_stall(self, stall: _ReportedStall, *, over: bool = False) -> None:
         for_s = self._seen_s - stall.since
         stamps_s = None if self._stamped_at is None else self._seen_s - self._stamped_at
         news = Stalled(wait=stall.wait, for_s=for_s, stamps_s=stamps_s, over=over)
@@ -255,7 +196,7 @@ class Monitor:
             stall.again_at = self._seen_s + stall.pause_s
             stall.pause_s = min(2 * stall.pause_s, _MAX_AGAIN_S)
             text = f"{self._who} has waited {for_s:.0f} s for {stall.wait}. {self._remedy(stall.wait, stamps_s)}"
-        return LogEntry(level=logging.WARNING, text=text, news=news)
+        self._report(logging.WARNING, text, news)
 
     def _remedy(self, wait: Wait, stamps_s: float | None) -> str:
         if wait.kind == "broker":

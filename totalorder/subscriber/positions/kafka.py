@@ -170,6 +170,8 @@ class KafkaPositions(PositionStore):
         SettingsError: `topic` is not a valid name.
     """
 
+    _failures = (BrokerUnavailable,)
+
     def __init__(
         self,
         topic: str,
@@ -285,10 +287,6 @@ class KafkaPositions(PositionStore):
                 remedy="Give each id its own topic",
             )
         return {name: state[name] for name in _FIELDS}
-
-    @property
-    def _failures(self) -> tuple[type[Exception], ...]:
-        return (BrokerUnavailable,)
 
     def _prepare(self) -> None:
         """The writer creates the topic."""

@@ -14,7 +14,7 @@ from typing import Any
 from totalorder.errors import AlreadyDone, Fenced, StoreUnavailable
 from totalorder.subscriber.event import Event, Lost, event_label
 from totalorder.subscriber.positions.sql_version import require_marks_version
-from totalorder.subscriber.positions.store import Execute, Holder, PositionStore, Storable
+from totalorder.subscriber.positions.store import MARKS_TABLE, Execute, Holder, PositionStore, Storable
 
 DONE, PARKING, _WORKER = "done/", "parking/", "worker/"
 _OWN = "domain = :domain AND subscriber = :id"
@@ -69,7 +69,7 @@ class Marks:
     def is_at(self, start: object) -> bool:
         """Return whether there may be marks and `start` is the stored position, so that the marks still apply."""
         with self._store._wrapping_errors("be read", _NOT_CLAIMED):
-            if isinstance(start, str) or not self._store._has_marks():
+            if isinstance(start, str) or not self._store._has_table(MARKS_TABLE):
                 return False
         return (row := self._store.read(self._holder)) is not None and row.position == str(start)
 
@@ -79,7 +79,7 @@ class Marks:
         `move` has the stored position and a new one, which is written in the same transaction.
         """
         with self._store._wrapping_errors("be claimed", _NOT_CLAIMED):
-            if not (exists := self._store._has_marks()) and move is None:
+            if not (exists := self._store._has_table(MARKS_TABLE)) and move is None:
                 return
             with self._store._own(waits=True) as execute:
                 if move is not None:
@@ -105,14 +105,8 @@ class Marks:
         """Create the rows of `count` workers, and delete any others. It creates the table if that is missing."""
         store = self._store
         with store._wrapping_errors("prepare for concurrent handlers", _NOT_READY):
-            require_marks_version(store._own)
-            if not store._has_marks():
-                try:
-                    with store._own(waits=True) as execute:
-                        execute(_CREATE, {})
-                except store._failures:
-                    if not store._has_marks():  # otherwise another process has just created it
-                        raise
+            require_marks_version(store)
+            store._create_table(MARKS_TABLE, _CREATE)
             with store._own(waits=True) as execute:
                 self._dismiss_workers(execute)
                 for worker in range(count):

@@ -7,11 +7,10 @@ Version 2 adds the table `totalorder_marks`. A database gets it only at the firs
 releases that would ignore the marks refuse it.
 """
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 
 from totalorder.errors import StateError
-from totalorder.subscriber.positions.store import Execute
+from totalorder.subscriber.positions.store import PositionStore
 
 VERSION = 2
 _ROW = {"name": "totalorder_positions", "version": 1}
@@ -21,19 +20,14 @@ _UPDATE = "UPDATE totalorder_schema SET version = :version WHERE name = :name AN
 _INSERT = "INSERT INTO totalorder_schema (name, version) VALUES (:name, :version)"
 
 
-def check_version(
-    store: object, transaction: Callable[..., AbstractContextManager[Execute]], failures: tuple[type[Exception], ...]
-) -> None:
-    """Raise StateError if the table has an unknown version. If it has none, try to record version 1.
-
-    `transaction` opens a transaction of `store`, and `failures` are the exception types of its driver.
-    """
+def check_version(store: PositionStore) -> None:
+    """Raise StateError if the table has an unknown version. If it has none, try to record version 1."""
     version = None
-    with suppress(*failures), transaction(waits=True) as execute:
+    with suppress(*store._failures), store._own(waits=True) as execute:
         version = next((row[0] for row in execute(_READ, {"name": _ROW["name"]})[1]), None)
     if version is None:
         for statement, values in ((_CREATE, {}), (_INSERT, _ROW)):
-            with suppress(*failures), transaction(waits=False) as execute:
+            with suppress(*store._failures), store._own(waits=False) as execute:
                 execute(statement, values)
     elif version not in (1, VERSION):
         raise StateError(
@@ -43,9 +37,9 @@ def check_version(
         )
 
 
-def require_marks_version(transaction: Callable[..., AbstractContextManager[Execute]]) -> None:
+def require_marks_version(store: PositionStore) -> None:
     """Record the version that allows marks, unless the database has it. The driver's errors propagate."""
-    with transaction(waits=True) as execute:
+    with store._own(waits=True) as execute:
         found = execute(_READ, {"name": _ROW["name"]})[1]
         if not found or found[0][0] < VERSION:
             execute(_UPDATE if found else _INSERT, _ROW | {"version": VERSION})

@@ -61,6 +61,8 @@ class SqlAlchemyPositions(PositionStore):
         SettingsError: `engine` is not an Engine, uses an in-memory database, or shares a single connection.
     """
 
+    _failures = (SQLAlchemyError,)
+
     def __init__(self, engine: Engine, *, adopt: bool = False, async_engine: "AsyncEngine | None" = None) -> None:
         if not isinstance(engine, Engine):
             raise SettingsError(
@@ -87,21 +89,17 @@ class SqlAlchemyPositions(PositionStore):
     def __str__(self) -> str:
         return f"the position store {self._engine.url.render_as_string(hide_password=True)}"
 
-    @property
-    def _failures(self) -> tuple[type[Exception], ...]:
-        return (SQLAlchemyError,)
-
     def _prepare(self) -> None:
         try:
             METADATA.create_all(self._engine)
         except SQLAlchemyError:
             # Another process may have created it after the existence check.
-            if not inspect(self._engine).has_table(_TABLE.name):
+            if not self._has_table(_TABLE.name):
                 raise
-        check_version(self, self._own, self._failures)
+        check_version(self)
 
-    def _has_marks(self, connection: Any = None) -> bool:
-        return bool(inspect(connection or self._engine).has_table("totalorder_marks"))
+    def _has_table(self, name: str, connection: Any = None) -> bool:
+        return bool(inspect(connection or self._engine).has_table(name))
 
     def _max_transactions(self, *, is_async: bool) -> tuple[int | None, str]:
         if self._engine.dialect.name == "sqlite":

@@ -43,6 +43,8 @@ class SqlitePositions(PositionStore):
         SettingsError: `path` is empty or ":memory:".
     """
 
+    _failures = (sqlite3.Error,)
+
     def __init__(self, path: str | PathLike[str], *, adopt: bool = False) -> None:
         self._path, self.adopt = fspath(path), adopt
         if self._path in ("", ":memory:"):
@@ -54,18 +56,14 @@ class SqlitePositions(PositionStore):
     def __str__(self) -> str:
         return f"the position store {self._path}"
 
-    @property
-    def _failures(self) -> tuple[type[Exception], ...]:
-        return (sqlite3.Error,)
-
     def _prepare(self) -> None:
         with self._own(waits=True) as execute:
             execute(_CREATE, {})
-        check_version(self, self._own, self._failures)
+        check_version(self)
 
-    def _has_marks(self, connection: Any = None) -> bool:
+    def _has_table(self, name: str, connection: Any = None) -> bool:
         with self._own(waits=True) if connection is None else nullcontext(_executing(connection)) as execute:
-            return bool(execute("SELECT name FROM sqlite_master WHERE name = 'totalorder_marks'", {})[1])
+            return bool(execute("SELECT name FROM sqlite_master WHERE name = :name", {"name": name})[1])
 
     def _max_transactions(self, *, is_async: bool) -> tuple[int | None, str]:  # noqa: ARG002
         return 1, "SQLite has one writer"

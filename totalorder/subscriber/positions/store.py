@@ -76,7 +76,8 @@ _MOVE = f"UPDATE totalorder_positions SET place = :place WHERE {_HELD} AND place
 _REPAIR = """
 UPDATE totalorder_positions SET place = :place WHERE domain = :domain AND subscriber = :id AND place = :before
 """
-_MARKS = "FROM totalorder_marks WHERE domain = :domain AND subscriber = :id"
+MARKS_TABLE = "totalorder_marks"
+_MARKS = f"FROM {MARKS_TABLE} WHERE domain = :domain AND subscriber = :id"
 
 _TABLE, _ABSENT = "totalorder_positions", ("no such table", "does not exist", "doesn't exist")
 """The table name, and the phrases with which databases report a missing table."""
@@ -102,15 +103,27 @@ class PositionStore(ABC):
     """
 
     adopt: bool
+    _failures: tuple[type[Exception], ...]
+    """The exception types of the database driver."""
     _has_writable_with = False
     """Whether a WITH clause may hold an UPDATE, as in PostgreSQL."""
 
     def _end_transaction(self) -> None:  # noqa: B027
         """Commit the application's open transaction, if the store is allowed to. A new grant would wait for it."""
 
-    def _has_marks(self, connection: Any = None) -> bool:  # noqa: ARG002
-        """Return whether the table `totalorder_marks` exists. It may ask through the application's connection."""
+    def _has_table(self, name: str, connection: Any = None) -> bool:  # noqa: ARG002
+        """Return whether a table exists. It may use the application's connection."""
         return False
+
+    def _create_table(self, name: str, statement: str) -> None:
+        """Create a table if it is missing. The driver's errors propagate."""
+        if not self._has_table(name):
+            try:
+                with self._own(waits=True) as execute:
+                    execute(statement, {})
+            except self._failures:
+                if not self._has_table(name):  # otherwise another process has just created it
+                    raise
 
     def _max_transactions(self, *, is_async: bool) -> tuple[int | None, str]:  # noqa: ARG002
         """Return how many handlers can have a transaction at once, or None for any number, and the reason."""
@@ -139,11 +152,6 @@ class PositionStore(ABC):
     @abstractmethod
     def _within(self, connection: Any) -> Execute:
         """Return an executor for the application's transaction. Raises Error if the connection has none."""
-
-    @property
-    @abstractmethod
-    def _failures(self) -> tuple[type[Exception], ...]:
-        """The exception types of the database driver."""
 
     @abstractmethod
     def __str__(self) -> str: ...
@@ -192,7 +200,7 @@ class PositionStore(ABC):
             False if another process inserted the row first, otherwise True.
         """
         with self._wrapping_errors("be read", _NOT_STARTED):
-            has_marks = self._has_marks()
+            has_marks = self._has_table(MARKS_TABLE)
         try:
             with self._wrapping_errors("write a position", _NOT_STARTED), self._own(waits=True) as execute:
                 execute(_INSERT, {**vars(holder), "place": str(position)})
@@ -302,7 +310,8 @@ class PositionStore(ABC):
         values = {"domain": position.domain, "id": id, "place": str(position), "before": str(before)}
         with self._wrapping_errors("write a position"):
             execute = self._within(connection)
-            if self._has_marks(connection) and execute(f"SELECT mark {_MARKS} AND mark LIKE 'done/%'", values)[1]:
+            has_marks = self._has_table(MARKS_TABLE, connection)
+            if has_marks and execute(f"SELECT mark {_MARKS} AND mark LIKE 'done/%'", values)[1]:
                 raise StateError(
                     f"Cannot repair: {self} has events of subscriber {id!r} that took effect after its position",
                     remedy="Read their rows done/TOPIC_ID/PARTITION/OFFSET in totalorder_marks, and skip those events "
@@ -319,13 +328,8 @@ class StoreConnections:
     """A store's database connections, for a package that keeps its own table there. See PositionStore's methods."""
 
     def __init__(self, store: PositionStore) -> None:
-        self._store = store
+        self._store, self.failures, self.create_table = store, store._failures, store._create_table
         self.own, self.within, self.wrapping_errors = store._own, store._within, store._wrapping_errors
-
-    @property
-    def failures(self) -> tuple[type[Exception], ...]:
-        """The exception types of the database driver."""
-        return self._store._failures
 
     def __str__(self) -> str:
         return str(self._store)

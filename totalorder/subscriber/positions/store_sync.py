@@ -43,8 +43,8 @@ class StoreSync:
         """What the row has instead of `done`, if that is a live position."""
         self._claimed_g = 0
         self._is_unconfirmed = False
-        self._sequence = 0
-        """The last delivery number known to be committed."""
+        self.sequence = 0
+        """The application's last delivery number that is known to be committed."""
         self.resolved: Mapping[str, Position] = {}
         """For the result of `claim_live`, its text and its stamped position. Set it before `begin`."""
         self.confirm: Callable[[int], tuple[int, int | None]] | None = None
@@ -158,7 +158,7 @@ class StoreSync:
         """Acknowledge a delivery and all earlier ones inside the application's transaction."""
         assert self._holder is not None
         assert self.done is not None
-        if self.confirm is not None and sequence <= self._sequence:  # live positions do not show every repeat
+        if self.confirm is not None and sequence <= self.sequence:  # live positions do not show every repeat
             raise already_done(self._store, self._id, str(self._live_row or self.done), position)
         before: AnyPosition = self._live_row or self.done
         acked = list(self._acked)
@@ -175,11 +175,6 @@ class StoreSync:
         self._store._end_transaction()
 
     @property
-    def sequence(self) -> int:
-        """The application's last delivery number that is known to be committed."""
-        return self._sequence
-
-    @property
     def is_open(self) -> bool:
         """Whether an acknowledgement is not known to be committed. Its transaction may still lock the row."""
         return bool(self._acked)
@@ -189,13 +184,13 @@ class StoreSync:
 
         Raises Fenced if another process has claimed the id, and StateError if the row is missing.
         """
-        before = self._sequence
+        before = self.sequence
         if self._holder is not None and self._acked:
             with suppress(StoreUnavailable):  # a later call finds out
                 self._note(parse_position(check_held(self._holder, self._store.read(self._holder)).position))
         if self.confirm is None or self.done is None:
-            return self._sequence if self._sequence > before else 0
-        sequence, g = self.confirm(self._sequence)
+            return self.sequence if self.sequence > before else 0
+        sequence, g = self.confirm(self.sequence)
         if g is not None:
             self.done, self._is_unconfirmed = self.done.at(max(self.done.g, g)), False
         return sequence
@@ -206,7 +201,7 @@ class StoreSync:
         acked = self._acked
         count = next((at for at in range(len(acked), 0, -1) if compare(acked[at - 1][1], position) in (-1, 0)), 0)
         if count:
-            self._sequence, last = [acked.popleft() for _ in range(count)][-1]
+            self.sequence, last = [acked.popleft() for _ in range(count)][-1]
             self._live_row = last if isinstance(last, LivePosition) else None
             self._is_unconfirmed = self._live_row is not None and self._live_row.window is not None
             self.done = max(self.done, confirmed_of(last))

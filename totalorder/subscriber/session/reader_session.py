@@ -11,7 +11,6 @@ from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effect, Reads
 from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.waits import Wait
@@ -267,9 +266,10 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self.delivered_g = event.g
         return event
 
-    def confirm_block(self, count: int) -> None:
-        """Do the same for the first events of the next block."""
-        self.delivered_g = int(self.ready.take_block(count).rows.g[-1])
+    def _note_delivered(self, item: Deliveries | DeliverLost) -> int:
+        """Record an item that has left the ready queue, and return its number of deliveries."""
+        self.delivered_g, size = (item.g, 1) if isinstance(item, DeliverLost) else (int(item.rows.g[-1]), len(item))
+        return size
 
     def at_once(self) -> Event | None:
         """Return the next event if it is already built. None does not mean that the queue is empty."""
@@ -281,24 +281,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
     def deliver_batch(self, max_events: int) -> EventBatch[Any]:
         """Return up to `max_events` ready events. Raises EventsLost like `deliver_next`."""
         self.ready.check_next()
-        lost: list[Lost] = []
-        parts: list[Deliveries] = []
-        room = budget.BATCH_BYTES
-        while (
-            max_events > 0
-            and room > 0
-            and (item := self.ready.take(max_events, _NEVER, events_only=bool(parts))) is not None
-        ):
-            if isinstance(item, DeliverLost):
-                lost.append(Lost.of(item, self.origin))
-                max_events -= 1
-            else:
-                parts.append(item)
-                max_events, room = max_events - len(item), room - item.records.payload
-        batch: EventBatch[Any] = EventBatch(tuple(lost), parts, self.origin)
-        if batch:
-            self.delivered_g = batch.position.g
-        return batch
+        return self._take_batch(max_events, _NEVER)
 
 
 def _check_range(start: Start, until: Until) -> None:

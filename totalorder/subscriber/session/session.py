@@ -14,7 +14,6 @@ from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import (
     DeliverCompacted,
     Deliveries,
@@ -328,10 +327,6 @@ class Session(StampedSession[DeliveryMachine]):
         self._allow_fast_path(now)
         return event
 
-    def confirm_block(self, count: int) -> None:
-        """Do the same for the first events of the next block."""
-        self._note_delivered(self.ready.take_block(count))
-
     def _note_delivered(self, item: Deliveries | DeliverLost) -> int:
         """Record an item that has left the ready queue, and return its number of deliveries."""
         if isinstance(item, DeliverLost):
@@ -354,23 +349,9 @@ class Session(StampedSession[DeliveryMachine]):
         self.ready.check_next()
         if self.ready.first_g > self._reservations.allowed_g and not self._reserve_ready(max_events):
             return EventBatch((), ())
-        lost: list[Lost] = []
-        parts: list[Deliveries] = []
         change_g = self.reporter.through
         through = self._reservations.allowed_g if change_g is None else min(self._reservations.allowed_g, change_g)
-        room = budget.BATCH_BYTES
-        while (
-            max_events > 0
-            and room > 0
-            and (item := self.ready.take(max_events, through, events_only=bool(parts))) is not None
-        ):
-            if isinstance(item, DeliverLost):
-                lost.append(Lost.of(item, self.ready.origin))
-            else:
-                parts.append(item)
-                room -= item.records.payload
-            max_events -= self._note_delivered(item)
-        batch = EventBatch(tuple(lost), parts, self.ready.origin)
+        batch = self._take_batch(max_events, through)
         self._allow_fast_path(self._clock())
         return batch
 

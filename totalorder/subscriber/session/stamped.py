@@ -8,14 +8,14 @@ from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.delivery.effects import Effect
+from totalorder.subscriber.delivery import budget
+from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effect
 from totalorder.subscriber.delivery.event_partition import MissingEvent
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.fetch.fetcher import DomainFetcher, FetchListener
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
 from totalorder.subscriber.fetch.shared import FetchedEvents
-from totalorder.subscriber.monitoring.monitor import Monitor
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.monitoring.topic_checks import UnstampedPartitions
 from totalorder.subscriber.options import Options
@@ -40,8 +40,9 @@ class StampedSession(FetchListener, Generic[M]):
         self.ready = ReadyQueue(skips_lost=options.on_lost == "skip", loss_remedy=loss_remedy)
         self.observer = self.watcher = Observer()
         """Live delivery, and the tracker of a wait for the end. The latter gets only responses and stamps."""
-        monitor = Monitor(id=options.id or None, domain=options.domain, stalled_after_s=options.stalled_after_s)
-        self.reporter = Reporter(monitor, options.clock, lambda: transport.silent_s)
+        self.reporter = Reporter(
+            options.id or None, options.domain, options.stalled_after_s, options.clock, lambda: transport.silent_s
+        )
         self.delivered_g = 0
         """The greatest g delivered to the application. A Reader's starts at its start position."""
 
@@ -54,7 +55,7 @@ class StampedSession(FetchListener, Generic[M]):
     @abstractmethod
     def confirm_next(self) -> Event | Lost: ...
     @abstractmethod
-    def confirm_block(self, count: int) -> None: ...
+    def _note_delivered(self, item: Deliveries | DeliverLost) -> int: ...
     @abstractmethod
     def at_once(self) -> Event | None: ...
     @abstractmethod
@@ -75,6 +76,28 @@ class StampedSession(FetchListener, Generic[M]):
         """The g through which every event has been taken from the ready queue."""
         g = self._machine.frontier
         return min(g, self.ready.first_g - 1) if self.ready else g
+
+    def confirm_block(self, count: int) -> None:
+        """Like `confirm_next`, for the first events of the next block."""
+        self._note_delivered(self.ready.take_block(count))
+
+    def _take_batch(self, max_events: int, through: int) -> EventBatch[Any]:
+        """Deliver up to `max_events` ready items, with no g above `through`."""
+        lost: list[Lost] = []
+        parts: list[Deliveries] = []
+        room = budget.BATCH_BYTES
+        while (
+            max_events > 0
+            and room > 0
+            and (item := self.ready.take(max_events, through, events_only=bool(parts))) is not None
+        ):
+            if isinstance(item, DeliverLost):
+                lost.append(Lost.of(item, self.ready.origin))
+            else:
+                parts.append(item)
+                room -= item.records.payload
+            max_events -= self._note_delivered(item)
+        return EventBatch(tuple(lost), parts, self.ready.origin)
 
     def share_events(self, fetched: FetchedEvents) -> None:
         """See DomainFetcher."""

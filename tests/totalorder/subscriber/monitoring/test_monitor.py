@@ -2,22 +2,33 @@
 
 import logging
 from itertools import pairwise
+from types import SimpleNamespace
+from typing import NamedTuple
 
 import pytest
 from builders.sources import src
 
+from totalorder.subscriber.delivery.effects import DeliverLost, Finished
 from totalorder.subscriber.delivery.waits import Wait
-from totalorder.subscriber.monitoring.monitor import Changed, Granted, LogEntry, Monitor, Stalled
+from totalorder.subscriber.monitoring.monitor import Changed, Granted, News, Stalled
+from totalorder.subscriber.monitoring.reporter import Reporter
 
 STAMPS = Wait(kind="stamps", topic="a", source=src("a"), offset=7, stamps_partition=1)
 EVENT = Wait(kind="event", topic="b", source=src("b"), offset=3, g=9)
 
 
+class LogEntry(NamedTuple):
+    level: int
+    text: str
+    news: News | None = None
+
+
 class Watched:
-    """A Monitor that is checked once a second. Only its reports are kept."""
+    """A Reporter that is checked once a second. Only its reports are kept."""
 
     def __init__(self) -> None:
-        self.watch = Monitor(id="s", domain="d", stalled_after_s=10.0)
+        self.watch = Reporter("s", "d", 10.0, lambda: self.now, lambda: 0.0)
+        self.watch._report = lambda *entry: self.logged.append((self.now, LogEntry(*entry)))
         self.now = 100.0
         self.logged: list[tuple[float, LogEntry]] = []
 
@@ -25,8 +36,14 @@ class Watched:
         """Advance the clock and return the reports made meanwhile."""
         before = len(self.logged)
         for _ in range(seconds):
-            self.logged += [(self.now, entry) for entry in self.watch.check(self.now, waits, silent_s=silent_s)]
+            self.watch.update(self.now, waits, silent_s=silent_s)
             self.now += 1
+        return [entry for _, entry in self.logged[before:]]
+
+    def stamped(self, incarnation: int, partition: int, age_s: float) -> list[LogEntry]:
+        """Pass a batch of stamps and return the reports that it causes."""
+        before = len(self.logged)
+        self.watch.stamped(SimpleNamespace(incarnation=incarnation, partition=partition, time_ms=0), age_s)
         return [entry for _, entry in self.logged[before:]]
 
 
@@ -65,7 +82,7 @@ def test_wait_is_logged_then_reported_as_a_stall_with_backoff_until_it_ends(
 
 def test_stall_message_has_cause_location_duration_and_remedy(watched: Watched) -> None:
     watched.check()
-    watched.watch.stamped(1, 0, 0.0)
+    watched.stamped(1, 0, 0.0)
     _, stall = watched.check(STAMPS, seconds=11)
     assert stall.text == (
         "subscriber 's' of domain 'd' has waited 10 s for the stamps of event a[0]@7 of topic 'a', in stamps "
@@ -137,12 +154,14 @@ def test_unanswered_renewal_is_a_stall(watched: Watched) -> None:
 
 
 def test_grants_and_changes_reach_the_log_and_callbacks(watched: Watched) -> None:
-    (first,) = watched.watch.granted(5, ("a", "b"), 1, 0)
+    watched.watch.granted(5, ("a", "b"), 1, first=True)
+    watched.watch.granted(9, tuple(f"t{number}" for number in range(12)), 4, first=True)
+    watched.watch.switched(Finished(g=9, reason="unsubscribed"))
+    assert watched.watch.holds_back(None)
+    first, again, changed = (entry for _, entry in watched.logged)
     assert first.text == "granted to subscriber 's' of domain 'd' at g 5: topics a, b (generation 1)"
     assert first.news == Granted(g=5, topics=("a", "b"), generation=1)
-    (again,) = watched.watch.granted(9, tuple(f"t{number}" for number in range(12)), 4, 3)
     assert again.text.endswith("t9 and 2 more (generation 4, after generation 3 of another process)")
-    (changed,) = watched.watch.changed(9, ())
     assert changed == LogEntry(
         level=logging.INFO,
         text="subscriber 's' of domain 'd' continues after g 9 with topics none",
@@ -151,7 +170,7 @@ def test_grants_and_changes_reach_the_log_and_callbacks(watched: Watched) -> Non
 
 
 def test_sequencer_recovery_is_logged_once(watched: Watched) -> None:
-    logged = [len(watched.watch.stamped(incarnation, 0, 0.0)) for incarnation in (1, 1, 2, 1, 2, 3)]
+    logged = [len(watched.stamped(incarnation, 0, 0.0)) for incarnation in (1, 1, 2, 1, 2, 3)]
     assert logged == [0, 0, 1, 0, 0, 1]
 
 
@@ -159,24 +178,27 @@ def test_stamps_backlog_is_not_a_stall(watched: Watched) -> None:
     """While a backlog of stamps is being read, it is unknown whether any are missing."""
     other = Wait(kind="stamps", topic="b", source=src("b"), offset=7, stamps_partition=0)
     for _ in range(60):
-        watched.watch.stamped(1, 1, 3_600.0)
+        watched.stamped(1, 1, 3_600.0)
         assert watched.check(STAMPS) == []
     entries = watched.check(STAMPS, seconds=11)
     assert [entry.news for entry in entries if entry.news] == [Stalled(wait=STAMPS, for_s=10, stamps_s=10)]
     for _ in range(60):
-        watched.watch.stamped(1, 1, 9.0)  # fresh stamps that do not include the awaited ones
-        watched.watch.stamped(1, 0, 3_600.0)
+        watched.stamped(1, 1, 9.0)  # fresh stamps that do not include the awaited ones
+        watched.stamped(1, 0, 3_600.0)
         watched.check(STAMPS, other)
     assert watched.watch.hold is not None
     assert (watched.watch.hold.wait, watched.watch.hold.for_s) == (STAMPS, 72)
-    watched.watch.stamped(1, 1, 11.0)
+    watched.stamped(1, 1, 11.0)
     (over,) = watched.check(STAMPS)
     assert isinstance(over.news, Stalled)
     assert over.news.over
 
 
 def test_losses_are_counted_and_logged_once_a_minute(watched: Watched) -> None:
-    logged = [(at, entry.text) for at in range(130) for entry in watched.watch.lost(f"a[0]@{at}", float(at))]
+    for at in range(130):
+        watched.now = float(at)
+        watched.watch.lost(DeliverLost("a", src("a"), at, at + 1, n=1, g=7, tag=None, sequence=1, found=at + 1))
+    logged = [(at, entry.text) for at, entry in watched.logged]
     begin = "subscriber 's' of domain 'd' skips records that Kafka has deleted: "
     more = ", and 59 more losses since the last report"
-    assert logged == [(0, f"{begin}a[0]@0"), (60, f"{begin}a[0]@60{more}"), (120, f"{begin}a[0]@120{more}")]
+    assert logged == [(at, f"{begin}a[0]@{at}, at g 7{more if at else ''}") for at in (0, 60, 120)]

@@ -271,7 +271,7 @@ def test_state_of_a_deleted_topic_is_freed() -> None:
     machine = subscriber._session.machine
     assert machine._sets._joins == {}
     assert sum(pending._table.nbytes for pending in machine._events.pending_offsets) == 0
-    named = subscriber._session.subscription.selector._matcher._named
+    named = subscriber._session.subscription.selector._named
     assert {topic.name for topic in named} == {"a", "b", "c", "d.control"}
 
 
@@ -620,7 +620,7 @@ def test_existing_subscription_starts_although_the_full_topic_list_expired() -> 
     sim.running = True
     subscriber = subscriber_of(sim, start_timeout_s=3)
     assert subscriber.topics == ("a", "b")
-    assert not subscriber._session.subscription.selector._matcher.knows
+    assert not subscriber._session.subscription.selector._knows
     admit(sim, "d1")
     for _ in range(6):
         sim.publish("c")

@@ -12,7 +12,7 @@ from totalorder.sequencer.wire.control import Grant, Retired
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.subscriber.session.pattern_matcher import PatternMatcher
+from totalorder.subscriber.session.topic_selector import TopicSelector
 
 NAMES = ("a1", "a2", "b1")
 
@@ -57,14 +57,19 @@ def grant(topics: Collection[str], former: Collection[str] = (), n: int = 0, top
     )
 
 
-def following(names: Collection[str] = NAMES) -> PatternMatcher:
-    made = PatternMatcher("d")
+def selector() -> TopicSelector:
+    """The tests pass it its records, so it needs no Kafka."""
+    return TopicSelector(None, "d", clock=None, wait=None, trigger_batch=None)
+
+
+def following(names: Collection[str] = NAMES) -> TopicSelector:
+    made = selector()
     made.take([cut_record(names)])
     return made
 
 
-def wanted(made: PatternMatcher, held: Collection[str] = (), pattern: str = "a.*") -> tuple[str, ...]:
-    return made.wanted(TopicFilter(pattern=pattern), held)
+def wanted(made: TopicSelector, held: Collection[str] = (), pattern: str = "a.*") -> tuple[str, ...]:
+    return made._wanted(TopicFilter(pattern=pattern), held)
 
 
 def test_pattern_selects_domain_topics_by_full_match() -> None:
@@ -78,11 +83,11 @@ def test_the_domain_s_own_topics_are_no_event_topics() -> None:
 
 def test_new_topic_is_added_and_flags_a_change() -> None:
     made = following()
-    made.moved = False
+    made._moved = False
     made.take([cut_record(NAMES, number=2)])
-    assert not made.moved
+    assert not made._moved
     made.take([cut_record([*NAMES, "a3"], number=3)])
-    assert made.moved
+    assert made._moved
     assert wanted(made) == ("a1", "a2", "a3")
 
 
@@ -93,11 +98,11 @@ def test_stale_cut_removes_no_topics() -> None:
 
 
 def test_topics_are_unknown_until_a_key_cut() -> None:
-    made = PatternMatcher("d")
+    made = selector()
     made.take([cut_record(NAMES, number=5, is_key=False)])
-    assert not made.knows
+    assert not made._knows
     made.take([cut_record(NAMES, number=6)])
-    assert made.knows
+    assert made._knows
 
 
 def test_subscribed_topic_missing_from_cuts_stays_only_if_it_matches() -> None:
@@ -142,10 +147,10 @@ def test_pattern_with_too_many_matches_is_refused() -> None:
 def test_topics_by_key_are_refused() -> None:
     made = following()
     made.note(grant(["a1"]))
-    made.check_by_topic()
+    made._check_by_topic()
     made.note(grant(["a1"], topic_by="key"))
     with pytest.raises(SettingsError, match="topic_by = 'key'"):
-        made.check_by_topic()
+        made._check_by_topic()
 
 
 def test_cut_of_another_domain_is_refused() -> None:
@@ -155,6 +160,8 @@ def test_cut_of_another_domain_is_refused() -> None:
 
 def test_topic_that_joins_with_earlier_events_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     made = following()
+    made.log_joined(grant(["a1", "a2"], ["a1"], n=5))  # the topics are named
+    made._choice = TopicFilter(pattern="a.*")
     made.log_joined(grant(["a1"], n=5))
     made.log_joined(grant(["a1", "a2"], ["a1"]))
     assert not by_us(caplog)
