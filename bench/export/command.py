@@ -48,7 +48,7 @@ def run(request: Request) -> Outcome:
             data["backlog"] = _backlogs(cluster.servers, processes, events)
             progress(f"Measuring latency at {RATE} events/s, and a takeover")
             data |= _latencies(cluster, processes, seconds)
-    data |= {"events": events, "rate": RATE, "commit_interval_ms": copiers.COMMIT_MS}
+    data |= {"events": events, "rate": RATE, "seconds": seconds, "commit_interval_ms": copiers.COMMIT_MS}
     return Outcome(data=data, tables=tables(data))
 
 
