@@ -8,7 +8,7 @@ from typing import Protocol
 from totalorder.errors import BrokerUnavailable, EventsLost
 from totalorder.kafka.block import Fetched, blocks_of, poll_blocks
 from totalorder.kafka.compacted import read_compacted_to_end
-from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.kafka.transport import Partition, Record, Transport, headers_of
 from totalorder.sequencer.wire.control import Answer, decode_answer
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
@@ -28,7 +28,7 @@ from totalorder.subscriber.delivery.event_partition import GONE, MissingEvent
 from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.fetch.removed_records import RemovedRecords
 from totalorder.subscriber.fetch.shared import FetchedEvents, SharedReader
-from totalorder.subscriber.fetch.stamps_scanner import first_offset, headers_of
+from totalorder.subscriber.fetch.stamps_scanner import first_offset
 
 
 class FetchListener(Protocol):

@@ -3,11 +3,10 @@
 from contextlib import suppress
 
 from totalorder.errors import EventsLost
-from totalorder.kafka.transport import Partition, Transport
+from totalorder.kafka.transport import Partition, Transport, headers_of
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
-from totalorder.subscriber.fetch.stamps_scanner import headers_of
 from totalorder.subscriber.live.ledger import record_of
 from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.live_position import LivePosition, scope_of
