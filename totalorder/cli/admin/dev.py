@@ -104,7 +104,7 @@ def _next_steps(local: "LocalDomain", data_dir: Path | None) -> str:
         f"  logs   {local.log_dir}",
         "\nIn another terminal, run:",
         f"  echo hello | totalorder publish {local.topics[0]} {servers}",
-        f"  totalorder subscribe {' '.join(local.topics)} --id me --start earliest -d {local.domain} {servers}",
+        f"  totalorder subscribe {' '.join(local.topics)} --id me --initial earliest -d {local.domain} {servers}",
         *([f"  totalorder audit --tables {shlex.quote(str(local.tables))}"] if local.tables else []),
     ]
     return "\n".join(lines)
