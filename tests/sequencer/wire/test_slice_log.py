@@ -16,7 +16,14 @@ from totalorder.sequencer.order import pi_order, ranks_by_name
 from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.wire.limits import MAX_TIME_MS
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key, slice_order_with_tau
-from totalorder.sequencer.wire.slices.records import MAX_OFFSET, decode_record
+from totalorder.sequencer.wire.slices.records import (
+    ADVANCE,
+    MAX_OFFSET,
+    SampleRecord,
+    decode_record,
+    encode_record,
+    topic_hash,
+)
 
 LAYOUT = layout_of({"b": 2, "a": 1})
 YEAR_MS = 365 * 86_400_000
@@ -219,3 +226,22 @@ def test_a_replaced_job_leaves_the_layout_of_its_successor_alone():
     assert author.key(log) is None
     author.want(replace(LAYOUT, incarnation=3), np.zeros(3, np.int64))
     assert decode_record(author.key(log)).layout.incarnation == 3
+
+
+@pytest.mark.parametrize("seed", [0, 4, 8])
+def test_arrays_and_the_loop_derive_the_same_slices(monkeypatch, seed):
+    rng, layout = random.Random(seed), layout_of({"b": 40, "a": 7, "c": 1})
+    hashes = [*(topic_hash(topic.topic_id) for topic, _ in layout.topics), -(2**63), 2**63 - 1]
+    values = [key_value(0, layout, [3] * 48, 10)]
+    for step in range(60):
+        ends = [-1, MAX_OFFSET] if step == 59 else range(-1, 2 * step + 3)
+        entries = [(rng.choice(hashes), rng.randrange(45), rng.choice(ends)) for _ in range(rng.randrange(200))]
+        values.append(encode_record(SampleRecord(time_ms=step, advances=np.array(entries, ADVANCE))))
+
+    def derived(few):
+        monkeypatch.setattr("totalorder.sequencer.wire.slices.log._FEW", few)
+        log = SliceLog()
+        return [piece and (piece.table.tolist(), piece.size) for piece in map(log.add, range(61), values)]
+
+    assert derived(-1) == derived(1_000)
+    assert sum(len(table[0]) for table, _ in derived(-1)[1:]) > 200

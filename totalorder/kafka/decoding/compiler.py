@@ -4,8 +4,8 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from threading import Lock, RLock, Thread, current_thread
 from typing import Any, NamedTuple, cast
@@ -18,6 +18,8 @@ RATE, BURST = 2_000, 10_000
 _BEHIND, _YIELD_S = 2_000, 2.0
 """A response with this many records shows a backlog. Its thread then waits up to this long for a running load."""
 _PAUSE_S = 0.0001
+_SWITCH_S = 0.0005
+"""Python's switch interval during a load. With its usual 5 ms, each system call of a poll would take that long."""
 _FORK_S = 120.0
 """How long a fork waits for a running load."""
 
@@ -87,6 +89,18 @@ def _compile_cooperatively() -> Compiled:
         return compile_kernel()
 
 
+@contextmanager
+def _switching_often() -> Iterator[None]:
+    before = sys.getswitchinterval()
+    sys.setswitchinterval(min(before, _SWITCH_S))
+    own = sys.getswitchinterval()
+    try:
+        yield
+    finally:
+        if sys.getswitchinterval() == own:  # Otherwise the application has changed it.
+            sys.setswitchinterval(before)
+
+
 class Loader:
     """Watches the rate of records. `compiled` is None until the kernel is ready. Any thread may use it."""
 
@@ -97,10 +111,7 @@ class Loader:
         self._thread: Thread | None = None
 
     def count(self, records: int) -> Compiled | None:
-        """Notes that records are about to be decoded in Python, and returns the kernel if it is ready by now.
-
-        The loading thread releases the GIL at each file access, and a busy reader would keep it for 5 ms.
-        """
+        """Notes that records are about to be decoded in Python, and returns the kernel if it is ready by now."""
         now = self._clock()
         self._excess, self._counted_at = max(0.0, self._excess - RATE * (now - self._counted_at)) + records, now
         if self._excess > BURST and self._started.acquire(blocking=False):
@@ -116,7 +127,7 @@ class Loader:
     def load(self) -> None:
         """Loads the kernel now. If that fails, decoding continues in Python."""
         try:
-            with self._loading:
+            with self._loading, _switching_often():
                 self.compiled = _compile_cooperatively()
         except Exception as error:
             _LOG.warning("records are decoded more slowly, because numba could not compile the decoder: %s", error)

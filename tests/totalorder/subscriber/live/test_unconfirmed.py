@@ -1,0 +1,97 @@
+"""Live deliveries are confirmed without their records, and their default limit depends on their age."""
+
+import logging
+
+import pytest
+from live_delivery.domain import LiveSimulation, drain, values
+
+from totalorder.errors import Contradiction
+from totalorder.kafka.transport import Partition
+from totalorder.subscriber.fetch import shared
+from totalorder.subscriber.live import unconfirmed
+from totalorder.subscriber.live.states import Lead, State
+
+
+@pytest.fixture
+def sim():
+    return LiveSimulation()
+
+
+def test_the_default_limit_falls_only_while_a_stamp_is_a_minute_late(sim, monkeypatch):
+    monkeypatch.setattr(unconfirmed, "MAX_OVERDUE", 2)
+    subscriber = sim.live()
+    sim.running = False
+    for value in "12345":
+        sim.write("a", value)
+    assert values(drain(subscriber)) == list("12345")
+    sim.now += unconfirmed.OVERDUE_S
+    assert drain(subscriber) == []
+    sim.write("a", "6")
+    assert drain(subscriber) == []
+    sim.running = True
+    assert values(drain(subscriber)) == ["6"]
+    sim.running = False
+    for value in "789":
+        sim.write("a", value)
+    assert values(drain(subscriber)) == list("789")
+
+
+@pytest.mark.parametrize("kind", ["live", "reader"])
+def test_events_that_kafka_deletes_after_their_stamps_are_still_confirmed(sim, monkeypatch, kind):
+    monkeypatch.setattr(shared, "KEPT_RECORDS", 1)
+    stream = getattr(sim, kind)()
+    sim.write("a", "first")
+    assert values(drain(stream)) == ["first"]
+    sim.running = False
+    for value in "123":
+        sim.write("a", value)
+    assert values(drain(stream)) == list("123")
+    sim.stamped_values()
+    sim.kafka.trim(Partition("a", 0), 4)
+    assert drain(stream) == []
+    metrics = stream.metrics()
+    assert (metrics.unconfirmed, metrics.lost) == (0, 0)
+
+
+@pytest.mark.parametrize("kind", ["live", "reader"])
+@pytest.mark.parametrize("how", ["poll", "poll_batch"])
+def test_a_stamped_event_that_live_delivery_has_missed_never_arrives_as_a_stand_in(sim, kind, how):
+    live = sim.transport()
+    stream, take = getattr(sim, kind)(live_transport=live), live._take
+    sim.write("a", "first")
+    assert values(drain(stream)) == ["first"]
+    sim.running, live._take = False, lambda at: [record for record in take(at) if record.value != b"missed"]
+    for value in ("missed", "next"):
+        sim.write("a", value)
+    assert values(drain(stream)) == ["next"]
+    sim.running = True
+    with pytest.raises(Contradiction, match="Live delivery differs from the stamps"):
+        getattr(stream, how)(timeout_s=5)
+
+
+@pytest.mark.parametrize(("topic_by", "what"), [("topic", "a[0]@0 of topic 'a', in stamps"), ("key", "a[0]@0.")])
+def test_a_live_event_without_a_stamp_is_reported_as_a_stall(caplog, topic_by, what):
+    sim = LiveSimulation(topic_by=topic_by)
+    subscriber = sim.live("a", stalled_after_s=5)
+    sim.running = False
+    sim.write("a", "x", key=b"a")
+    with caplog.at_level(logging.WARNING):
+        assert values(drain(subscriber)) == ["x"]
+        assert subscriber.poll(10) is None
+    assert f"for the stamps of event {what}" in caplog.text
+
+
+def test_a_backlog_outlasts_deliveries_and_ends_with_the_stamps_in_the_lead():
+    lead, states = Lead(), []
+    for step in (
+        lambda: lead.delivered_stamped(0),
+        lead.delivered_live,
+        lambda: lead.weigh(0, 501, 100),
+        lambda: lead.delivered_stamped(0),
+        lambda: lead.weigh(1, 101, 100),
+        lambda: lead.weigh(1, 100, 100),
+    ):
+        step()
+        states.append(lead.state(0).name)
+    assert states == ["STAMPS_FIRST", "LIVE", "BACKLOG", "BACKLOG", "BACKLOG", "STAMPS_FIRST"]
+    assert lead.state(2) is State.LIVE
