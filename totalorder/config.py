@@ -161,7 +161,8 @@ class Settings(BaseSettings):
     """What to do when retention removes events before they are stamped. "fail" stops the job. "record" continues and
     gives the loss a place in the order, so that every subscriber is notified."""
     max_events_per_batch: int = Field(default=100_000, ge=1, le=10_000_000)
-    """The approximate maximum number of events in a micro-batch."""
+    """The approximate maximum number of events in a micro-batch. If it is not set, a batch may exceed the default to
+    keep up with a `trigger_ms` above 0: it takes what the job stamps in two triggers or 4 s, up to 1,000,000 events."""
     reading_tasks: int = Field(default=1, ge=1, le=256)
     """How many Spark tasks read a large batch from Kafka. More than one adds a shuffle."""
     look_ms: float = Field(default=5.0, ge=1, le=10_000)

@@ -14,7 +14,7 @@ from typing import Any
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 
 _RECORD, _LOOKED, _FIGURES, _CHANGED = "domain.json", "first-trigger-over", "looks.json", "topics-changed"
-_SEED, _LOGGED_END = "seed", "logged-end.json"
+_SEED, _LOGGED_END, _LIMIT = "seed", "logged-end.json", "limit"
 
 
 class SourceMailbox:
@@ -63,6 +63,17 @@ class SourceMailbox:
         """Returns where the newest batch in Spark's log ended when the query started, or None if there was none."""
         found: dict[str, Any] | None = json.loads((self.folder / _LOGGED_END).read_text(encoding="utf-8"))
         return found
+
+    def give_limit(self, events: int) -> None:
+        """Sets the number of events that the next batches may take."""
+        self._write(_LIMIT, str(events))
+
+    def limit(self, default: int) -> int:
+        """Returns the latest value of `give_limit`, or `default` before the first."""
+        try:
+            return int((self.folder / _LIMIT).read_text(encoding="utf-8"))
+        except FileNotFoundError:
+            return default
 
     def give_seeds(self, seeds: Sequence[bytes]) -> None:
         """Passes on the initial states that the first batch of a recovered checkpoint carries to the shards."""

@@ -21,6 +21,7 @@ from totalorder.streaming.checkpoint.directory import QUERY, logged_end, read_se
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.replay import EarlierOutput
+from totalorder.streaming.driver.batch_limit import next_limit
 from totalorder.streaming.driver.record_keeper import RecordKeeper, first_names
 from totalorder.streaming.query.plan import start_query
 from totalorder.streaming.query.progress import BatchProgress, ProgressReader
@@ -125,7 +126,15 @@ class QueryRunner:
         for batch in self._progress.read():
             self._restarts.end()
             self._has_worked |= batch.figures["is_batch"]
+            self._adapt_limit(batch)
             yield batch
+
+    def _adapt_limit(self, batch: BatchProgress) -> None:
+        if self._mailbox is not None and batch.figures["is_batch"]:
+            took_ms = batch.durations_ms.get("triggerExecution", 0)
+            limit = next_limit(self._settings, events=batch.figures["events"], took_ms=took_ms)
+            if limit != self._mailbox.limit(self._settings.max_events_per_batch):
+                self._mailbox.give_limit(limit)
 
     def update_record(self, record: DomainRecord) -> None:
         """Passes a saved record to the source, if there is one."""

@@ -328,7 +328,7 @@ class SourceCoordinator:
             ),
             topic_order=self._record.orders[-1],
             topic_by=self._settings.topic_by,
-            backlog_above=limit,
+            backlog_above=min(limit, self._settings.max_events),  # It must not follow a limit that grows.
             heartbeat_ms=self._settings.heartbeat_ms,
             incarnation=self._record.incarnation,
         )

@@ -104,7 +104,8 @@ class CutReader(_SimpleStreamReaderWrapper):
             begin = BatchEnd.decode(start, "the offset in Spark's log")
             if is_first and coordinator.is_beginning(begin):
                 return start
-            end = coordinator.end_after(begin, self._settings.max_events, wait_s)
+            limit = SourceMailbox(self._settings.folder).limit(self._settings.max_events)
+            end = coordinator.end_after(begin, limit, wait_s)
             return start if end is begin else end.encode()
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:

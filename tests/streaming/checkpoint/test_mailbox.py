@@ -20,6 +20,9 @@ def test_the_mailbox_passes_state_between_driver_and_source() -> None:
         assert not driver.is_first_trigger_over
         source.report_first_trigger_over()
         assert driver.is_first_trigger_over
+        assert source.limit(5) == 5
+        driver.give_limit(7)
+        assert source.limit(5) == 7
         assert driver.looks() == {}
         source.report_sampling({"longest_ms": 7})
         source.report_sampling({"longest_ms": 8})

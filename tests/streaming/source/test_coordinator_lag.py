@@ -179,3 +179,9 @@ def test_without_control_there_is_no_domain(
     brokers.ids = {name: id_ for name, id_ in brokers.ids.items() if name != control}
     with pytest.raises(StateError, match=f"Topic was deleted while the job was running: {control}"):
         cutter.end_after(begin, 100, WAIT_S)
+
+
+def test_a_raised_limit_does_not_change_which_slices_are_backlogs(cutter: SourceCoordinator) -> None:
+    begin = cutter.beginning()
+    wait_until(lambda: orders(cutter.end_after(begin, 900_000, WAIT_S)) == (1, 2), "all that there is")
+    assert cutter._feed.writer.layout.backlog_above == 100_000
