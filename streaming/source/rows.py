@@ -1,4 +1,4 @@
-"""Encodes the source's rows. A row holds a chunk of records, a read plan or a shard's initial state.
+"""Encodes the source's rows. A row holds a chunk, part of a share (shares.py), a read plan or an initial state.
 
 A read plan is used when a single task both reads and stamps. The stamping worker then reads the records itself, so
 Spark needs no separate worker for the source. Initial states appear only in the first batch of a recovered checkpoint.
@@ -6,16 +6,18 @@ Spark needs no separate worker for the source. Initial states appear only in the
 Rows never contain connection settings or passwords, because Spark may write rows to disk.
 """
 
+import base64
 import json
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from totalorder.errors import StateError
 from totalorder.jobs.reading import chunk
 from totalorder.jobs.reading.chunk import Chunk
-from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
+from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnds
 from totalorder.streaming.source.settings import SourceSettings
+from totalorder.streaming.source.shares import share_rows
 
 _PLAN, _SEED = b"TORP\x01", b"TORS\x01"
 """Prefixes that no encoded chunk starts with."""
@@ -24,7 +26,10 @@ _SEED_HEAD = struct.Struct("<5sIQ")
 
 def encode_plan(plan: ReadPlan) -> bytes:
     """Encodes the batch-specific fields of a plan as a row."""
-    ranges = [(part.topic, part.topic_id, part.partition, part.begin, part.end, part.slices) for part in plan.ranges]
+    ranges = [
+        (at.topic, at.topic_id, at.partition, at.begin, at.end, base64.b64encode(SliceEnds.of(at.slices).data).decode())
+        for at in plan.ranges
+    ]
     content = {"cut": plan.cut, "order": plan.topic_order, "ranges": ranges, "by_slice": plan.by_slice}
     return _PLAN + json.dumps(content, separators=(",", ":")).encode()
 
@@ -45,10 +50,10 @@ def decode_plan(data: bytes, settings: SourceSettings) -> ReadPlan:
         ) from error
 
 
-def _range(topic: str, topic_id: str, partition: int, begin: int, end: int, slices: Sequence[tuple[int, int]]) -> Range:
-    ends = tuple(SliceEnd(number, offset) for number, offset in slices)
-    numbers = (partition, begin, end, *(number for each in ends for number in each))
-    if not all(type(text) is str for text in (topic, topic_id)) or not all(type(number) is int for number in numbers):
+def _range(topic: str, topic_id: str, partition: int, begin: int, end: int, slices: str) -> Range:
+    ends = SliceEnds(base64.b64decode(slices, validate=True))
+    types = list(map(type, (topic, topic_id, partition, begin, end)))
+    if types != [str, str, int, int, int] or len(ends.data) % ends.ITEM_BYTES:
         raise ValueError("a field of an offset range has the wrong type")
     return Range(topic=topic, topic_id=topic_id, partition=partition, begin=begin, end=end, slices=ends)
 
@@ -77,6 +82,13 @@ def seed_in(data: bytes) -> InitialState | None:
             middle = _SEED_HEAD.size + hot
             return InitialState(shard, data[_SEED_HEAD.size : middle], data[middle:])
     raise StateError("Initial state of a recovered checkpoint is truncated", remedy="Run `totalorder recover` again")
+
+
+def read_share(plan: ReadPlan, number: int, shares: int) -> list[bytes]:
+    """Reads and sorts one of a batch's shares, and returns its rows. Raises read errors."""
+    from totalorder.jobs.reading import task
+
+    return share_rows(task.read_sorted(plan), number, shares)
 
 
 def chunks_of(data: bytes, settings: SourceSettings) -> Iterator[Chunk]:

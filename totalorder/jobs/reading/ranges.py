@@ -1,9 +1,13 @@
 """The read plan of a source task: exact offset ranges, and the slice that each offset belongs to."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from itertools import chain
+from typing import Any, NamedTuple
 
+import numpy as np
+
+from totalorder.sequencer.wire.arrays import Ints
 from totalorder.sequencer.wire.stamps import Source
 
 
@@ -12,6 +16,42 @@ class SliceEnd(NamedTuple):
 
     slice: int
     end: int
+
+
+class SliceEnds(Sequence[SliceEnd]):
+    """Slice ends without a Python object for each. It equals the tuple of its items. `data` is `table` as bytes."""
+
+    __slots__ = ("data",)
+    ITEM_BYTES = 16
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+    @classmethod
+    def of(cls, ends: Sequence[SliceEnd]) -> "SliceEnds":
+        """Packs slice ends, unless they are packed already."""
+        return ends if isinstance(ends, SliceEnds) else cls(np.fromiter(chain(*ends), "<i8").tobytes())
+
+    @property
+    def table(self) -> Ints:
+        """A read-only array with a row of slice and end for each item."""
+        return np.frombuffer(self.data, "<i8").reshape(-1, 2)
+
+    def __len__(self) -> int:
+        return len(self.data) // self.ITEM_BYTES
+
+    def __iter__(self) -> Iterator[SliceEnd]:
+        return map(SliceEnd._make, self.table.tolist())
+
+    def __getitem__(self, at: Any) -> Any:
+        rows = self.table[at]
+        return SliceEnds(rows.tobytes()) if isinstance(at, slice) else SliceEnd._make(rows.tolist())
+
+    def __eq__(self, other: object) -> bool:
+        return self.data == other.data if isinstance(other, SliceEnds) else tuple(self) == other
+
+    def __hash__(self) -> int:
+        return hash(tuple(self))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +66,7 @@ class Range:
     partition: int
     begin: int
     end: int
-    slices: tuple[SliceEnd, ...]
+    slices: Sequence[SliceEnd]
 
     @property
     def source(self) -> Source:
