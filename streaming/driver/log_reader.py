@@ -205,7 +205,7 @@ def _cuts(settings: Settings, ranges: Ranges) -> tuple[NamedPartition, tuple[int
 
 
 def _newest(settings: Settings, at: NamedPartition, begin: int, end: int, after: Cut | None = None) -> tuple[Cut, ...]:
-    assembler = CutsAssembler(domain=settings.domain, after=after)
+    assembler = CutsAssembler(domain=settings.domain, after=after, seeks_newest=True)
     with LogReader.of(settings) as reader:
         for record in reader.records({at: (begin, end)}):
             assembler.add(record.value, headers_of(record))

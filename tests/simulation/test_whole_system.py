@@ -34,6 +34,8 @@ _FOUND = (
 )
 COMPACTED_BEFORE = Case(419, 128, ("changes", "drops", "pauses", "fails"))
 """With m = 2 and topics by key, a compacted event's stamp arrives after that of a later offset of its partition."""
+STALE_FIRST_CUT = Case(172)
+"""Retention leaves a stale duplicate of cut 1 at the start of the cuts topic, but not cut 2."""
 LIVE = (Case(924), Case(1024), Case(281), Case(371))
 """924: stamps deliver the rest of a slice whose first event is never stamped. 1024: a live process closes with
 unconfirmed events, whose positions are higher than it expected. 281: the frontier must pass lost events. 371: the
@@ -68,6 +70,6 @@ def test_guarantees_hold_in_every_simulation_run(cases) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", [COMPACTED_BEFORE, *LIVE], ids=lambda case: case.seed)
+@pytest.mark.parametrize("case", [COMPACTED_BEFORE, STALE_FIRST_CUT, *LIVE], ids=lambda case: case.seed)
 def test_runs_that_failed_with_compaction_or_live_delivery(case) -> None:
     assert not run(case).failure

@@ -181,7 +181,7 @@ def _requests(lost: SimSequencer, begin: int) -> ControlLog:
 
 
 def _newest_cuts(lost: SimSequencer, behind: PublicCut | None = None) -> tuple[PublicCut, ...]:
-    assembler = CutsAssembler(domain=lost.domain.name, after=behind)
+    assembler = CutsAssembler(domain=lost.domain.name, after=behind, seeks_newest=True)
     for record in lost.kafka.logs.get(Partition(lost.names.cuts, 0), []):
         assembler.add(record.value, _headers(record))
     return assembler.newest
