@@ -22,10 +22,10 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak mutants vectors reference api surface docs bench-smoke checks links lint format typecheck fuzz audit-deps lock-jars clean
+.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak wide mutants vectors reference api surface docs bench-smoke checks links lint format typecheck fuzz audit-deps lock-jars clean
 
 help:
-	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | wide | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
@@ -76,6 +76,10 @@ torture: classes
 MINUTES ?= 60
 soak: setup
 	@$(VENV)/python -m totalorder.bench.soak --minutes $(MINUTES) $(ARGS)
+
+# Compares a live and a stamped subscriber for ten minutes in 5,000 partitions: make wide ARGS="--minutes 1"
+wide: setup
+	@$(VENV)/python tests/support/wide_domain.py $(ARGS)
 
 # Mutation testing: some test must catch each small fault. It takes an hour or two. ARGS="--only delivery --jobs 1"
 mutants: setup

@@ -30,12 +30,21 @@ class RecordBlock:
     """Records without a Python object for each. `table` has one row for each record. Neither part is ever changed.
 
     A transport returns blocks *in log order*: of one partition, with rows that ascend in offset and in the buffer.
+
+    Attributes:
+        count: The number of records.
+        memory: The bytes that the block keeps alive, including those of records that it was sliced from.
+        first_offset: The offset of the first record, and `end_offset` that after the last. An empty block has neither.
     """
 
-    __slots__ = ("data", "table")
+    __slots__ = ("count", "data", "end_offset", "first_offset", "memory", "table")
 
     def __init__(self, table: Ints, data: bytes) -> None:
-        self.table, self.data = table, data
+        self.table, self.data, self.count = table, data, len(table)
+        self.memory = len(data) + ROW_BYTES * self.count + _BLOCK_BYTES
+        if self.count:
+            self.first_offset: int = table.item(0, OFFSET)
+            self.end_offset: int = table.item(-1, OFFSET) + 1
 
     @classmethod
     def of(cls, records: Sequence[Record]) -> "RecordBlock":
@@ -67,16 +76,12 @@ class RecordBlock:
         """Concatenate blocks that are each in log order and not empty. The result has only their own bytes."""
         if not blocks:
             return EMPTY
-        pieces, shifts, counts, size = [], [], [], 0
-        for block in blocks:
-            begin, end = block.table.item(0, KEY_AT), block.table.item(-1, END_AT)
-            pieces.append(memoryview(block.data)[begin:end])
-            shifts.append(size - begin)
-            counts.append(len(block.table))
-            size += end - begin
-        table = np.concatenate([block.table for block in blocks])
-        table[:, KEY_AT:] += np.array(shifts).repeat(counts)[:, None]
-        return cls(table, b"".join(pieces))
+        table, counts = np.concatenate([block.table for block in blocks]), np.array([block.count for block in blocks])
+        stops = counts.cumsum()
+        begins, ends = table[stops - counts, KEY_AT], table[stops - 1, END_AT]
+        table[:, KEY_AT:] += ((ends - begins).cumsum() - ends).repeat(counts)[:, None]
+        spans = zip(blocks, begins.tolist(), ends.tolist(), strict=True)
+        return cls(table, b"".join([memoryview(block.data)[begin:end] for block, begin, end in spans]))
 
     @classmethod
     def without_contents(cls, offsets: Ints, crcs: Ints) -> "RecordBlock":
@@ -86,7 +91,7 @@ class RecordBlock:
         return cls(table, b"\0")
 
     def __len__(self) -> int:
-        return len(self.table)
+        return self.count
 
     def __getitem__(self, rows: slice | Ints | npt.NDArray[np.bool_]) -> "RecordBlock":
         """Return some of the rows. They share the buffer."""
@@ -102,11 +107,6 @@ class RecordBlock:
         """The bytes of all records, in whatever order they are."""
         return int(self.sizes.sum())
 
-    @property
-    def memory(self) -> int:
-        """The bytes that the block keeps alive, including those of records that it was sliced from."""
-        return len(self.data) + ROW_BYTES * len(self.table) + _BLOCK_BYTES
-
     def count_reaching(self, size: int) -> int:
         """Return the number of records up to and including the one with which they reach `size` bytes."""
         if len(self.data) < size:
@@ -114,16 +114,6 @@ class RecordBlock:
         return min(len(self.table), int(self.sizes.cumsum().searchsorted(size)) + 1)
 
     # --- blocks in log order ------------------------------------------------------------------------------------------
-
-    @property
-    def first_offset(self) -> int:
-        """The offset of the first record."""
-        return self.table.item(0, OFFSET)
-
-    @property
-    def end_offset(self) -> int:
-        """The offset after the last record."""
-        return self.table.item(-1, OFFSET) + 1
 
     @property
     def size(self) -> int:
@@ -146,10 +136,11 @@ class RecordBlock:
 
     def count_below(self, offset: int) -> int:
         """Return the number of records before an offset."""
-        first, last, count = self.table.item(0, OFFSET), self.table.item(-1, OFFSET), len(self.table)
-        if offset > last:
-            return count
-        return max(0, offset - first) if last - first < count else int(self.offsets.searchsorted(offset))
+        if offset >= self.end_offset:
+            return self.count
+        if offset <= (first := self.first_offset):
+            return 0
+        return offset - first if self.end_offset - first == self.count else int(self.offsets.searchsorted(offset))
 
     # --- columns ------------------------------------------------------------------------------------------------------
 
@@ -209,9 +200,9 @@ class RecordQueue:
 
     def append(self, block: RecordBlock) -> None:
         """Add the next records."""
-        if count := len(block.table):
+        if block.count:
             self.blocks.append(block)
-            self.count += count
+            self.count += block.count
             self.memory += block.memory
 
     def take(self, count: int) -> list[RecordBlock]:
@@ -220,7 +211,7 @@ class RecordQueue:
         self.count -= count
         self.memory -= ROW_BYTES * count
         while count:
-            if count < (size := len(blocks[0].table)):
+            if count < (size := blocks[0].count):
                 taken.append(blocks[0][:count])
                 blocks[0] = blocks[0][count:]
                 break
@@ -233,9 +224,9 @@ class RecordQueue:
         """Discard the records before an offset."""
         blocks = self.blocks
         while blocks and blocks[0].end_offset <= offset:
-            self.count -= len((block := blocks.popleft()).table)
+            self.count -= (block := blocks.popleft()).count
             self.memory -= block.memory
-        if blocks:
+        if blocks and blocks[0].first_offset < offset:
             self.take(blocks[0].count_below(offset))
 
     def compact(self) -> None:
@@ -247,11 +238,12 @@ class RecordQueue:
         """Return the records from offset `begin` up to but excluding `end`."""
         found = []
         for block in self.blocks:
-            start, stop, size = block.count_below(begin), block.count_below(end), len(block.table)
-            if start < stop:
-                found.append(block if stop - start == size else block[start:stop])
-            if stop < size:
+            if block.first_offset >= end:
                 break
+            if begin <= block.first_offset and block.end_offset <= end:
+                found.append(block)
+            elif (start := block.count_below(begin)) < (stop := block.count_below(end)):
+                found.append(block[start:stop])
         return found
 
 

@@ -16,7 +16,15 @@ BY_NAME, BY_ID = 11, 13
 _MAX_EPOCH = (1 << 31) - 1
 _REQUEST, _RESPONSE = struct.Struct(">iiiibii"), struct.Struct(">ihi")
 _ENTRY_BY_NAME, _ENTRY_BY_ID = struct.Struct(">iiqqi"), struct.Struct(">iiqiqix")
+_USUAL = struct.Struct(">ih8xq8xBiBB")
+"""The start of a partition in a response by id, unless it lists aborted transactions."""
 _PARTITION, _ABORTED, _INT = struct.Struct(">ih8xq8x"), struct.Struct(">qq"), struct.Struct(">i")
+
+
+_Fields = tuple[int, tuple[int, int, Sequence[tuple[int, int]], int, int, int]]
+"""A partition's number, and its Reply from `error` on."""
+_new = tuple.__new__
+"""Creates a named tuple in half the time of its class."""
 
 
 class Entry(NamedTuple):
@@ -142,17 +150,11 @@ class FetchSession:
         for _ in range(at.count()):
             topic = self._names.get(at.bytes(16 if self.version == BY_ID else at.number(">h")), "")
             for _ in range(at.count()):
-                partition, code, stable = _PARTITION.unpack_from(answer, at.skip(_PARTITION.size))
-                aborted = []
-                for _ in range(at.count()):
-                    aborted.append(_ABORTED.unpack_from(answer, at.skip(_ABORTED.size)))
-                    at.tags()
-                (replica,) = _INT.unpack_from(answer, at.skip(4))
-                begin, place = at.skip(at.count()), NamedPartition(topic, partition)
-                if place in replies or place not in self.sent:
+                partition, fields = (self.version == BY_ID and _read_usual(answer, at)) or _read_partition(answer, at)
+                place = _new(NamedPartition, (topic, partition))
+                if place in replies or (entry := self.sent.get(place)) is None:
                     raise ResponseError("it has a duplicate partition, or one that was not requested")
-                replies[place] = Reply(place, self.sent[place], code, stable, aborted, replica, begin, at.at)
-                at.tags()
+                replies[place] = _new(Reply, (place, entry, *fields))
             at.tags()
         at.tags()
         at.end()
@@ -161,3 +163,28 @@ class FetchSession:
         else:
             self._id, self._epoch = session_id, self._epoch % _MAX_EPOCH + 1
         return Response(throttle_ms, error, list(replies.values()))
+
+
+def _read_partition(answer: bytes, at: Cursor) -> _Fields:
+    partition, code, stable = _PARTITION.unpack_from(answer, at.skip(_PARTITION.size))
+    aborted = []
+    for _ in range(at.count()):
+        aborted.append(_ABORTED.unpack_from(answer, at.skip(_ABORTED.size)))
+        at.tags()
+    (replica,) = _INT.unpack_from(answer, at.skip(4))
+    begin, end = at.skip(at.count()), at.at
+    at.tags()
+    return partition, (code, stable, aborted, replica, begin, end)
+
+
+def _read_usual(answer: bytes, at: Cursor) -> _Fields | None:
+    """Does the same in one step, if there are less than 16 kB of records and no aborted transactions or tags."""
+    if (begin := at.at + _USUAL.size) >= len(answer):
+        return None
+    partition, code, stable, aborted, replica, low, high = _USUAL.unpack_from(answer, at.at)
+    begin, length = (begin - 1, low) if low < 0x80 else (begin, low - 0x80 + (high << 7))
+    end = begin + length - 1
+    if aborted > 1 or not 0 < length < 1 << 14 or end >= len(answer) or answer[end]:
+        return None
+    at.at = end + 1
+    return partition, (code, stable, (), replica, begin, end)

@@ -48,6 +48,9 @@ class FetchedEvents:
         self.clock, self._max_records = clock, max_records
         self._runs: dict[Source, _Run] = {}
         self._records = self._bytes = 0
+        self._unsorted: list[tuple[Source, RecordBlock]] = []
+        """The latest blocks. Most are delivered live before the stamped session asks, and never join a run."""
+        self._unsorted_bytes = 0
         self.awaited: set[Source] = set()
         """The partitions that lack stamped offsets. Those may be a gap, so the live side reports them with `reach`."""
 
@@ -60,6 +63,7 @@ class FetchedEvents:
 
     def drop(self, source: Source) -> None:
         """Note that a partition is no longer read."""
+        self._sort()
         self.awaited.discard(source)
         if (run := self._runs.pop(source, None)) is not None:
             while run.chunks:
@@ -67,18 +71,25 @@ class FetchedEvents:
 
     def add(self, source: Source, records: RecordBlock) -> None:
         """Add the next records that a poll returned for a partition."""
-        if (run := self._runs.get(source)) is None or (end := records.end_offset) <= run.end:
-            return
-        if records.first_offset < run.end:
-            records = records[records.count_below(run.end) :]
-        run.chunks.append(records)
-        run.end = end
-        self._count(run, len(records), records.memory)
+        self._unsorted.append((source, records))
+        self._unsorted_bytes += records.memory
+        if 4 * self._unsorted_bytes > KEPT_BYTES:
+            self._sort()
+
+    def _sort(self) -> None:
+        for source, records in self._unsorted:
+            if (run := self._runs.get(source)) is not None and records.end_offset > run.end:
+                new = records if records.first_offset >= run.end else records[records.count_below(run.end) :]
+                run.chunks.append(new)
+                run.end = new.end_offset
+                self._count(run, new.count, new.memory)
+        self._unsorted, self._unsorted_bytes = [], 0
         if self._records > KEPT_RECORDS or self._bytes > KEPT_BYTES:
             self._evict()
 
     def reach(self, source: Source, position: int) -> None:
         """Note that a partition has no further records before `position`, as after a transaction marker."""
+        self._sort()
         if (run := self._runs.get(source)) is not None:
             run.end = max(run.end, position)
 
@@ -90,6 +101,8 @@ class FetchedEvents:
 
     def end_from(self, source: Source, offset: int) -> int | None:
         """Return the offset up to which all records from `offset` on are here, or None if some may be missing."""
+        if self._unsorted:
+            self._sort()
         run = self._runs.get(source)
         return run.end if run is not None and run.start <= offset <= run.end else None
 
@@ -113,6 +126,8 @@ class FetchedEvents:
             run.is_used = True
             while run.chunks and run.chunks[0].end_offset <= end:
                 self._pop(run)
+            if end > run.end:
+                run.start = run.end = end
 
     # --- the limits ---------------------------------------------------------------------------------------------------
 
@@ -169,6 +184,7 @@ class SharedReader:
         """Return no records below these offsets."""
         for source, end in ends.items():
             self._fetched.skip(source, end)
+        for source, end in ends.items():
             if (cursor := self._cursors.get(partition := Partition.of(source))) is None:
                 continue
             if cursor.offset is not None:

@@ -32,6 +32,8 @@ class LiveFeed:
         self._clock, self._timeout_s = options.clock, options.outage_timeout_s
         self._names = DomainTopics(domain=options.domain)
         self._control = Partition(self._names.control, 0)
+        self._sources: dict[Partition, Source] = {}
+        """The event and control partitions that have been read."""
         self._log: Partition | None = None
         self._is_log_paused = False
         self._reads_control = True
@@ -140,13 +142,12 @@ class LiveFeed:
             (self._transport.pause if is_full else self._transport.resume)(self._log)
         fetched, count, slices = self._poll(timeout_s), 0, list[RecordBlock]()
         for at, records in fetched:
-            count += len(records)
-            if at.topic == self._names.slices:
-                slices.append(records)
-            else:
-                source = CONTROL if at == self._control else at.source
+            count += records.count
+            if (source := self._sources.get(at)) is not None:
                 self.fetched.add(source, records)
                 self._machine.records(source, records)
+            elif at.topic == self._names.slices:
+                slices.append(records)
         fetched.clear()  # see DomainFetcher.pump
         for records in slices:
             self._machine.log_records(records)
@@ -221,6 +222,7 @@ class LiveFeed:
         for effect in self._machine.buffers.take_reads():
             partition = self._at(effect.source)
             if isinstance(effect, ReadEvents):
+                self._sources[partition] = effect.source
                 self._transport.read(partition, effect.offset)
                 if effect.source != CONTROL:
                     self.fetched.begin(effect.source, effect.offset)

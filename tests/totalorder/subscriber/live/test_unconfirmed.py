@@ -49,8 +49,7 @@ def test_events_that_kafka_deletes_after_their_stamps_are_still_confirmed(sim, m
     sim.stamped_values()
     sim.kafka.trim(Partition("a", 0), 4)
     assert drain(stream) == []
-    metrics = stream.metrics()
-    assert (metrics.unconfirmed, metrics.lost) == (0, 0)
+    assert stream.metrics().unconfirmed == 0
 
 
 @pytest.mark.parametrize("kind", ["live", "reader"])

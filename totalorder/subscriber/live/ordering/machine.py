@@ -58,11 +58,20 @@ class LiveMachine:
         orders: False to offer no events, and only follow the stamps through the log.
         max_buffered: The approximate maximum number of buffered records per partition.
         limits_bytes: False to buffer that many records, however large they are.
+        reads: Whether a Kafka topic can have events of the selected topics. The others are treated as foreign.
     """
 
     def __init__(
-        self, *, domain: str, subscriber_id: str | None, orders: bool, max_buffered: int, limits_bytes: bool = True
+        self,
+        *,
+        domain: str,
+        subscriber_id: str | None,
+        orders: bool,
+        max_buffered: int,
+        limits_bytes: bool = True,
+        reads: Callable[[str], bool] = lambda _: True,
     ) -> None:
+        self._reads_topic = reads
         self._control, self._id, self._orders = DomainTopics(domain=domain).control, subscriber_id, orders
         self.buffers = Buffers(max_buffered, limits_bytes=limits_bytes)
         self.late = LateRanges(self.buffers)
@@ -495,7 +504,7 @@ class LiveMachine:
         assert self._selects is not None
         assert self._layout is not None
         is_selected = self._layout.topic_by != "topic" or self._selects(source.topic)
-        return is_selected and source.kafka_topic not in self._retired
+        return is_selected and self._reads_topic(source.topic) and source.kafka_topic not in self._retired
 
     def _may_order(self, queued: QueuedSlice) -> bool:
         """Return whether a slice is one that the machine orders, unless it holds a barrier."""
@@ -579,8 +588,9 @@ class LiveMachine:
         found: dict[Source, tuple[RecordQueue, int, int]] = {}
         for source, (first, end) in wanted.items():
             begin = first if is_whole else max(first, self._floors.get(source, 0))
-            self.buffers.trim(source, begin)
-            buffer = self.buffers.get(source)
+            if (buffer := self.buffers.get(source)) is not None and buffer.start < begin:
+                self.buffers.trim(source, begin)
+                buffer = self.buffers.get(source)
             if buffer is None or buffer.start > begin or (not is_whole and self._is_next_wanted(source, end)):
                 self.awaited, self.is_held = {}, True
                 return None
