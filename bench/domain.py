@@ -8,7 +8,7 @@ from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.engine import Effects, EngineConfig, State, initial_state, step
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.stamps import KafkaTopic
+from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 
 NAME = "bench"
 _TOPIC_ID = "2f1c8a57-6b0e-4d93-a1f4-7c5e90b3d826"
@@ -55,10 +55,9 @@ class Domain:
             time_ms=_BEGAN_MS,
             cut=self._cuts,
             topic_order=(),
-            kafka_topics=(KafkaTopic(DomainTopics(domain=NAME).control, _TOPIC_ID),),
+            sources=(Source(DomainTopics(domain=NAME).control, _TOPIC_ID, 0),),
             topics=(),
-            kafka_topic=none,
-            partition=none,
+            source=none,
             offset=np.arange(first, first + size, dtype=np.int64),
             timestamp_ms=none + _BEGAN_MS,
             topic=none - 1,
@@ -84,10 +83,9 @@ class Domain:
             time_ms=int(self._time_ms[rows][-1]) + 1,
             cut=self._cuts,
             topic_order=(),
-            kafka_topics=(EVENTS,),
+            sources=tuple(Source(*EVENTS, partition) for partition in range(EVENT_PARTITIONS)),
             topics=self.topics,
-            kafka_topic=none,
-            partition=self._partition[rows],
+            source=self._partition[rows],
             offset=self._offset[rows],
             timestamp_ms=self._time_ms[rows],
             topic=self._topic[rows],

@@ -2,12 +2,13 @@
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.sequencer.wire.stamps import KafkaTopic
+from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 
 Ints = npt.NDArray[np.int64]
 
@@ -35,23 +36,24 @@ class Row(NamedTuple):
 class Batch:
     """The records of one micro-batch as columns of equal length. Spark's shuffle leaves the rows in any order.
 
-    `kafka_topic` and `topic` are indexes into `kafka_topics` and `topics`. `topic` is -1 for control records and for
-    events that name no pub/sub topic. `control` maps the row number of each control record to its value.
+    `source` and `topic` are indexes into `sources` and `topics`. `topic` is -1 for control records and for events that
+    name no pub/sub topic. `control` maps the row number of each control record to its value.
 
     `slice` is the record's slice: the interval between two offset samples in which it arrived. It never decreases
     within a partition. `time_ms` is the batch time from the write-ahead log, and `cut` is the number of the batch's
     cut, counted from 1. Both are unchanged on replay. `topic_order` breaks ties between equal timestamps: Kafka topics
     listed earlier come first, and unlisted topics come last. `by_slice` is true for a cut from the slice log, in which
     the order within a slice depends on that slice alone. Version 1 cuts keep their own rule (see `pi_order`).
+
+    `is_presorted` states that each partition's rows are in offset order. The engine then only merges sorted runs.
     """
 
     time_ms: int
     cut: int
     topic_order: tuple[str, ...]
-    kafka_topics: tuple[KafkaTopic, ...]
+    sources: tuple[Source, ...]
     topics: tuple[str, ...]
-    kafka_topic: Ints
-    partition: Ints
+    source: Ints
     offset: Ints
     timestamp_ms: Ints
     topic: Ints
@@ -59,21 +61,33 @@ class Batch:
     slice: Ints
     control: Mapping[int, bytes]
     by_slice: bool = False
+    is_presorted: bool = False
 
     def __post_init__(self) -> None:
         size = len(self.offset)
-        for column in (self.kafka_topic, self.partition, self.timestamp_ms, self.topic, self.crc, self.slice):
+        for column in (self.source, self.timestamp_ms, self.topic, self.crc, self.slice):
             if len(column) != size:
                 raise ValueError("the columns of a batch differ in length")
         if len(set(self.topic_order)) < len(self.topic_order):
             raise ValueError("topic_order lists a topic twice")
+
+    @cached_property
+    def kafka_topics(self) -> tuple[KafkaTopic, ...]:
+        """The Kafka topics of `sources`."""
+        return tuple(map(KafkaTopic._make, dict.fromkeys(source[:2] for source in self.sources)))
+
+    @cached_property
+    def source_table(self) -> Ints:
+        """Two rows with each source's index into `kafka_topics` and its partition."""
+        code = {topic[:2]: at for at, topic in enumerate(self.kafka_topics)}
+        return np.array([[code[one[:2]] for one in self.sources], [one.partition for one in self.sources]], np.int64)
 
     def without(self, rows: Collection[int]) -> "Batch":
         """Returns the batch without the given rows."""
         if not rows:
             return self
         kept = np.delete(np.arange(len(self.offset)), list(rows))
-        columns = ("kafka_topic", "partition", "offset", "timestamp_ms", "topic", "crc", "slice")
+        columns = ("source", "offset", "timestamp_ms", "topic", "crc", "slice")
         control = {index: self.control[row] for index, row in enumerate(kept.tolist()) if row in self.control}
         return replace(self, **{name: getattr(self, name)[kept] for name in columns}, control=control)
 
@@ -89,9 +103,9 @@ class Batch:
     ) -> "Batch":
         """Builds a batch from rows. The defaults are the first cut, a single slice and no topic order."""
         listed = list(rows)
-        kafka_topics = tuple(dict.fromkeys(KafkaTopic(row.kafka_topic, row.topic_id) for row in listed))
+        of_row = [Source(row.kafka_topic, row.topic_id, row.partition) for row in listed]
         topics = tuple(dict.fromkeys(row.topic for row in listed if row.control is None and row.topic))
-        kafka_code = {topic: code for code, topic in enumerate(kafka_topics)}
+        source_code = {source: code for code, source in enumerate(dict.fromkeys(of_row))}
         topic_code = {name: code for code, name in enumerate(topics)}
 
         def column(values: Iterable[int]) -> Ints:
@@ -102,10 +116,9 @@ class Batch:
             cut=cut,
             topic_order=topic_order,
             by_slice=by_slice,
-            kafka_topics=kafka_topics,
+            sources=tuple(source_code),
             topics=topics,
-            kafka_topic=column(kafka_code[KafkaTopic(row.kafka_topic, row.topic_id)] for row in listed),
-            partition=column(row.partition for row in listed),
+            source=column(source_code[source] for source in of_row),
             offset=column(row.offset for row in listed),
             timestamp_ms=column(row.timestamp_ms for row in listed),
             topic=column(topic_code[row.topic] if row.control is None and row.topic else -1 for row in listed),

@@ -6,6 +6,7 @@ paper's messages between topic managers (§3.4). The same state and the same row
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import repeat
 
 import numpy as np
 import numpy.typing as npt
@@ -13,6 +14,7 @@ import numpy.typing as npt
 from totalorder.errors import StateError
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.invariants import check_step
+from totalorder.sequencer.kernel import NONE, advance, order_keys
 from totalorder.sequencer.order import SliceFalls, pi_order, ranks_by_name
 from totalorder.sequencer.registry import Registry
 from totalorder.sequencer.stamper import Stamper
@@ -160,7 +162,7 @@ class _Run:
         self.late_before, self.late = late, 0
         self.in_pi = self._in_pi()
         working.number_topics(self._topics_shown(signatures))
-        self.topic = np.array([working.topic_ids.get(name, -1) for name in batch.topics] + [-1])[batch.topic]
+        self.topic = np.array([*map(working.topic_ids.get, batch.topics, repeat(-1)), -1])[batch.topic]
         self.begins = _first_offsets(state.hot.next_offsets, working, starts)
         self.next_offsets = self.begins.copy()
         self.stamper = Stamper(state.hot, working)
@@ -176,10 +178,9 @@ class _Run:
         self._check_offsets()
 
     def _check_offsets(self) -> None:
-        events = self.source >= 0
-        seen = self.batch.offset[events] < self.next_offsets[self.source[events]]
+        seen = self.batch.offset < np.append(self.next_offsets, NONE)[self.source]
         if seen.any():
-            row = np.flatnonzero(events)[np.flatnonzero(seen)[0]]
+            row = np.flatnonzero(seen)[0]
             topic, _, partition = self.working.source(int(self.source[row]))
             raise StateError(
                 f"Offset was already processed: offset {self.batch.offset[row]} of {topic}[{partition}], but the "
@@ -192,10 +193,11 @@ class _Run:
         """Expires leases, then processes control records and the runs of events between them in total order."""
         batch, registry = self.batch, self.registry
         registry.expire()
-        rows = self.in_pi
-        rows = rows[(self.topic[rows] >= 0) | (self.source[rows] < 0)]
+        rows, is_control = self.in_pi, self.source < 0
+        if not (has_position := (self.topic >= 0) | is_control).all():
+            rows = rows[has_position[rows]]
         done = 0
-        for at in np.flatnonzero(self.source[rows] < 0).tolist():
+        for at in np.flatnonzero(is_control[rows]).tolist() if is_control.any() else ():
             self._events(rows[done:at])
             row = int(rows[at])
             registry.handle(batch.control[row], int(batch.offset[row]), self.next_offsets)
@@ -215,19 +217,26 @@ class _Run:
             return batch.topics
         shown = batch.topic >= 0
         for at in np.flatnonzero(np.isin(self.in_pi, list(retired))).tolist():
-            code = [topic == retired[int(self.in_pi[at])] for topic in batch.kafka_topics]
+            code = [source.kafka_topic == retired[int(self.in_pi[at])] for source in batch.sources]
             later_rows = self.in_pi[at:]
-            shown[later_rows] &= ~np.array(code)[batch.kafka_topic[later_rows]]
+            shown[later_rows] &= ~np.array(code)[batch.source[later_rows]]
         return [batch.topics[code] for code in np.unique(batch.topic[shown]).tolist()]
 
     def _in_pi(self) -> Ints:
         batch = self.batch
+        code, partitions = batch.source_table
+        ranks, precedences = _ranks(self.working, batch)[code], _precedences(self.working, batch)[code]
+        if batch.is_presorted and batch.by_slice:
+            least = int(batch.timestamp_ms.min())
+            span = int(batch.timestamp_ms.max()) - least + 1
+            if (int(batch.slice.max()) + 1) * span * len(ranks) < 1 << 63:  # Absurd timestamps need the full sort.
+                return self._merged(np.argsort(np.lexsort((partitions, ranks, precedences))), least, span)
         try:
             return pi_order(
                 slice_=batch.slice,
-                rank=_ranks(self.working, batch),
-                precedence=_precedences(self.working, batch),
-                partition=batch.partition,
+                rank=ranks[batch.source],
+                precedence=precedences[batch.source],
+                partition=partitions[batch.source],
                 offset=batch.offset,
                 timestamp_ms=batch.timestamp_ms,
                 time_ms=None if batch.by_slice else batch.time_ms,
@@ -241,17 +250,26 @@ class _Run:
                 "topic",
             ) from None
 
+    def _merged(self, tie: Ints, least_ms: int, span: int) -> Ints:
+        """Returns the order of presorted rows. NumPy's stable sort finds the sorted runs, and only merges them."""
+        batch, keys = self.batch, np.empty_like(self.source)
+        row = order_keys(batch.source, tie, batch.slice, batch.offset, batch.timestamp_ms - least_ms, span, keys)
+        if row != NONE:
+            topic, partition, offset = self._coordinates(row)
+            raise StateError(
+                f"Batch is out of order: a reading task misplaced {topic}[{partition}]@{offset} in cut {batch.cut}",
+                remedy="Check that all executors run the same release, and start the job again",
+            )
+        return np.argsort(keys, kind="stable")
+
     def _events(self, rows: Ints) -> None:
         if self._retires:
             rows = self._without_late(rows)
         if len(rows) == 0:
             return
         batch = self.batch
-        self.stamper.stamp(
-            topic=self.topic[rows], source=self.source[rows], offset=batch.offset[rows], crc=batch.crc[rows]
-        )
-        # Offsets ascend within a partition, and NumPy keeps the last value assigned to a repeated index.
-        self.next_offsets[self.source[rows]] = batch.offset[rows] + 1
+        self.stamper.stamp(rows=rows, topic=self.topic, source=self.source, offset=batch.offset, crc=batch.crc)
+        advance(self.next_offsets, rows, self.source, batch.offset)
 
     def _without_late(self, rows: Ints) -> Ints:
         is_late = self._retired_sources()[self.source[rows]]
@@ -316,7 +334,7 @@ class _Run:
             all_answers=tuple(self.registry.answers),
             unroutable=tuple(sorted(self._coordinates(int(row)) for row in lost)),
             cold_changed=cold is not self.before.cold,
-            events=int(events.sum()) - len(lost) - self.late,
+            events=int(np.count_nonzero(events)) - len(lost) - self.late,
             late=self.late_before + self.late,
             controls=len(batch.control),
             unsigned=self.registry.unsigned,
@@ -355,12 +373,8 @@ class _Run:
         ).sealed()
 
     def _coordinates(self, row: int) -> tuple[str, int, int]:
-        batch = self.batch
-        return (
-            batch.kafka_topics[int(batch.kafka_topic[row])].name,
-            int(batch.partition[row]),
-            int(batch.offset[row]),
-        )
+        topic, _, partition = self.batch.sources[int(self.batch.source[row])]
+        return topic, partition, int(self.batch.offset[row])
 
 
 def _is_own(claim: Claim, config: EngineConfig) -> bool:
@@ -395,22 +409,21 @@ def _late(cold: Cold, batch: Batch) -> list[int]:
     if not cold.retired:
         return []
     is_late = np.array([cold.ranks.get(topic, -1) in cold.retired for topic in batch.kafka_topics])
-    found: list[int] = np.flatnonzero(is_late[batch.kafka_topic]).tolist()
-    return found
+    return np.flatnonzero(is_late[batch.source_table[0]][batch.source]).tolist() if is_late.any() else []
 
 
 def _ranks(working: WorkingCopy, batch: Batch) -> Ints:
-    """Returns the rank of each row's Kafka topic: by name, or in a version 1 cut by when the domain first saw it."""
+    """Returns the rank of each Kafka topic: by name, or in a version 1 cut by when the domain first saw it."""
     if batch.by_slice:
-        return ranks_by_name(batch.kafka_topics)[batch.kafka_topic]
-    return np.array([working.ranks.get(topic, -1) for topic in batch.kafka_topics], dtype=np.int64)[batch.kafka_topic]
+        return ranks_by_name(batch.kafka_topics)
+    return np.array([working.ranks.get(topic, -1) for topic in batch.kafka_topics], dtype=np.int64)
 
 
 def _precedences(working: WorkingCopy, batch: Batch) -> Ints:
-    """Returns each row's index in `topic_order`: the list's length for an unlisted topic, and -1 for control."""
+    """Returns each Kafka topic's index in `topic_order`: the list's length if it is unlisted, and -1 for control."""
     rank_of = {name: at for at, name in enumerate(batch.topic_order)}
     of_topic = [rank_of.get(topic.name, len(rank_of)) if topic in working.ranks else -1 for topic in batch.kafka_topics]
-    return np.array(of_topic, dtype=np.int64)[batch.kafka_topic]
+    return np.array(of_topic, dtype=np.int64)
 
 
 def _passed_over(working: WorkingCopy, batch: Batch, signatures: Signatures | None) -> list[Source]:
@@ -430,14 +443,14 @@ def _number_sources(working: WorkingCopy, batch: Batch, more: Sequence[Source]) 
     control = DomainTopics(domain=working.config.domain).control
     seen = [*batch.kafka_topics, *(source.kafka_topic for source in more)]
     working.number_kafka_topics(topic for topic in seen if topic.name != control)
-    width = int(batch.partition.max()) + 1
-    pairs, of_row = np.unique(batch.kafka_topic * width + batch.partition, return_inverse=True)
+    used = present(batch.source, size=len(batch.sources))
     ranks = [working.ranks.get(topic, -1) for topic in batch.kafka_topics]
-    sources = [(ranks[pair // width], pair % width) for pair in pairs.tolist()]
+    sources = [(ranks[code], partition) for code, partition in zip(*batch.source_table[:, used].tolist(), strict=True)]
     passed = [(working.ranks.get(source.kafka_topic, -1), source.partition) for source in more]
     working.number_sources(source for source in [*sources, *passed] if source[0] >= 0)
-    index = np.array([working.source_ids.get(source, -1) for source in sources], dtype=np.int64)
-    return index[of_row]
+    index = np.full(len(batch.sources), -1, dtype=np.int64)
+    index[used] = [working.source_ids.get(source, -1) for source in sources]
+    return index[batch.source]
 
 
 def _first_offsets(known: Ints, working: WorkingCopy, starts: Mapping[Source, int]) -> Ints:

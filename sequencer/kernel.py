@@ -69,7 +69,7 @@ class Groups(NamedTuple):
         cls, topic: Ints, *, own: Flags, rekey: Flags, members: Sequence[Ints], forced: Sequence[Ints], topics: int
     ) -> "Groups":
         """Builds the columns from one array per row. `topics` is the total number of topics."""
-        sizes = np.array([len(peers) for peers in members], dtype=np.int64)
+        sizes = np.fromiter(map(len, members), np.int64)
         start = np.append(0, np.cumsum(sizes))
         # A row of flags costs one byte per topic, so build it only if the member array is at least an eighth as large.
         large = np.flatnonzero(sizes * _SPARSEST >= topics)
@@ -83,11 +83,11 @@ class Groups(NamedTuple):
             own=own,
             rekey=rekey,
             start=start,
-            members=np.concatenate([_NO_TOPIC, *members]),
+            members=np.concatenate([_NO_TOPIC, *filter(len, members)]),
             held=held,
             held_row=held_row,
-            forced_start=np.append(0, np.cumsum([len(peers) for peers in forced], dtype=np.int64)),
-            forced=np.concatenate([_NO_TOPIC, *forced]),
+            forced_start=np.append(0, np.cumsum(np.fromiter(map(len, forced), np.int64))),
+            forced=np.concatenate([_NO_TOPIC, *filter(len, forced)]),
         )
 
 
@@ -176,13 +176,13 @@ def stamp_while_room(
         group = of_group[done]
         topic = topics[group]
         n_now, g_now = clocks[topic] + 1, g + 1 + done
-        low, high = start[group], start[group + 1]
-        forced = forced_start[group + 1] - forced_start[group] if fresh[group] else 0
-        missing = high - low + forced + 1  # one spare slot: each candidate is written before it is tested
-        if used + missing > len(entry_topic):
-            break
-        clocks[topic] = n_now
         if own[group]:
+            low, high = start[group], start[group + 1]
+            forced = forced_start[group + 1] - forced_start[group] if fresh[group] else 0
+            missing = high - low + forced + 1  # one spare slot: each candidate is written before it is tested
+            if used + missing > len(entry_topic):
+                break
+            clocks[topic] = n_now
             whole = (n_now - 1) % every == 0 or rekey[group]
             rekey[group] = False
             if whole:
@@ -208,12 +208,15 @@ def stamp_while_room(
             fresh[group] = False
         if head != topic:
             if last_g[topic] > 0:
-                _unlink(topic, older, newer)
+                before, after = newer[topic], older[topic]
+                older[before] = after
+                if after != NONE:
+                    newer[after] = before
             older[topic], newer[topic] = head, NONE
             if head != NONE:
                 newer[head] = topic
             head = topic
-        last_g[topic] = g_now
+        clocks[topic], last_g[topic] = n_now, g_now
         done += 1
     recency.head[0] = head
     return done, stamped, missing
@@ -292,14 +295,6 @@ def _merged(found: Ints, used: int, end: int, forced: Ints) -> int:
     return end
 
 
-@compiled
-def _unlink(topic: int, older: Ints, newer: Ints) -> None:
-    before, after = newer[topic], older[topic]
-    older[before] = after
-    if after != NONE:
-        newer[after] = before
-
-
 def gather(order: Ints, start: Ints, values: Ints) -> Ints:
     """Concatenates `values[start[r]:start[r+1]]` for each row r in `order`."""
     found = np.empty(int((start[order + 1] - start[order]).sum()), dtype=np.int64)
@@ -317,6 +312,30 @@ def gather_into(found: Ints, order: Ints, start: Ints, values: Ints) -> None:
             used += 1
 
 
+@compiled
+def advance(next_offsets: Ints, rows: Ints, source: Ints, offset: Ints) -> None:
+    """Moves each partition's next offset past the last of these rows, which must be in total order."""
+    for row in rows:
+        next_offsets[source[row]] = offset[row] + 1
+
+
+@compiled
+def order_keys(source: Ints, tie: Ints, slice_: Ints, offset: Ints, time_ms: Ints, span: int, keys: Ints) -> int:
+    """Fills `keys` with (slice, τ, tie) as one number, so that a stable sort by them gives the total order.
+
+    `time_ms` are the timestamps, from 0 to `span` - 1, and `tie` is each source's rank among records with equal τ.
+    Returns the first row that is not after the previous row of its source, or NONE. The keys are valid only then.
+    """
+    last = np.full((len(tie), 2), NONE)
+    for row in range(len(source)):
+        at, start = source[row], slice_[row] * span
+        if offset[row] <= last[at, 0] or start + span <= last[at, 1]:
+            return row
+        last[at, 0], last[at, 1] = offset[row], max(start + time_ms[row], last[at, 1])
+        keys[row] = last[at, 1] * len(tie) + tie[at]
+    return NONE
+
+
 def warm() -> None:
     """Compiles the kernel, or loads it from the disk cache."""
     none = np.zeros(1, dtype=np.int64)
@@ -324,3 +343,5 @@ def warm() -> None:
     groups = Groups.of(none, own=yes, rekey=yes, members=[_NO_TOPIC], forced=[_NO_TOPIC], topics=1)
     stamped = stamp_run(none, groups, 1, 0, none.copy(), none.copy(), Recency.of(none))
     gather(none, stamped.entry_start, stamped.entry_topic)
+    advance(none.copy(), none, none, none)
+    order_keys(none, none, none, none, none, 1, none.copy())

@@ -476,8 +476,7 @@ def _past(state: State, stamped: Sequence[StampedBatch], control: ControlLog) ->
     unroutable = _unroutable(frame, source, offset)
     names = sorted(set(name))
     sources = [*frame.sources, Source(DomainTopics(domain=frame.domain).control, "", 0)]
-    topics = list(dict.fromkeys(each.kafka_topic for each in sources))
-    code, topic_index = {each: at for at, each in enumerate(names)}, {each: at for at, each in enumerate(topics)}
+    code = {each: at for at, each in enumerate(names)}
     none = np.full(len(requests) + len(unroutable), -1, dtype=np.int64)
     at_source = np.concatenate(
         [source, np.full(len(requests), len(frame.sources)), np.array([at for at, _ in unroutable], dtype=np.int64)]
@@ -486,10 +485,9 @@ def _past(state: State, stamped: Sequence[StampedBatch], control: ControlLog) ->
         time_ms=frame.time_ms,
         cut=frame.cut,
         topic_order=(),
-        kafka_topics=tuple(topics),
+        sources=tuple(sources),
         topics=tuple(names),
-        kafka_topic=np.array([topic_index[each.kafka_topic] for each in sources], dtype=np.int64)[at_source],
-        partition=np.array([each.partition for each in sources], dtype=np.int64)[at_source],
+        source=at_source,
         offset=np.concatenate(
             [offset, _ints(at for _, at, _ in requests), _ints(at for _, at in unroutable)],
         ),

@@ -74,13 +74,13 @@ class Stamper:
         self.g += 1
         return self.g
 
-    def stamp(self, *, topic: Ints, source: Ints, offset: Ints, crc: Ints) -> None:
-        """Stamps a run of events, which must be in total order."""
-        distinct, of_group = numbered(topic, size=len(self.clocks))
+    def stamp(self, *, rows: Ints, topic: Ints, source: Ints, offset: Ints, crc: Ints) -> None:
+        """Stamps a run of events: these rows of the batch's columns, which must be in total order."""
+        distinct, of_group = numbered(topic[rows], size=len(self.clocks))
         groups = self._groups(distinct)
         every = self._working.config.keyframe_every
         stamped = stamp_run(of_group, groups, every, self.g, self.clocks, self.last_g, self._recency)
-        before, self.g = self.g, self.g + len(topic)
+        before, self.g = self.g, self.g + len(rows)
         if len(stamped.g):
             assert before < stamped.g[0] <= stamped.g[-1] <= self.g, "a stamp lies outside the positions of its run"
         assert stamped.entry_start[-1] == len(stamped.entry_topic), "a run's entries do not match its rows"
@@ -90,21 +90,18 @@ class Stamper:
         self.opening.difference_update(own)
         self.rekey.difference_update(own)
         self.rekey.update(distinct[groups.own & stamped.rekey].tolist())
-        row = stamped.row
+        row = rows[stamped.row]
         self._runs.append(_Run(stamped=stamped, topic=topic[row], source=source[row], offset=offset[row], crc=crc[row]))
 
     def _groups(self, distinct: Ints) -> Groups:
         """Returns the sequencing groups of these topics and the entries that their next events must carry."""
-        topics, working = distinct.tolist(), self._working
-        own = [working.owns(topic) for topic in topics]
-        return Groups.of(
-            distinct,
-            own=np.array(own, dtype=np.bool_),
-            rekey=np.array([topic in self.rekey for topic in topics], dtype=np.bool_),
-            members=[working.members(topic) if mine else _NONE for topic, mine in zip(topics, own, strict=True)],
-            forced=[self._forced(topic) if mine else _NONE for topic, mine in zip(topics, own, strict=True)],
-            topics=len(self.clocks),
-        )
+        topics, working, config = distinct.tolist(), self._working, self._working.config
+        own = np.fromiter(map(working.partition_of.__getitem__, topics), np.int64) % config.shards == config.shard
+        members, forced = [_NONE] * len(topics), [_NONE] * len(topics)
+        for row in np.flatnonzero(own).tolist():
+            members[row], forced[row] = working.members(topics[row]), self._forced(topics[row])
+        rekey = np.fromiter(map(self.rekey.__contains__, topics), np.bool_)
+        return Groups.of(distinct, own=own, rekey=rekey, members=members, forced=forced, topics=len(self.clocks))
 
     def _forced(self, topic: int) -> Ints:
         forced = self._owed.get(topic, _NOTHING)

@@ -43,7 +43,7 @@ class CutsLog(MeasuredLog):
     def cut_of(self, batch: Batch, *, is_backlog: bool) -> Cut:
         """Returns the cut of the next batch, with one slice per SAMPLE_MS, or a single slice for a backlog."""
         slices = np.zeros_like(batch.timestamp_ms) if is_backlog else batch.timestamp_ms // SAMPLE_MS
-        source = 1 + batch.partition  # The control partition comes first and never advances.
+        source = 1 + batch.source  # The control partition comes first and never advances.
         used, slice_ = np.unique(slices, return_inverse=True)
         advances = np.zeros((len(used), len(self._sources)), dtype=np.int64)
         np.add.at(advances, (slice_, source), 1)

@@ -108,8 +108,8 @@ def _subscriber(grant: Grant, last: Grant, *, scalar: bool) -> DeliveryMachine:
 
 def _publish(machine: DeliveryMachine, batch: Batch) -> None:
     """Feeds the machine all events of the batch, because a subscriber of keyed topics reads whole Kafka partitions."""
-    for partition in np.unique(batch.partition).tolist():
-        at = np.flatnonzero(batch.partition == partition)
+    for partition in np.unique(batch.source).tolist():
+        at = np.flatnonzero(batch.source == partition)
         topics = [batch.topics[topic] for topic in batch.topic[at].tolist()]
         table = np.zeros((len(at), WIDTH), np.int64)
         table[:, OFFSET], table[:, CRC] = batch.offset[at], batch.crc[at]

@@ -12,7 +12,7 @@ import numpy as np
 from totalorder.bench.harness.load import BACKLOG_RATE
 from totalorder.bench.workload import Ints
 from totalorder.jobs.reading import pool, task
-from totalorder.jobs.reading.chunk import MAX_EVENTS, Chunk, decode, encode
+from totalorder.jobs.reading.chunk import Chunk
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import EngineConfig, State, initial_state, step
@@ -21,6 +21,8 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
 from totalorder.streaming.source.batches import to_batch
+from totalorder.streaming.source.rows import read_share
+from totalorder.streaming.source.shares import joined, share_rows
 
 TOPIC_BY = "key"
 _DOMAIN, _ID = "engine", "AAAAAAAA-AAAA-AAAA-AAAA-AAAAAAAAAAAA"
@@ -46,12 +48,13 @@ def subscribed(topics: Sequence[Sequence[str]], *, shards: int, shard: int, stam
 
 
 def chunks(names: Sequence[str], drawn: Ints, size: int, kafka_topics: Sequence[str]) -> Iterator[list[bytes]]:
-    """Yields each batch's chunks as a task would pack the events of `fill`. A backlog has a single slice."""
+    """Yields each batch's rows for the events of `fill`. A backlog has a single slice, so each partition is a share."""
+    shares = len(kafka_topics)
     for first in range(0, len(drawn), size):
         number = np.arange(first, min(first + size, len(drawn)), dtype=np.int64)
-        number = number[np.argsort(number % len(kafka_topics), kind="stable")]  # one partition after another
-        parts = [number[begin : begin + MAX_EVENTS] for begin in range(0, len(number), MAX_EVENTS)]
-        yield [encode(_chunk(names, drawn, 2 + first // size, part, kafka_topics)) for part in parts]
+        parts = [number[number % shares == share] for share in range(shares)]
+        made = [_chunk(names, drawn, 2 + first // size, part, kafka_topics) for part in parts]
+        yield [row for at, chunk in enumerate(made) for row in share_rows(task.in_total_order(chunk), at, shares)]
 
 
 def _chunk(names: Sequence[str], drawn: Ints, cut: int, number: Ints, kafka_topics: Sequence[str]) -> Chunk:
@@ -69,6 +72,7 @@ def _chunk(names: Sequence[str], drawn: Ints, cut: int, number: Ints, kafka_topi
         slice=np.zeros_like(number),
         topic=topic,
         control={},
+        by_slice=True,
     )
 
 
@@ -80,8 +84,7 @@ def stamping_s(state: State, batches: Sequence[Sequence[bytes]]) -> float:
     taken, control = [], DomainTopics(domain=_DOMAIN).control
     for packed in batches:
         began_s = time.process_time()
-        found = [decode(chunk) for chunk in packed]
-        batch = to_batch(found, time_ms=1 << 41, control_topic=control, topic_by=TOPIC_BY)
+        batch = to_batch(joined(packed), time_ms=1 << 41, control_topic=control, topic_by=TOPIC_BY, is_presorted=True)
         state, effects = step(state, batch, {})
         for stamped in effects.stamps:
             encode_stamps(stamped)
@@ -90,14 +93,13 @@ def stamping_s(state: State, batches: Sequence[Sequence[bytes]]) -> float:
 
 
 def reading_s(servers: str, kafka_topics: Sequence[str], *, events: int, size: int, silence_s: float = 60.0) -> float:
-    """Returns the CPU seconds per event to read from Kafka and pack chunks, without the first batch."""
+    """Returns the CPU seconds per event to read from Kafka, sort and pack, without the first batch."""
     taken_s = 0.0
     for first in range(0, events, size):
         begin, end = first // len(kafka_topics), (first + size) // len(kafka_topics)
         plan = _plan(servers, kafka_topics, begin, end, silence_s)
         began_s = time.process_time()
-        for chunk in task.read(plan):
-            encode(chunk)
+        read_share(plan, 0, 1)
         taken_s += time.process_time() - began_s if first else 0.0
     pool.close()
     return taken_s / (events - size)
@@ -117,4 +119,5 @@ def _plan(servers: str, kafka_topics: Sequence[str], begin: int, end: int, silen
         topic_order=(),
         ranges=tuple(ranges),
         silence_s=silence_s,
+        by_slice=True,
     )

@@ -301,7 +301,8 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
             ],
         ),
         Table(
-            title=f"Modelled throughput on {CORES} cores, at {model['intake_us']:.2f} µs to ingest an event",
+            title=f"Modelled throughput on {CORES} cores. Every shard pays for every event: "
+            f"{model['engine_us']['intake']:.3f} µs in Python and {model['java_us']:.2f} µs in the JVM",
             columns=("", "shards", "reading cores", "events/s"),
             rows=[
                 ["the job", str(model["shards"]), str(CORES - model["shards"]), f"{model['events_per_s']:,.0f}"],

@@ -5,8 +5,10 @@ Spark runs the source in a separate process on the driver's machine and passes i
 
 import json
 import os
+import pickle
 import shutil
 import tempfile
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,6 +17,8 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 
 _RECORD, _LOOKED, _FIGURES, _CHANGED = "domain.json", "first-trigger-over", "looks.json", "topics-changed"
 _SEED, _LOGGED_END, _LIMIT = "seed", "logged-end.json", "limit"
+READ, ROWS, _CORES = "read", "rows", "cores"
+_READ_TIMEOUT_S, _READ_POLL_S = 120.0, 0.002
 
 
 class SourceMailbox:
@@ -40,10 +44,10 @@ class SourceMailbox:
         """Passes the record to the source. It must already be saved in the checkpoint."""
         self._write(_RECORD, record.encode())
 
-    def _write(self, name: str, text: str) -> None:
+    def _write(self, name: str, content: str | bytes) -> None:
         """Replaces a file atomically."""
         aside = self.folder / f"{name}.tmp"
-        aside.write_text(text, encoding="utf-8")
+        aside.write_bytes(content.encode() if isinstance(content, str) else content)
         aside.replace(self.folder / name)
 
     def version(self) -> tuple[int, int]:
@@ -70,10 +74,44 @@ class SourceMailbox:
 
     def limit(self, default: int) -> int:
         """Returns the latest value of `give_limit`, or `default` before the first."""
+        return self._number(_LIMIT, default)
+
+    def _number(self, name: str, default: int) -> int:
         try:
-            return int((self.folder / _LIMIT).read_text(encoding="utf-8"))
+            return int((self.folder / name).read_text(encoding="utf-8"))
         except FileNotFoundError:
             return default
+
+    def give_cores(self, cores: int) -> None:
+        """Passes on the number of the executors' cores, or 0 when the driver no longer runs reads."""
+        self._write(_CORES, str(cores))
+
+    def cores(self) -> int:
+        """Returns the latest value of `give_cores`, or 0."""
+        return self._number(_CORES, 0)
+
+    def put(self, name: str, message: tuple[int, list[bytes]]) -> None:
+        """Sends a cut's number with its read plans (READ) or its rows (ROWS)."""
+        self._write(name, pickle.dumps(message))
+
+    def take(self, name: str) -> tuple[int, list[bytes]] | None:
+        """Removes and returns the message that `put` sent last, if there is one."""
+        try:
+            taken = (self.folder / name).replace(self.folder / f"{name}.taken")
+        except FileNotFoundError:
+            return None
+        message: tuple[int, list[bytes]] = pickle.loads(taken.read_bytes())  # noqa: S301 (the directory is private)
+        return message
+
+    def read_on_executors(self, cut: int, plans: list[bytes]) -> list[bytes]:
+        """Has the driver run a cut's read plans. Returns their rows, or none after a failure or a timeout."""
+        self.put(READ, (cut, plans))
+        until_s = time.monotonic() + _READ_TIMEOUT_S
+        while self.cores() and time.monotonic() < until_s:
+            if (response := self.take(ROWS)) is not None and response[0] == cut:
+                return response[1]
+            time.sleep(_READ_POLL_S)
+        return []
 
     def give_seeds(self, seeds: Sequence[bytes]) -> None:
         """Passes on the initial states that the first batch of a recovered checkpoint carries to the shards."""

@@ -22,10 +22,12 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.replay import EarlierOutput
 from totalorder.streaming.driver.batch_limit import next_limit
+from totalorder.streaming.driver.executor_reads import serve
 from totalorder.streaming.driver.record_keeper import RecordKeeper, first_names
 from totalorder.streaming.query.plan import start_query
 from totalorder.streaming.query.progress import BatchProgress, ProgressReader
 from totalorder.streaming.query.warmup import await_worker
+from totalorder.streaming.source.settings import SourceSettings
 
 READY = "sequencer ready"
 """The log event that announces that the job can process its first batch."""
@@ -90,6 +92,9 @@ class QueryRunner:
         self._mailbox.give_record(keeper.record)
         self._mailbox.give_logged_end(logged_end(keeper.store, self._settings.checkpoint_dir))
         self._mailbox.give_seeds(read_seeds(keeper.store, keeper.record, self._settings.checkpoint_dir))
+        if self._settings.reading_tasks is None:
+            args = spark.sparkContext, SourceSettings.of(self._settings, str(self._mailbox.folder))
+            threading.Thread(target=serve, args=args, name="totalorder-reads", daemon=True).start()
         with self._within("query start-up"):
             self.query = start_query(
                 spark,

@@ -82,7 +82,7 @@ def sequence(
         is_recovered=record.recovered is not None,
         claim=record.claim,
     )
-    if settings.shards == settings.reading_tasks == 1:  # One task can both read and stamp, which avoids a shuffle.
+    if source.is_one_task:
         rows = rows.coalesce(1)
     keyed = to_shards(rows.withColumn(TIME_MS, batch_time_ms()), keys)
     return with_state(keyed.groupBy(SHARD_KEY), plan, record.operator)

@@ -43,6 +43,7 @@ from totalorder.streaming.checkpoint.replay import EarlierOutput, require_identi
 from totalorder.streaming.source.batches import CHUNK, TIME_MS, to_batch
 from totalorder.streaming.source.rows import InitialState, chunks_of, seed_in
 from totalorder.streaming.source.settings import SourceSettings
+from totalorder.streaming.source.shares import SHARE, joined
 
 MAX_NAMED_UNROUTABLE = 20
 """How many unroutable events of a batch are logged by topic, partition and offset. All of them are counted."""
@@ -251,10 +252,13 @@ def received(
     rows: Sequence[tuple[bytes, int]], config: EngineConfig, control_topic: str, source: SourceSettings
 ) -> Batch | None:
     """Builds the engine's batch from (row, batch time) pairs. Returns None if the rows contain no records."""
-    chunks = [chunk for value, _ in rows for chunk in chunks_of(value, source)]
+    values = [value for value, _ in rows]
+    are_shares = any(value.startswith(SHARE) for value in values)
+    chunks = joined(values) if are_shares else [chunk for value in values for chunk in chunks_of(value, source)]
     if not chunks:
         return None
-    return to_batch(chunks, time_ms=rows[0][1], control_topic=control_topic, topic_by=config.topic_by)
+    topic_by = config.topic_by
+    return to_batch(chunks, time_ms=rows[0][1], control_topic=control_topic, topic_by=topic_by, is_presorted=are_shares)
 
 
 def to_records(effects: Effects, topics: DomainTopics, snapshot_state: State | None = None) -> pd.DataFrame:

@@ -23,7 +23,7 @@ class SourceSettings:
     topic_by: str
     folder: str
     max_events: int
-    reading_tasks: int
+    reading_tasks: int | None
     shards: int
     look_ms: float
     idle_look_ms: float
@@ -57,6 +57,11 @@ class SourceSettings:
             broker_timeout_s=settings.broker_timeout_s,
             control_key_file=settings.control_key_file,
         )
+
+    @property
+    def is_one_task(self) -> bool:
+        """Whether the query runs as a single task, which avoids a shuffle."""
+        return self.shards == 1 and self.reading_tasks in (None, 1)
 
     def encode(self) -> str:
         """Returns the settings as JSON text. Spark hides a value with the word "secret" in its logs and plans."""

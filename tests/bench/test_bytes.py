@@ -45,7 +45,7 @@ def test_events_fill_every_partition_in_offsets_and_time_without_a_gap() -> None
     domain = small()
     batches = [domain.next_batch(1_000) for _ in range(2)]
     for partition in range(EVENT_PARTITIONS):
-        of = [batch.partition == partition for batch in batches]
+        of = [batch.source == partition for batch in batches]
         offsets = np.concatenate([batch.offset[rows] for batch, rows in zip(batches, of, strict=True)])
         times = np.concatenate([batch.timestamp_ms[rows] for batch, rows in zip(batches, of, strict=True)])
         assert len(offsets) > 100
@@ -114,7 +114,7 @@ def test_cuts_match_their_batches_and_can_be_decoded(broker: LocalBroker) -> Non
             record = encoder.encode(cut)
             found += assembler.add(record.value, dict(record.headers))
             for partition in range(EVENT_PARTITIONS):
-                offsets = batch.offset[batch.partition == partition]
+                offsets = batch.offset[batch.source == partition]
                 begin, end = int(cut.begins[1 + partition]), int(cut.ends[1 + partition])
                 assert list(range(begin, end)) == sorted(offsets.tolist())
             slices = 1 if is_backlog else len(set((batch.timestamp_ms // SAMPLE_MS).tolist()))

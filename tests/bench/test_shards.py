@@ -24,11 +24,11 @@ from totalorder.bench.shards.command import (
 from totalorder.bench.shards.model import Costs, carried, fitted
 from totalorder.bench.shards.stages import TaskTime
 from totalorder.errors import BrokerUnavailable, Error
-from totalorder.jobs.reading.chunk import decode
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.batch import Row
 from totalorder.sequencer.wire.control import Subscribe, encode_request
 from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.streaming.source.shares import joined
 
 
 def stamps_of(shards: int, topics: str = "abcdefab") -> Stamps:
@@ -123,7 +123,7 @@ def test_chunks_have_every_event_once_as_it_was_published() -> None:
     (drawn,) = plan.drawn()
     found, sizes = {}, []
     for number, batch in enumerate(packed(plan), 2):
-        decoded = [decode(data) for data in batch]
+        decoded = joined(batch)
         assert {chunk.cut for chunk in decoded} == {number}
         assert not any(chunk.slice.any() for chunk in decoded)
         sizes.append(sum(map(len, decoded)))

@@ -18,6 +18,8 @@ SILENCE_S = 10.0
 """A job counts as down after this long without a heartbeat, or after five heartbeat intervals if that is longer."""
 _IDLE_SAVE_S = 60.0
 """How often a subscriber that receives no events saves its offsets."""
+_LARGE_BATCH = 20_000
+"""A smaller batch spends its time on Spark's fixed costs, which shards do not divide."""
 
 Kind = Literal["broker_down", "job_down", "job_behind", "transaction_open", "events_lost", "subscriber_slow"]
 JobState = Literal["running", "down", "unknown"]
@@ -120,7 +122,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
     is_behind = _is_behind(now.backlog, before.backlog if before else None, now, max_lag_s)
     problems = (
         *_broker_problems(now),
-        *_job_problems(job, is_behind=is_behind),
+        *_job_problems(job, _lag_remedy(now, before), is_behind=is_behind),
         *_transaction_problems(transactions),
         *_loss_problems(job, subscriptions),
         *_subscriber_problems(subscriptions),
@@ -255,7 +257,20 @@ def _broker_problems(now: Observation) -> Iterator[Problem]:
         )
 
 
-def _job_problems(job: JobStatus, *, is_behind: bool) -> Iterator[Problem]:
+def _lag_remedy(now: Observation, before: Observation | None) -> str:
+    """More shards help if the batches are large, keep finishing, and fill most of the job's time."""
+    last, earlier = now.frontier, before.frontier if before else None
+    if last and earlier and now.cut_events >= _LARGE_BATCH:
+        batches, running_ms = last.batch - earlier.batch, now.time_ms - last.time_ms - last.took_ms
+        interval_ms = (last.time_ms - earlier.time_ms) / batches if batches else running_ms
+        if 2 * last.took_ms >= interval_ms:
+            return "It is busy with large batches. More shards would help, given a core each: see `totalorder reshard`"
+        if batches:
+            return "It is mostly between batches, so more shards would not help. Raise max_events_per_batch"
+    return "Check that it runs, and look for stalls and long batches in its log"
+
+
+def _job_problems(job: JobStatus, lag_remedy: str, *, is_behind: bool) -> Iterator[Problem]:
     if job.state == "down":
         since = "recently" if job.heartbeat_age_s is None else f"for {duration(job.heartbeat_age_s)}"
         yield Problem(
@@ -267,7 +282,7 @@ def _job_problems(job: JobStatus, *, is_behind: bool) -> Iterator[Problem]:
         yield Problem(
             kind="job_behind",
             what=f"The job is behind: {job.lag_events:,} events have no stamp, the oldest for {duration(job.lag_s)}",
-            remedy="Check that it runs, and look for stalls and long batches in its log",
+            remedy=lag_remedy,
         )
 
 

@@ -33,12 +33,13 @@ class Heartbeat:
 
 @dataclass(frozen=True, kw_only=True)
 class Frontier:
-    """The newest batch on the stamps topic."""
+    """The newest batch on the stamps topic. It wrote its stamps `took_ms` after it started at `time_ms`."""
 
     batch: int
     g: int
     incarnation: int
     time_ms: int
+    took_ms: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,3 +119,5 @@ class Observation:
     transactions: tuple[OpenTransaction, ...] = ()
     subscriptions: tuple[Subscription, ...] = ()
     control_records: int | None = None
+    cut_events: int = 0
+    """The number of offsets in the newest cut."""

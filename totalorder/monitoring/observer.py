@@ -151,6 +151,7 @@ class DomainObserver:
         facts["frontier"], stamped = self._stamped(cut, partitions, topics)
         if cut is not None and stamped is not None:
             stamped[control] = self._after_claims(control, stamped[control], ends[control])
+            facts["cut_events"] = int((cut.ends - cut.begins).sum())
             facts["backlog"] = self._job_backlog(cut, stamped, ends, topics)
         facts["transactions"] = self._transactions(ends, highs)
         if self._with_subscriptions:
@@ -248,7 +249,8 @@ class DomainObserver:
         at, _, end = self._range(self._names.stamps)
         for record in self._records(at, end - 1, end):
             part = decode_part(record.value)
-            return Frontier(batch=part.batch, g=part.g, incarnation=part.incarnation, time_ms=part.time_ms), part.cut
+            times = {"time_ms": part.time_ms, "took_ms": record.timestamp_ms - part.time_ms}
+            return Frontier(batch=part.batch, g=part.g, incarnation=part.incarnation, **times), part.cut
         return None, 0
 
     def _stamped(

@@ -23,9 +23,9 @@ def rows_of(found: Batch) -> list[Row]:
     names = [*found.topics, ""]
     return [
         Row(
-            kafka_topic=found.kafka_topics[found.kafka_topic[at]].name,
-            topic_id=found.kafka_topics[found.kafka_topic[at]].topic_id,
-            partition=int(found.partition[at]),
+            kafka_topic=found.sources[found.source[at]].topic,
+            topic_id=found.sources[found.source[at]].topic_id,
+            partition=found.sources[found.source[at]].partition,
             offset=int(found.offset[at]),
             timestamp_ms=int(found.timestamp_ms[at]),
             topic=names[found.topic[at]],
@@ -71,7 +71,7 @@ def test_two_topics_of_one_name_are_one_pub_sub_topic() -> None:
     assert found.topics == ("a",)
     assert found.topic.tolist() == [0, 0]
     assert found.kafka_topics == (("a", "1"), ("a", "2"))
-    assert found.kafka_topic.tolist() == [0, 1]
+    assert found.source.tolist() == [0, 1]
 
 
 def test_events_without_a_name_stay_without_one() -> None:

@@ -29,12 +29,14 @@ from totalorder.jobs.spark.worker_errors import WorkerFailure
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
 from totalorder.streaming.checkpoint.domain_record import RecoveryPoint
+from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.streaming.source.batches import CHUNK
 from totalorder.streaming.source.datasource import CutReader, CutSource, TaskPartition
 from totalorder.streaming.source.prefetch import MAX_EVENTS
-from totalorder.streaming.source.rows import chunks_of, encode_plan
+from totalorder.streaming.source.rows import chunks_of, decode_plan, encode_plan, read_share
 from totalorder.streaming.source.settings import SourceSettings
+from totalorder.streaming.source.shares import joined
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]
@@ -99,7 +101,7 @@ def offsets(found: list[Chunk]) -> list[tuple[str, int, int, int]]:
 
 def read_by_a_worker(source: Source, partitions: list[InputPartition]) -> list[Chunk]:
     rows = [row for part in partitions for row in values(source.reader.read(part))]
-    return [chunk for row in rows for chunk in chunks_of(row, source.settings)]
+    return joined(rows)
 
 
 def publish(producer: KafkaProducer, topic: str, count: int) -> None:
@@ -169,7 +171,7 @@ def read_cold() -> None:
     settings, ends = SourceSettings.decode(sys.argv[1]), json.loads(sys.argv[2])
     for start, end in ends:
         reader = CutReader(settings)
-        plans = [part.plan for part in reader.partitions(start, end) if isinstance(part, TaskPartition)]
+        plans = [plan for part in reader.partitions(start, end) for plan in part.plans.values()]
         found = [chunk for plan in plans for chunk in chunks_of(encode_plan(plan), settings)]
         sys.stdout.write(json.dumps(whole_rows(found)) + "\n")
         reader.stop()
@@ -241,9 +243,9 @@ def test_a_large_batch_is_read_where_it_is_stamped_or_by_several_tasks(
     producer: KafkaProducer,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    from totalorder.streaming.source import coordinator
+    from totalorder.streaming.source import shares
 
-    monkeypatch.setattr(coordinator, "_SHARED_FROM", MAX_EVENTS)
+    monkeypatch.setattr(shares, "_TASK_EVENTS", MAX_EVENTS)
     a, b = new_topic("a"), new_topic("b")
     made = source(drive([a, b], reading_tasks=tasks))
     start = made.reader.initialOffset()
@@ -261,6 +263,28 @@ def test_a_large_batch_is_read_where_it_is_stamped_or_by_several_tasks(
         assert [row[:3] for row in offsets(list(chunks_of(row, made.settings)))] == every
     else:
         assert rows is None
+
+
+@pytest.mark.parametrize("succeeds", [True, False])
+def test_by_default_the_driver_reads_a_large_batch_for_one_shard(
+    succeeds, drive, source, new_topic, producer, monkeypatch
+):
+    def read_on_executors(_, cut, plans):
+        rows = [row for at, plan in enumerate(plans) for row in read_share(decode_plan(plan, made.settings), at, 2)]
+        return rows if succeeds else []
+
+    monkeypatch.setattr("totalorder.streaming.source.shares._TASK_EVENTS", MAX_EVENTS)
+    monkeypatch.setattr(SourceMailbox, "read_on_executors", read_on_executors)
+    driver = drive(topics := [new_topic("a"), new_topic("b")])
+    driver.handover.give_cores(4)
+    made = source(driver)
+    start = made.reader.initialOffset()
+    for topic in topics:
+        publish(producer, topic, MAX_EVENTS)
+    (partition,), rows = made.rows(start, made.next(start))
+    by_worker = read_by_a_worker(made, [partition])
+    assert list(map(len, by_worker)) == [MAX_EVENTS, MAX_EVENTS]
+    assert offsets(joined(rows)) == offsets(by_worker) if succeeds else rows is None
 
 
 def test_stamping_task_verifies_topic_ids_after_reading(

@@ -89,10 +89,12 @@ def read_cuts(settings: Settings) -> dict[int, Cut]:
     return found
 
 
-def by_engine(settings: Settings, record: DomainRecord, log: DomainLog) -> tuple[list[Answer], list[StampedBatch]]:
+def by_engine(
+    settings: Settings, record: DomainRecord, log: DomainLog, **changed: Any
+) -> tuple[list[Answer], list[StampedBatch]]:
     """Return the pure engine's output for the job's batches, reconstructed from the published cuts."""
     cuts, rows = read_cuts(settings), [*_event_rows(settings, record), *_control_rows(settings, record)]
-    config = record.engine_config()
+    config = replace(record.engine_config(), **changed)
     states = [initial_state(replace(config, shard=shard)) for shard in range(config.shards)]
     answers: list[Answer] = []
     stamped: list[StampedBatch] = []

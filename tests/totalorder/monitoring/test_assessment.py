@@ -6,7 +6,7 @@ import pytest
 from operations.components import NOW_MS, backlog, observation, subscription
 
 from totalorder.monitoring.assessment import assess
-from totalorder.monitoring.observation import Brokers, Heartbeat, OpenTransaction
+from totalorder.monitoring.observation import Brokers, Frontier, Heartbeat, OpenTransaction
 from totalorder.monitoring.report import MAX_ROWS, status_lines
 
 OLD_MS = NOW_MS - 100_000
@@ -48,6 +48,28 @@ def test_a_loss_counts_if_it_lasts_and_comes_before_any_lag():
 def test_progress_that_does_not_catch_up_is_still_slow():
     now, before = (observation(subscriptions=(subscription("a", backlog(at, 900, 100)),)) for at in (6, 5))
     assert kinds(now, before) == ["subscriber_slow"]
+
+
+@pytest.mark.parametrize(
+    ("events", "batches", "age_ms", "took_ms", "remedy"),
+    [
+        (100_000, 3, 1_500, 900, "More shards would help"),
+        (100_000, 0, 9_000, 5_000, "More shards would help"),
+        (100_000, 1, 1_500, 900, "more shards would not help. Raise max_events_per_batch"),
+        (100_000, 0, 60_000, 900, "look for stalls"),
+        (500, 3, 1_500, 900, "look for stalls"),
+    ],
+    ids=["busy", "busy with a long batch", "waits for its trigger", "stalled", "small batches"],
+)
+def test_more_shards_are_advised_only_to_a_job_that_is_busy_with_large_batches(
+    events, batches, age_ms, took_ms, remedy
+):
+    last = Frontier(batch=9, g=1, incarnation=1, time_ms=NOW_MS - age_ms, took_ms=took_ms)
+    earlier = replace(last, batch=9 - batches, time_ms=last.time_ms - 3_000 * bool(batches))
+    now = observation(backlog=backlog(5, 900, 100), frontier=last, cut_events=events)
+    status = assess(now, replace(now, frontier=earlier))
+    assert [problem.kind for problem in status.problems] == ["job_behind"]
+    assert any(remedy in line for line in status_lines(status))
 
 
 def test_short_waits_are_no_problem():

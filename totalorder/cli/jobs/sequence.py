@@ -58,7 +58,7 @@ def run(
     ] = None,
     reading_tasks: Annotated[
         int | None,
-        typer.Option("--reading-tasks", help="Number of tasks that read a large batch. More than 1 adds a shuffle."),
+        typer.Option("--reading-tasks", help="Number of tasks that read a large batch.  [default: chosen per batch]"),
     ] = None,
     look_ms: Annotated[
         float | None,

@@ -3,8 +3,8 @@
 With one Spark row per event, row handling would dominate a shard's time (docs/adr/0038).
 
 The layout is a header (magic, version, row count and directory length), the directory as JSON, the columns, and the
-values of the control records. In a large chunk, each column is stored as the differences from its minimum, using the
-narrowest integer type that fits.
+values of the control records. In a large chunk, each column has the narrowest integer type that fits the differences
+from its minimum, and holds those differences if its values do not fit.
 """
 
 import json
@@ -39,8 +39,8 @@ class Chunk:
 
     `source` is an index into `sources`. `topic` is an index into `names`, the pub/sub topics, or -1 for control records
     and unroutable events. With topic_by = "topic", the Kafka topic is the pub/sub topic, so `names` is empty and
-    `topic` is always -1. `control` maps the row of each control record to its value. `slice` is the number of the
-    record's slice within the batch, and `by_slice` is the ordering rule, as in `Batch`.
+    `topic` is always -1. Both tables list only values in use. `control` maps the row of each control record to its
+    value. `slice` is the record's slice within the batch, and `by_slice` is the ordering rule, as in `Batch`.
     """
 
     cut: int
@@ -87,10 +87,10 @@ def _plain(column: Ints) -> tuple[str, int, bytes]:
 
 
 def _narrow(column: Ints) -> tuple[str, int, bytes]:
-    least = int(column.min())
-    span = int(column.max()) - least
+    least, most = int(column.min()), int(column.max())
     for limit, form in _WIDTHS:
-        if span < limit:
+        if most - least < limit:
+            least = 0 if least >= 0 and most < limit else least
             return form, least, (column - least).astype(form).tobytes()
     return _plain(column)
 
@@ -127,20 +127,16 @@ def _unpacked(data: bytes) -> Chunk:
     return Chunk(cut=cut, topic_order=order, by_slice=by_slice, sources=sources, names=names, control=control, **named)
 
 
-def _columns(data: bytes, forms: list[tuple[str, int]], rows: int, at: int) -> tuple[Ints, int]:
-    """Returns the columns as the rows of one array, and the byte position after them. A small chunk needs one copy."""
-    if all(form == _WIDE for form, _ in forms):
-        count = rows * len(forms)
-        table = np.frombuffer(data, dtype=_WIDE, count=count, offset=at).astype(np.int64).reshape(len(forms), rows)
-        return table, at + count * _FORMS[_WIDE]
+def _columns(data: bytes, forms: list[tuple[str, int]], rows: int, at: int) -> tuple[list[Ints], int]:
+    """Returns the columns and the byte position after them. One that is stored whole is a view of its narrow type."""
     if rows * sum(_FORMS[form] for form, _ in forms) > len(data) - at:  # Check this before allocating memory.
         raise ValueError(f"{rows} rows do not fit into {len(data)} bytes")
-    table = np.empty((len(forms), rows), dtype=np.int64)
-    for place, (form, least) in enumerate(forms):
-        table[place] = np.frombuffer(data, dtype=form, count=rows, offset=at)
-        table[place] += least
+    columns = []
+    for form, least in forms:
+        column = np.frombuffer(data, dtype=form, count=rows, offset=at)
+        columns.append(column if least == 0 else np.add(column, least, dtype=np.int64))
         at += rows * _FORMS[form]
-    return table, at
+    return columns, at
 
 
 def _form(form: object) -> str:
@@ -158,7 +154,7 @@ def _size(size: object) -> int:
 def _require_sense(chunk: Chunk) -> None:
     texts = [*chunk.topic_order, *chunk.names, *(text for source in chunk.sources for text in source[:2])]
     numbers = [chunk.cut, *(partition for _, _, partition in chunk.sources)]
-    if not all(type(text) is str for text in texts) or not all(type(number) is int for number in numbers):
+    if set(map(type, texts)) - {str} or set(map(type, numbers)) - {int}:
         raise _damaged("a field of the directory has the wrong type")
     if chunk.cut < 0 or not all(0 <= partition <= MAX_PARTITION_NUMBER for partition in numbers[1:]):
         raise _damaged("a cut or partition number is out of range")
@@ -176,10 +172,9 @@ def _require_ranges(chunk: Chunk) -> None:
         "slice": (0, 1 << 31),
         "topic": (-1, len(chunk.names)),
     }
-    table = np.stack([getattr(chunk, name) for name in bounds])
-    for name, lowest, highest in zip(bounds, table.min(axis=1).tolist(), table.max(axis=1).tolist(), strict=True):
-        least, end = bounds[name]
-        if lowest < least or highest >= end:
+    for name, (least, end) in bounds.items():
+        column = getattr(chunk, name)
+        if int(column.min()) < least or int(column.max()) >= end:
             raise _damaged(f"a value in column {name} is out of range")
     if ((chunk.offset[1:] <= chunk.offset[:-1]) & (chunk.source[1:] == chunk.source[:-1])).any():
         raise _damaged("the offsets of a partition are not ascending")

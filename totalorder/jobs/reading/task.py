@@ -1,15 +1,17 @@
 """A source task: reads its offset ranges and packs the records into chunks."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 
 from totalorder.jobs.reading import pool
-from totalorder.jobs.reading.chunk import MAX_EVENTS, Chunk, Ints
-from totalorder.jobs.reading.ranges import Range, ReadPlan
+from totalorder.jobs.reading.chunk import COLUMNS, MAX_EVENTS, Chunk, Ints
+from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnds
 from totalorder.jobs.reading.reader import RangeReader
 from totalorder.jobs.reading.records import NONE, Names, Records, controls_of, events_of
+from totalorder.sequencer.order import pi_order
 
 MAX_CHUNK_BYTES = 8_000_000
 """The maximum total size of the control record values in a chunk, not counting the last value."""
@@ -30,6 +32,24 @@ def read(plan: ReadPlan, *, reader: RangeReader | None = None) -> Iterator[Chunk
     names = Names()
     for pieces in _batched(_pieces(plan, names, reader or pool.of(plan))):
         yield _packed(plan, pieces, names)
+
+
+def read_sorted(plan: ReadPlan) -> Chunk | None:
+    """Like `read`, but returns one chunk as `in_total_order` sorts it, or None if there are no records."""
+    names = Names()
+    pieces = list(_pieces(plan, names, pool.of(plan)))
+    return in_total_order(_packed(plan, pieces, names)) if pieces else None
+
+
+def in_total_order(chunk: Chunk) -> Chunk:
+    """Sorts a chunk whose sources are in tie-breaking order. Only the engine can sort that of a version 1 cut."""
+    if not chunk.by_slice:
+        return chunk
+    same = np.zeros(len(chunk), dtype=np.int64)
+    columns = {"slice_": chunk.slice, "offset": chunk.offset, "timestamp_ms": chunk.timestamp_ms}
+    order = pi_order(rank=chunk.source, precedence=same, partition=same, time_ms=None, **columns)
+    control = {row: chunk.control[order[row]] for row in np.flatnonzero(np.isin(order, list(chunk.control))).tolist()}
+    return replace(chunk, **{name: getattr(chunk, name)[order] for name in COLUMNS}, control=control)
 
 
 def _pieces(plan: ReadPlan, names: Names, reader: RangeReader) -> Iterator[_Piece]:
@@ -85,11 +105,8 @@ def _packed(plan: ReadPlan, pieces: list[_Piece], names: Names) -> Chunk:
 
 def _slices(wanted: Range, records: Records) -> Ints:
     """The number of the slice of each record."""
-    if len(wanted.slices) == 1:
-        return np.full(len(records.offset), wanted.slices[0].slice, dtype=np.int64)
-    ends = np.array([part.end for part in wanted.slices], dtype=np.int64)
-    numbers = np.array([part.slice for part in wanted.slices], dtype=np.int64)
-    return numbers[np.searchsorted(ends, records.offset, side="right")]
+    table = SliceEnds.of(wanted.slices).table
+    return table[:, 0].take(table[:, 1].searchsorted(records.offset, side="right"))
 
 
 def _used_names(codes: Ints, names: Names) -> tuple[Ints, tuple[str, ...]]:

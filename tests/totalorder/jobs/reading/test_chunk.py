@@ -49,7 +49,7 @@ def assert_equal(one: Chunk, other: Chunk) -> None:
         assert getattr(one, name) == getattr(other, name)
     for name in COLUMNS:
         column = getattr(other, name)
-        assert column.dtype == np.int64
+        assert np.can_cast(column.dtype, np.int64)
         assert getattr(one, name).tolist() == column.tolist()
 
 
