@@ -79,7 +79,7 @@ soak: setup
 
 # Compares a live and a stamped subscriber for ten minutes in 5,000 partitions: make wide ARGS="--minutes 1"
 wide: setup
-	@$(VENV)/python tests/support/wide_domain.py $(ARGS)
+	@$(VENV)/python scripts/wide_domain.py $(ARGS)
 
 # Mutation testing: some test must catch each small fault. It takes an hour or two. ARGS="--only delivery --jobs 1"
 mutants: setup
