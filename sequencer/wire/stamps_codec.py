@@ -9,10 +9,10 @@ the decoded content, so a replayed batch still matches if it is split or compres
 
 import json
 import struct
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from itertools import accumulate
+from itertools import accumulate, repeat
 from typing import Any
 
 import numpy as np
@@ -64,6 +64,7 @@ _ROW_BYTES, _ENTRY_BYTES = 57, 16
 """The memory per row and per entry of StampRows."""
 _ENTRY_COLUMNS = ("entry_topic", "entry_n")
 _SOURCE_COLUMNS = ("source_topic", "source_partition", "end")
+_NO_ROW = 2**63 - 1
 _UNREADABLE = (
     *(zstandard.ZstdError, OSError, ValueError, KeyError, TypeError, AttributeError, IndexError),
     *(struct.error, RecursionError, OverflowError),  # truncated data, JSON too deep, numbers too large
@@ -289,9 +290,15 @@ class StampsAssembler:
     different batches, can therefore interleave. The assembler finds any attempt that wrote all its parts.
     """
 
-    def __init__(self, *, domain: str, partition: int, from_batch: int = 0) -> None:
-        """Batches before `from_batch` are skipped without being decoded."""
-        self._domain, self._from_batch = domain, from_batch
+    def __init__(
+        self, *, domain: str, partition: int, from_batch: int = 0, needs: Callable[[bytes | None], bool] | None = None
+    ) -> None:
+        """Batches before `from_batch` are skipped without being decoded.
+
+        `needs` is called with the value of each part. If it is false for all, the batch is returned without its rows,
+        which are neither decoded nor compared with the digest.
+        """
+        self._domain, self._from_batch, self._needs = domain, from_batch, needs
         self._partition = partition
         self._attempts: list[_Attempt] = []
         self.began_at = 0
@@ -339,11 +346,12 @@ class StampsAssembler:
         why = self._error(f"the content of batch {batch} does not match its digest")
         for attempt in attempts:
             try:
-                whole = self._whole(attempt.values, batch)
+                has_rows = self._needs is None or any(map(self._needs, attempt.values))
+                whole = (self._whole if has_rows else self._outline)(attempt.values, batch)
             except WireError as error:
                 why = error
                 continue
-            if whole.compute_digest() == whole.digest:
+            if not has_rows or whole.compute_digest() == whole.digest:
                 self.began_at = attempt.offset
                 return whole
         raise why
@@ -367,7 +375,15 @@ class StampsAssembler:
         return replace(first, rows=_joined(rows), names=names)
 
     def _first(self, values: Sequence[bytes | None], batch: int) -> StampedBatch:
-        first = decode_part(values[0])
+        return self._checked(decode_part(values[0]), batch)
+
+    def _outline(self, values: Sequence[bytes | None], batch: int) -> StampedBatch:
+        with _as_hostile(values[0]) as packed:
+            directory, planes = unpacked(packed, _bytes_of_columns)
+            first = _batch_of(directory, _columns(planes, directory, _SOURCE_COLUMNS), StampRows.empty())
+        return self._checked(first, batch)
+
+    def _checked(self, first: StampedBatch, batch: int) -> StampedBatch:
         if (first.domain, first.partition, first.batch) != (self._domain, self._partition, batch):
             raise self._error(f"its content belongs to {first.domain}[{first.partition}] batch {first.batch}")
         return first
@@ -469,6 +485,29 @@ def decode_heading(value: bytes | None) -> StampedBatch:
         return StampedBatch(**_scalars(directory), sources=(), ends=(), names={}, rows=StampRows.empty())
 
 
+def topics_in(value: bytes | None) -> tuple[list[str], int]:
+    """Returns the topic names in a part's directory, and its `control_g`. Raises WireError."""
+    with _as_hostile(value) as packed, _opened(packed) as (directory, _):
+        return list(map(text, directory["names"])), number(directory["control_g"])
+
+
+def first_offsets(value: bytes | None, selects: Callable[[str], bool]) -> tuple[dict[Source, int], int]:
+    """Returns each partition's lowest offset among a part's stamps of the selected topics, and the batch's g.
+
+    This takes a tenth of the time of decoding and verifying the part. Raises WireError.
+    """
+    with _as_hostile(value) as packed:
+        directory, planes = unpacked(packed, _bytes_of_columns)
+        columns = _columns(planes, directory, (*_SOURCE_COLUMNS, "topic", "source", "offset"))
+        sources = _sources(columns, directory["kafka_topics"])
+        is_selected = np.array([selects(text(name)) for name in directory["names"]], np.bool_)
+        rows = is_selected[np.cumsum(columns["topic"])]
+        offsets, lowest = number(directory["first"][0]) + np.cumsum(columns["offset"]), np.full(len(sources), _NO_ROW)
+        np.minimum.at(lowest, columns["source"][rows], offsets[rows])
+        found = {source: offset for source, offset in zip(sources, lowest.tolist(), strict=True) if offset != _NO_ROW}
+        return found, number(directory["g"])
+
+
 def _memory_of_part(value: bytes | None) -> int:
     with _as_hostile(value) as packed, _opened(packed) as (directory, _):
         return _memory_of(directory)
@@ -510,7 +549,12 @@ def _decode_rows(planes: memoryview, directory: Mapping[str, Any]) -> StampedBat
     if len(used) != len(base) or (differences(used, -1) <= 0).any():
         raise ValueError("the directory is not in order")
     columns = _columns(planes, directory)
-    rows = _from_columns(columns, directory["first"], used, base)
+    if (columns["entries"] < 0).any() or columns["entries"].sum() != directory["entries"]:
+        raise ValueError("the column lengths do not match")
+    return _batch_of(directory, columns, _from_columns(columns, directory["first"], used, base))
+
+
+def _batch_of(directory: Mapping[str, Any], columns: Mapping[str, Ints], rows: StampRows) -> StampedBatch:
     sources = _sources(columns, directory["kafka_topics"])
     scalars = _scalars(directory)
     _check_rows(rows, len(sources), scalars["g"])
@@ -521,7 +565,7 @@ def _decode_rows(planes: memoryview, directory: Mapping[str, Any]) -> StampedBat
         **scalars,
         sources=sources,
         ends=tuple(columns["end"].tolist()),
-        names=dict(zip(used.tolist(), names, strict=True)),
+        names=dict(zip(accumulate(map(number, directory["ids"])), names, strict=True)),
         rows=rows,
     )
 
@@ -548,28 +592,27 @@ def _check_rows(rows: StampRows, sources: int, g: int) -> None:
         raise ValueError("the events of a topic are out of order")
 
 
-def _columns(planes: memoryview, directory: Mapping[str, Any]) -> dict[str, Ints]:
-    """Returns the decoded columns, each at its full length."""
+def _columns(planes: memoryview, directory: Mapping[str, Any], only: Collection[str] = ()) -> dict[str, Ints]:
+    """Returns the decoded columns, or `only` some, each at its full length."""
     found = {}
     for name, count, width in _layout(directory):
-        found[name], planes = from_planes(planes, count, width)
-    lengths = found["entries"]
-    if len(planes) or (lengths < 0).any() or lengths.sum() != directory["entries"]:
-        raise ValueError("the column lengths do not match")
+        if not only or name in only:
+            found[name], _ = from_planes(planes, count, width)
+        planes = planes[count * width :]
     return found
 
 
 def _sources(columns: Mapping[str, Ints], kafka_topics: Any) -> tuple[Source, ...]:
     """Reverses `_sources_columns`."""
-    topics = [KafkaTopic(text(name), text(topic_id)) for name, topic_id in kafka_topics]
+    topics = np.array([(text(name), text(topic_id)) for name, topic_id in kafka_topics], object).reshape(-1, 2)
     index = _checked(np.cumsum(columns["source_topic"]), len(topics))
     partition = np.cumsum(columns["source_partition"])
     if len(partition) and not (partition.min() >= 0 and partition.max() <= MAX_PARTITION_NUMBER):
         raise ValueError("the number of a partition is out of range")
     if columns["end"].min(initial=0) < 0:
         raise ValueError("a partition has a negative end offset")
-    each = zip(index.tolist(), partition.tolist(), strict=True)
-    sources = tuple(Source(topics[at].name, topics[at].topic_id, part) for at, part in each)
+    fields = zip(*topics.T.take(index, axis=1).tolist(), partition.tolist(), strict=True)
+    sources = tuple(map(tuple.__new__, repeat(Source), fields))  # a third of the time of calling the class
     if len(set(sources)) < len(sources):
         raise ValueError("duplicate event partition")
     return sources

@@ -24,7 +24,7 @@ from totalorder.cli.options import (
     kafka_settings,
     notice_if_slow,
 )
-from totalorder.cli.subscribe import ENDS, Live, print_events, printing_warnings
+from totalorder.cli.subscribe import ENDS, KafkaTopics, Live, print_events, printing_warnings
 from totalorder.errors import SettingsError
 from totalorder.user_input import split_mark, user_path
 
@@ -82,6 +82,7 @@ def run(
     where: Where = None,
     on_lost: OnLost = "fail",
     live: Live = False,
+    kafka_topics: KafkaTopics = None,
     relays: Annotated[
         list[str] | None,
         typer.Option(
@@ -112,6 +113,8 @@ def run(
         raise SettingsError(
             "--relay cannot be used with --federation or --max-wait-ms", remedy="A relay serves one domain"
         )
+    if relays and kafka_topics:
+        raise SettingsError("--relay and --kafka-topic exclude each other", remedy="A relay sends only your topics")
     if token_file is not None and not relays:
         raise SettingsError("--token-file needs --relay", remedy="Add --relay URL")
 
@@ -139,6 +142,7 @@ def run(
                     max_wait_ms=max_wait_ms,
                     **source_of(federation, domain, bootstrap_servers, settings),
                     live=live,
+                    kafka_topics=kafka_topics or None,
                     **common,
                 )
         with reader:

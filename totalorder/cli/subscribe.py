@@ -54,6 +54,15 @@ Live = Annotated[
         help="Print each event as soon as its place is fixed, without waiting for its stamp. It then has no g or n.",
     ),
 ]
+KafkaTopics = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--kafka-topic",
+        metavar="NAME",
+        help="With --live, if topics come from keys or headers: download only this Kafka topic. An event in any other "
+        "is an error. Repeatable.",
+    ),
+]
 
 
 def register(app: typer.Typer) -> None:
@@ -103,6 +112,7 @@ def run(
     where: Where = None,
     on_lost: OnLost = "fail",
     live: Live = False,
+    kafka_topics: KafkaTopics = None,
     end: Annotated[
         bool,
         typer.Option(
@@ -150,6 +160,7 @@ def run(
                 on_lost=cast("Literal['fail', 'skip']", on_lost),  # Subscriber validates this and `client`.
                 standby=standby,
                 live=live,
+                kafka_topics=kafka_topics or None,
                 lease_s=lease_s,
                 start_timeout_s=start_timeout_s,
                 receipts=receipts,

@@ -33,6 +33,7 @@ _REMEDIES = {
     "bootstrap_servers": "The federation file names the brokers of each site",
     "kafka": "Put client settings in the federation file, under [sites.NAME.kafka]",
     "pattern": "List the topics",
+    "kafka_topics": "Leave it out",
     "lease_s": "An id of a federation holds nothing at the sequencers, so it needs no lease",
     "control_key": "An id of a federation sends no requests. Restrict writes to <domain>.positions with ACLs",
     **dict.fromkeys(

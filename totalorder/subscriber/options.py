@@ -20,6 +20,7 @@ from totalorder.subscriber.validation import (
     check_deserializer,
     check_positions,
     check_seconds,
+    checked_topics,
 )
 
 
@@ -35,6 +36,7 @@ class Options:
     where: str | None = None
     on_lost: str = "fail"
     live: bool = False
+    kafka_topics: frozenset[str] | None = None
     max_unconfirmed: int | None = None
     start_timeout_s: float = 60.0
     outage_timeout_s: float = 60.0
@@ -77,6 +79,8 @@ class Options:
         given = {name: value for name, value in arguments.items() if name not in ("self", "settings", *without)}
         if isinstance(given["start"], str) and given["start"] == "new" and "id" in given:
             given["start"] = "now"
+        if given.get("kafka_topics") is not None:
+            given["kafka_topics"] = frozenset(checked_topics(given["kafka_topics"], "kafka_topics"))
         given["nonce"] = given.get("nonce") or secrets.token_hex(12)
         return cls(**given, **arguments.get("settings", {}))
 
@@ -98,6 +102,10 @@ class Options:
     def late_limits(self) -> list[str]:
         """The names of the given options that allow an event to be delivered out of order."""
         return self.changed("max_wait_ms", "max_buffered_events")
+
+    def reads(self, kafka_topic: str) -> bool:
+        """Return whether `kafka_topics` allows reading a Kafka topic's events."""
+        return self.kafka_topics is None or kafka_topic in self.kafka_topics
 
     def signer(self) -> Signer | None:
         """Return the signer for requests, if any. Raises SettingsError if the key is not valid for this id."""
@@ -122,6 +130,11 @@ class Options:
             check_count("max_unconfirmed", self.max_unconfirmed)
         if self.live and self.transport is not None and self.live_transport is None:
             raise SettingsError("live=True with transport= needs live_transport= too", remedy="Pass a second transport")
+        if self.kafka_topics is not None and not self.live:
+            raise SettingsError(
+                "kafka_topics needs live=True: without it, the stamps show which Kafka topics to read",
+                remedy="Add live=True (--live), or leave it out",
+            )
         if self.late_limits and not self.live:
             raise SettingsError(
                 f"{self.late_limits[0]} needs live=True or federation=: the stamps cannot pass an unavailable "

@@ -86,17 +86,18 @@ def check_choice(name: str, value: object, *choices: str) -> None:
         raise SettingsError(f"{name} = {value!r} is unknown", remedy=f"Use {' or '.join(map(repr, choices))}")
 
 
-def checked_topics(topics: Iterable[str]) -> tuple[str, ...]:
+def checked_topics(topics: Iterable[str], argument: str = "topics") -> tuple[str, ...]:
     """Return the topics sorted and deduplicated. Raises SettingsError if the sequencer would reject them."""
     if isinstance(topics, str) or not isinstance(topics, Iterable):
-        raise SettingsError(f"topics is not a list: {topics!r}", remedy="Pass a list of topic names")
+        raise SettingsError(f"{argument} is not a list: {topics!r}", remedy="Pass a list of topic names")
     given = set(topics)
     for name in given:
         if not valid_topic(name):
             raise SettingsError(f"Invalid topic name: {name!r}", remedy="Use 1 to 255 characters")
     if not 0 < len(given) <= MAX_TOPICS_PER_SUBSCRIPTION:
         raise SettingsError(
-            f"Invalid number of topics: got {len(given)}, but a subscription needs 1 to {MAX_TOPICS_PER_SUBSCRIPTION}"
+            f"Invalid number of {argument}: got {len(given)}, but a subscription needs 1 to "
+            f"{MAX_TOPICS_PER_SUBSCRIPTION}"
         )
     return tuple(sorted(given))
 

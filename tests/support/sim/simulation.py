@@ -88,6 +88,7 @@ FAULTS = {
     "supersedes": 0.2,
     "live": 0.4,
     "scarce": 0.4,
+    "narrow": 0.5,
 }
 """The faults, each with the share of runs in which it is enabled.
 
@@ -109,6 +110,7 @@ FAULTS = {
 - `supersedes`: compaction removes stamped events.
 - `live`: most subscriber processes deliver live, and so do some Readers (sim/live.py).
 - `scarce`: subscribers and Readers may buffer only a few events' bytes in total, or less than one's.
+- `narrow`: with topics by key or header, a subscriber soon suspends a partition that has none of its events.
 - `outruns` (with `trims`): retention also deletes stamps that are still needed.
 """
 
@@ -246,6 +248,8 @@ class Simulation:
             self._patches.enter_context(patch.object(session, "_BACKLOG", 0))
             self._patches.enter_context(patch.object(working_copy, "RENEWALS_ALWAYS_HOT", 0))
             self._patches.enter_context(patch.object(kernel, "_SPARSEST", self.rng.choice([0, 2])))
+        if self.has("narrow"):
+            self._patches.enter_context(patch.object(startup, "_MAX_FOREIGN", 1 + self.seed % 2))
         if self.has("scarce"):
             rng = random.Random(f"{self.seed} budget")
             self._patches.enter_context(patch.object(budget, "BUFFER_BYTES", rng.choice([1, 500, 1_500, 5_000])))

@@ -37,7 +37,7 @@ class Reader(EventStream[Handed]):
       late. If the job's clock was set back, any of the points where it passed that time may be chosen; use an earlier
       time or a Position.
     - "earliest" (`start` only): after the last event that Kafka has deleted from these topics, so that there are no
-      gaps. Finding this point reads all stamps once.
+      gaps. Finding this point downloads all stamps once.
     - "now": after everything that is stamped when reading starts. That can lack a write which Kafka has just
       acknowledged.
     - "end" (`until` only): after every event that Kafka had made visible before the constructor was called, and
@@ -61,6 +61,9 @@ class Reader(EventStream[Handed]):
         live: Whether to deliver each event as soon as the slice log fixes its place, without waiting for its stamp
             (docs/guides/live.md). The events and their order are the same, but each is a LiveEvent, which has no `g`,
             `n` or `entries`, and whose `position` is a LivePosition. With `until`, events wait for their stamps.
+        kafka_topics: With `live`, in a domain whose topics come from keys or headers: the Kafka topics that carry
+            your topics. Only they are downloaded. An event of your topics in any other Kafka topic raises
+            SettingsError when its stamp arrives, and later events may have been delivered by then.
         max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
             Each takes 20 bytes. The default is 20,000,000, and 100,000 once a stamp is a minute late.
         outage_timeout_s: How many seconds to retry while no broker responds.
@@ -110,6 +113,7 @@ class Reader(EventStream[Handed]):
         where: str | None = None,
         on_lost: Literal["fail", "skip"] = "fail",
         live: bool = False,
+        kafka_topics: Iterable[str] | None = None,
         max_unconfirmed: int | None = None,
         outage_timeout_s: float = 60.0,
         max_buffered: int = 1_000,

@@ -97,6 +97,9 @@ class Subscriber(EventStream[Handed]):
             `n` or `entries`, and whose `position` is a LivePosition. Kafka's position follows an `ack` when the event's
             stamp has arrived. With `positions`, your transaction commits before that stamp. Not available with
             `min_subscriptions = 2`.
+        kafka_topics: With `live`, in a domain whose topics come from keys or headers: the Kafka topics that carry
+            your topics. Only they are downloaded. An event of your topics in any other Kafka topic raises
+            SettingsError when its stamp arrives, and later events may have been delivered by then.
         max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
             Each takes 20 bytes. The default is 20,000,000, and 100,000 once a stamp is a minute late.
         standby: Whether to wait while another process with this id and `standby=True` is active, instead of taking
@@ -179,6 +182,7 @@ class Subscriber(EventStream[Handed]):
         where: str | None = None,
         on_lost: Literal["fail", "skip"] = "fail",
         live: bool = False,
+        kafka_topics: Iterable[str] | None = None,
         max_unconfirmed: int | None = None,
         standby: bool = False,
         lease_s: int = 86_400,

@@ -45,6 +45,7 @@ class EventPartition:
 
     source: Source
     read_from: int
+    """GONE while reading is suspended until a stamp points to the partition."""
     received_to: int
     pending_offsets: PendingOffsets
     delivered_to: int = 0
@@ -63,6 +64,8 @@ class EventPartition:
     compacted_to: int = 0
     """Below this offset, a record that has not arrived and is not lost was removed by compaction."""
 
+    foreign: float = 0
+    """The number of records of other topics that have arrived, or -inf once one of the subscription's has."""
     live_to: int = 0
     """The events below this offset were delivered live."""
 
@@ -222,7 +225,8 @@ def release(rows: Rows, here: Bools, state_of: Callable[[int], EventPartition]) 
     in_blocks = np.empty(len(rows), np.int64)
     in_blocks[grouped.order] = before_row[:-1]
     order = in_blocks[here]
-    records = RecordBlock.joined(blocks)[order]
+    joined = RecordBlock.joined(blocks)
+    records = RecordBlock(joined.table.take(order, axis=0), joined.data)  # faster than indexing
     assert (records.offsets == rows.offset[here]).all(), "the delivered events must be the first buffered ones"
     return Released(records, np.concatenate(topics)[order], counts)
 

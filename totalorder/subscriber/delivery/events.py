@@ -1,5 +1,6 @@
 """Tracks the event partitions: where each is read, its buffered events, and its pending stamped offsets."""
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -123,7 +124,7 @@ class EventBuffers:
     def take(self, block: EventBlock) -> bool:
         """Buffer a partition's next records. Returns False if none was expected."""
         source, records, topics = block
-        if (state := self.read.get(source)) is None:
+        if (state := self.read.get(source)) is None or state.read_from == GONE:
             return False
         if records.first_offset < state.received_to:
             repeated = records.count_below(state.received_to)
@@ -188,7 +189,11 @@ class EventBuffers:
 
 
 class SubscriptionBuffers(EventBuffers):
-    """Buffers the events of a subscription's active and upcoming topic sets."""
+    """Buffers the events of a subscription's active and upcoming topic sets.
+
+    If topics come from keys or headers, any partition may have such events, so all are read ahead of the stamps. One
+    whose first `max_foreign` records all belong to other topics is suspended until a stamp points to it.
+    """
 
     def __init__(
         self,
@@ -198,9 +203,10 @@ class SubscriptionBuffers(EventBuffers):
         contradicts: Callable[[str], Contradiction],
         *,
         max_buffered: int,
+        max_foreign: float,
     ) -> None:
         super().__init__(effects, contradicts, max_buffered=max_buffered)
-        self._sets, self._stamps = sets, stamps
+        self._sets, self._stamps, self._max_foreign = sets, stamps, max_foreign
         self._unready: set[Source] = set()
         self._unstamped: dict[Source, int] = {}
         """The partitions whose first buffered event will get no stamp, for a reason that is not known yet."""
@@ -278,11 +284,16 @@ class SubscriptionBuffers(EventBuffers):
         if topics is not None or not self._wants_all(held, state):
             wanted = self._wanted(held, state)
             self._check_unwanted(state, held[0], ~wanted, topics)
+            state.foreign += 0 if topics is None else len(records)
             held, records = held[:, wanted], records.only(wanted)
         if len(records):
+            state.foreign = -math.inf
             state.hold(held, records)
             self.check_first(state)
             self._budget.added(state, records)
+        elif state.foreign >= self._max_foreign and state.pending_offsets.next is None:
+            state.foreign, state.read_from, state.received_to = 0, GONE, GONE
+            self._effects.append(StopEvents(source=source))
 
     def skip_live(self, ends: Mapping[Source, int]) -> list[EventPartition]:
         """See EventBuffers."""

@@ -1,8 +1,9 @@
 """The delivery machine: combines topic sets, stamps and events, and decides what is delivered next."""
 
+import math
 from bisect import insort
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -60,6 +61,7 @@ class DeliveryMachine:
     `nonce` identifies the responses to this process. `position` is where to resume; without it, the machine starts at
     this process's first grant. A previous process may have delivered events up to g `delivered_through`. A partition is
     paused when it buffers `max_buffered` events or `max_waiting` stamps, and `Budget` limits the bytes of all events.
+    For `max_foreign`, see SubscriptionBuffers.
 
     `pattern_of` returns the pattern with which this process requested a generation, or else its current one, or None
     for listed topics. `skips_unordered` allows a pattern to miss the first events of a topic with m = 2. `after_gap`
@@ -80,6 +82,7 @@ class DeliveryMachine:
         delivered_through: int = 0,
         max_buffered: int = 1_000,
         max_waiting: int = 50_000,
+        max_foreign: float = math.inf,
         pattern_of: Callable[[int], str | None] = lambda _: None,
         skips_unordered: bool = False,
         after_gap: Mapping[int, StampsMark] | None = None,
@@ -99,7 +102,12 @@ class DeliveryMachine:
         self._stamps = Stamps(domain, self._sets, self._effects, max_waiting=max_waiting)
         self._stamps.after_gap = after_gap or {}
         self._events = SubscriptionBuffers(
-            self._sets, self._effects, self._stamps, self._contradicts, max_buffered=max_buffered
+            self._sets,
+            self._effects,
+            self._stamps,
+            self._contradicts,
+            max_buffered=max_buffered,
+            max_foreign=max_foreign,
         )
         self._acked = AckTracker(self._sets, self._stamps, self._events)
         self._order: Order = Line({})
@@ -112,6 +120,7 @@ class DeliveryMachine:
         """The machine from before a stamp gap. It provides the position until the gap's notice is acknowledged."""
         self._former_through = 0
         self._limits = {"max_buffered": max_buffered, "max_waiting": max_waiting}
+        self._max_foreign = max_foreign
         if position is not None:
             self._begin(position)
 
@@ -249,6 +258,7 @@ class DeliveryMachine:
             pattern_of=self._pattern_of,
             skips_unordered=self._skips_unordered,
             after_gap=beyond.marks,
+            max_foreign=self._max_foreign,
             **self._limits,
         )
         if passed_over is not None:
@@ -316,6 +326,12 @@ class DeliveryMachine:
     def needs_all_stamps(self) -> bool:
         """Whether the active set or an upcoming one can gain topics."""
         return any(is_open(interval.scope) for interval in self._sets.intervals())
+
+    def needs_rows(self, names: Sequence[str], control_g: int) -> bool:
+        """Return whether a batch with these topics may have pending rows. Any may until its responses are known."""
+        if self._has_gap or control_g > self._answers_g or not self._sets.ids.keys().isdisjoint(names):
+            return True
+        return any(one.scope is not None and any(map(one.scope.admits, names)) for one in self._sets.intervals())
 
     @property
     def g(self) -> int:

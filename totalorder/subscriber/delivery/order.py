@@ -22,8 +22,10 @@ from totalorder.subscriber.delivery.rows import Rows, counts, groups
 Found = npt.NDArray[np.int8]
 Taken = tuple[Rows, Found]
 Clock = Mapping[int, int]
-_FIRST, _MAX_SIZE = 16, 4_096
-"""The least and most rows examined at once. The window grows with the arrived events, not with the queue."""
+_FIRST, _MAX_SIZE = 16, 32_768
+"""The least and most rows examined at once. The window grows with the arrived events, not with the queue.
+
+Each window costs a few microseconds for every event partition in it, so a wide domain needs large ones."""
 _SMALL = 256
 """Consecutive blocks with fewer rows than this are merged."""
 _LOOK_AHEAD = 64

@@ -1,7 +1,7 @@
 """Carries out a machine's read effects on a Transport, and decodes the fetched records for the machine."""
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import groupby
 from typing import Protocol
 
@@ -42,6 +42,10 @@ class FetchListener(Protocol):
         """Process the opening or closing of a gap in grants. See DomainFetcher.has_gap."""
         ...
 
+    def needs_stamps(self, value: bytes | None, /) -> bool:
+        """Return whether a stamps record may have rows that the machine needs. See StampsAssembler."""
+        ...
+
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
         """Process the next batch of a stamps partition, whose parts lie within `offsets`."""
         ...
@@ -68,9 +72,14 @@ class FetchListener(Protocol):
 
 
 class DomainFetcher:
-    """Reads a domain's stamps and events as a machine directs. Other code may read from the same Transport."""
+    """Reads a domain's stamps and events as a machine directs. Other code may read from the same Transport.
 
-    def __init__(self, transport: Transport, domain: str, fed: FetchListener) -> None:
+    The events of a Kafka topic that `reads` refuses are never fetched, so the machine reports the first as missing.
+    """
+
+    def __init__(
+        self, transport: Transport, domain: str, fed: FetchListener, reads: Callable[[str], bool] = lambda _: True
+    ) -> None:
         self.event_partitions: dict[Source, bool] = {}
         """The event partitions being read, and whether the machine has paused each."""
         self.given: Counter[Partition] = Counter()
@@ -83,7 +92,7 @@ class DomainFetcher:
         """
         self._next_answer = 0
         self._closing: Iterator[None] | None = None
-        self._transport, self._domain, self._fed = transport, domain, fed
+        self._transport, self._domain, self._fed, self._reads = transport, domain, fed, reads
         self._names = DomainTopics(domain=domain)
         self._own, self._cuts = self._names.own(), Partition(self._names.cuts, 0)
         self._assemblers: dict[int, StampsAssembler] = {}
@@ -241,7 +250,7 @@ class DomainFetcher:
             offset = effect.offset if isinstance(effect, ReadStamps) else first_offset(self._transport, partition)
             from_batch = effect.from_batch if isinstance(effect, ReadStamps) else 0
             self._assemblers[effect.partition] = StampsAssembler(
-                domain=self._domain, partition=effect.partition, from_batch=from_batch
+                domain=self._domain, partition=effect.partition, from_batch=from_batch, needs=self._fed.needs_stamps
             )
             self._transport.read(partition, offset)
             self._moved.add(partition)
@@ -259,11 +268,11 @@ class DomainFetcher:
             if self.event_partitions.pop(source, None) is not None:
                 self._events.stop(partition)
             return
-        if isinstance(effect, ReadEvents):
+        if isinstance(effect, ReadEvents) and self._reads(source.topic):
             self._events.read(partition, effect.offset)
             self._moved.add(partition)
         elif source not in self.event_partitions:
-            return  # its topic was deleted
+            return  # its topic was deleted, or is not read
         self.event_partitions[source] = isinstance(effect, PauseEvents)
         self._let_flow(source)
 

@@ -2,6 +2,7 @@
 
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -16,6 +17,7 @@ from totalorder.sequencer.wire.control import Answer, Grant, Link
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.sequencer.wire.stamps_codec import first_offsets
 from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.delivery.rows import groups
 from totalorder.subscriber.delivery.stamp_gap import StampsAfterGap, offsets_of
@@ -86,7 +88,7 @@ class StartLocator:
         if start == "now":
             return self.log.last_marks()
         if start == "earliest":
-            found = self.earliest(answers)
+            found = self.earliest(answers, None)
             if found.left_out:
                 log = self._transport.topic_id(DomainTopics(domain=self._domain).stamps)
                 oldest = Position(self._domain, log, found.oldest_g)
@@ -165,14 +167,18 @@ class StartLocator:
         latest = max(firsts.values())
         return latest, not any(self.log.begins[number] for number, first in firsts.items() if first == latest)
 
-    def earliest(self, answers: Sequence[Answer], through: int = _NEVER) -> Earliest:
+    def earliest(self, answers: Sequence[Answer], through: int | None = _NEVER) -> Earliest:
         """Find the first point after which Kafka still has every event of the chosen topics, up to g `through`.
 
         A consistent cut across all topics takes a scan of all stamps. If a log starts with a stale duplicate from a
         replaced job, batches are missing after it, and the usable stamps start after those. Anything that retention
         deletes during the scan lies before the result.
+
+        With `through=None`, stamps are decoded only as far as events are deleted, and `oldest_g` is exact only if some
+        are left out.
         """
-        after = max((loss.g for loss in losses_in(answers, self._choice) if loss.g <= through), default=0)
+        last = _NEVER if through is None else through
+        after = max((loss.g for loss in losses_in(answers, self._choice) if loss.g <= last), default=0)
         return self._from_first(lambda marks, first: self._scan_for_deleted(marks, first, after, through))
 
     def _from_first(self, scan: Callable[[Mapping[int, StampsMark], int], T]) -> T:
@@ -196,10 +202,27 @@ class StartLocator:
             else:
                 return found
 
-    def _scan_for_deleted(self, marks: Mapping[int, StampsMark], first: int, after: int, through: int) -> Earliest:
+    def _last_deleted(self, marks: Mapping[int, StampsMark], begins: dict[Source, int]) -> int:
+        """Return the end of the last batch with a deleted event of the chosen topics, or 0. It fills `begins`."""
+        found = [0]
+
+        def note(value: bytes | None) -> bool:
+            offsets, g = first_offsets(value, self._choice.selects)
+            self._fetch_starts(offsets, begins)
+            found[0] = max(found[0], g * any(offset < begins[source] for source, offset in offsets.items()))
+            return False
+
+        deque(self.log.walk(marks, self._choice, partitions=self.partitions, after=0, needs=note), maxlen=0)
+        return found[0]
+
+    def _scan_for_deleted(
+        self, marks: Mapping[int, StampsMark], first: int, after: int, through: int | None
+    ) -> Earliest:
         """Scan from `marks` for the last deleted event of the chosen topics. The result's g is at least `after`."""
         begins, oldest, retained, left_out = dict[Source, int](), first, 0, 0
-        for whole in self.log.walk(marks, self._choice, partitions=self.partitions, after=first):
+        if through is None:
+            through = max(after, self._last_deleted(marks, begins))
+        for whole in self.log.walk(marks, self._choice, partitions=self.partitions, after=first) if through else ():
             rows = whole.rows.part(0, int(np.searchsorted(whole.rows.g, through, side="right")))
             self._fetch_starts({whole.sources[at] for at in np.unique(rows.source).tolist()}, begins)
             begin = np.array([begins.get(source, 0) for source in whole.sources], dtype=np.int64)
@@ -218,7 +241,8 @@ class StartLocator:
 
     def _fetch_starts(self, sources: Collection[Source], begins: dict[Source, int]) -> None:
         """Add the start offsets of new event partitions to `begins`, using GONE for deleted topics."""
-        new = {source for source in sources if source not in begins}
+        if not (new := {source for source in sources if source not in begins}):
+            return
         ids = {name: self._transport.topic_id(name) for name in sorted({source.topic for source in new})}
         there = [Partition.of(source) for source in sorted(new) if ids[source.topic] == source.topic_id]
         begins |= dict.fromkeys(new, GONE)

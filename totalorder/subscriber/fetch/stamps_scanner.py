@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 
 from totalorder.errors import Contradiction, EventsLost, WireError
 from totalorder.kafka.losses import removed
@@ -75,15 +76,17 @@ class StampsScanner:
         """The g of the last response that the scanned batches announce."""
         self._walked: set[int] = set()
         """The partitions that scans have read, including any created by a split since construction."""
+        self._firsts: dict[tuple[int, int, int], StampsProbe | None] = {}
+        """The results of `firsts`, by partition and offset range. Each probe downloads up to a megabyte."""
 
     # --- searching ----------------------------------------------------------------------------------------------------
 
     def firsts(self, numbers: Iterable[int]) -> dict[int, StampsProbe | None]:
         """Return the first record of each of these partitions."""
-        searches = {
-            at: Search(self.begins[at], min(self.ends[at], self.begins[at] + 1), lambda _: False) for at in numbers
-        }
-        return {number: search.first for number, search in self._carried_out(searches).items()}
+        keys = {at: (at, self.begins[at], min(self.ends[at], self.begins[at] + 1)) for at in numbers}
+        searches = {at: Search(*key[1:], lambda _: False) for at, key in keys.items() if key not in self._firsts}
+        self._firsts |= {keys[at]: search.first for at, search in self._carried_out(searches).items()}
+        return {at: self._firsts[key] for at, key in keys.items()}
 
     def before_split(self, partitions: int) -> int | None:
         """Return the partition count before the split into `partitions`, if the parent partitions still show it."""
@@ -158,11 +161,9 @@ class StampsScanner:
             if after_batch:  # some records written after the end offsets were fetched are deleted too
                 marks = {number: replace(mark, batch=max(mark.batch, after_batch)) for number, mark in marks.items()}
             return marks, g
-        searches = self.search(lambda _: False)
-        after_batch = max(
-            [after_batch, *(search.first.first_whole - 1 for search in searches.values() if search.first)]
-        )
-        return {number: search.mark(after_batch) for number, search in searches.items()}, 0
+        firsts = self.firsts(self.searched)
+        after_batch = max([after_batch, *(first.first_whole - 1 for first in firsts.values() if first)])
+        return {number: StampsMark(offset=self.begins[number], batch=after_batch) for number in firsts}, 0
 
     def last_marks(self) -> tuple[dict[int, StampsMark], int]:
         """Return marks for the end of each partition, and the last stamped g.
@@ -226,12 +227,14 @@ class StampsScanner:
         partitions: int,
         after: int,
         through_batch: int | None = None,
+        needs: Callable[[bytes | None], bool] | None = None,
     ) -> Iterator[CompleteBatch]:
         """Yield the chosen topics' stamps after g `after`, batch by batch, from the marks to the end offsets.
 
         With `through_batch`, scan up to that batch instead, and wait for it if necessary. About 50,000 stamps are
-        buffered for a partition that is ahead of the others.
+        buffered for a partition that is ahead of the others. For `needs`, see StampsAssembler.
         """
+        assembler = partial(StampsAssembler, domain=self._domain, needs=needs or choice.is_named_in)
         effects: list[Effect] = []
         batches = Batches(
             self._domain,
@@ -245,7 +248,7 @@ class StampsScanner:
         )
         self.restarts = batches.restarts
         reading: dict[int, StampsAssembler] = {}
-        self._carry_out(effects, reading)
+        self._carry_out(effects, reading, assembler)
         while reading:
             moved = set[int]()
             for record in self._poll():
@@ -261,7 +264,7 @@ class StampsScanner:
                             if whole.batch == through_batch:
                                 batches.stop()
                         batches.regulate(0)
-                        moved |= self._carry_out(effects, reading)
+                        moved |= self._carry_out(effects, reading, assembler)
             through = [number for number in reading if not through_batch and self._is_through(number)]
             if not through_batch and batches.paused.issuperset(reading.keys() - through):
                 through = list(reading)  # the paused partitions wait for others that have reached their end
@@ -269,7 +272,9 @@ class StampsScanner:
                 self._transport.stop(Partition(self._topic, number))
                 del reading[number]
 
-    def _carry_out(self, effects: list[Effect], reading: dict[int, StampsAssembler]) -> set[int]:
+    def _carry_out(
+        self, effects: list[Effect], reading: dict[int, StampsAssembler], assembler: Callable[..., StampsAssembler]
+    ) -> set[int]:
         """Carry out read effects, and return the partitions that were repositioned."""
         moved = set()
         for effect in effects:
@@ -279,7 +284,7 @@ class StampsScanner:
                 if isinstance(effect, RereadStamps):
                     self.begins[effect.partition] = first_offset(self._transport, at)
                 offset = effect.offset if isinstance(effect, ReadStamps) else self.begins[effect.partition]
-                reading[effect.partition] = StampsAssembler(domain=self._domain, partition=effect.partition)
+                reading[effect.partition] = assembler(partition=effect.partition)
                 self._transport.read(at, offset)
                 self._walked.add(effect.partition)
                 moved.add(effect.partition)

@@ -36,12 +36,12 @@ class LiveReading(LiveSession[ReaderSession]):
             if not self._from_g:
                 self._live_feed.open({}, None)
                 self._select()
-        elif (last := self._last_batch(stamps, end)) is not None and last.g == self._from_g:
+        elif self._from_g and (last := self._last_batch(stamps, end)) is not None and last.g == self._from_g:
             self.take_stamps(last)  # the session starts after this batch, and an idle domain writes no other
 
     def _last_batch(self, stamps: Partition, end: int) -> StampedBatch | None:
         first = max(end - _LAST_RECORDS, self._transport.beginning_offsets([stamps])[stamps])
-        assembler = StampsAssembler(domain=self._options.domain, partition=0)
+        assembler = StampsAssembler(domain=self._options.domain, partition=0, needs=lambda _: False)
         with suppress(EventsLost):
             records = self._live_feed.read_range(stamps, first, end)
             batches = [assembler.add(record.value, headers_of(record), offset=record.offset) for record in records]

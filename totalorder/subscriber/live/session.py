@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Any, Generic, TypeVar
 
+from totalorder.errors import SettingsError
 from totalorder.kafka.block import Ints
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Answer
@@ -15,6 +16,7 @@ from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch, bytes_of
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import Deliveries, Tag
+from totalorder.subscriber.delivery.event_partition import MissingEvent, record_label
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost, event_label
 from totalorder.subscriber.live.confirmation import Confirmation
@@ -67,6 +69,7 @@ class LiveSession(Observer, ABC, Generic[S]):
             orders=options.live,
             max_buffered=max(options.max_buffered, (options.max_buffered_events or 0) + 1),
             limits_bytes=options.max_buffered_events is None,
+            reads=options.reads,
         )
         self.ledger = Ledger(has_acks=bool(options.id), max_unconfirmed=options.max_unconfirmed)
         self._positions = PositionIssuer(self.ledger)
@@ -95,6 +98,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         """The last event that `at_once` has returned."""
         self._waiting: tuple[int | None, float] = None, math.inf
         """The slice whose records are awaited, and when to warn about it."""
+        self._unnamed: MissingEvent | None = None
+        """The next stamped event, if it lies in a Kafka topic that `kafka_topics` leaves out."""
         self._is_bound_reported = False
         self._is_tolerant = bool(options.late_limits)
         self._has_positions = self.gives_positions and options.live and not self._is_tolerant
@@ -200,6 +205,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         return self.machine.passed if self.machine.is_following and not self._is_tolerant and self._is_live() else {}
 
     def _is_live(self) -> bool:
+        if self._unnamed is not None:
+            return False
         unconfirmed = self.ledger.pending
         if not unconfirmed:
             self._restarts, self._is_bound_reported = self._live_feed.restarts, False
@@ -215,6 +222,7 @@ class LiveSession(Observer, ABC, Generic[S]):
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
         self.record_taken()
+        self._check_named()
         now, self._at_once_until = self._clock(), -math.inf
         if not self._live_feed.is_open:
             self._confirm()
@@ -230,6 +238,19 @@ class LiveSession(Observer, ABC, Generic[S]):
             received = self._read_some_stamps(is_last=now >= self._confirm_at + _OVERDUE_S)
             return received + (self._live_feed.pump(0.0) if self._live_feed.is_open else 0)
         return self._live_feed.pump(min(timeout_s, self._confirm_at - now))
+
+    def _check_named(self) -> None:
+        """Raise SettingsError if `_unnamed` is next. Call it only where no item is on its way to the application."""
+        if (event := self._unnamed) is None or self._stamped.ready:
+            return
+        remedy = f'Add "{event.source.topic}" to kafka_topics (--kafka-topic), and start again'
+        if self.ledger.pending:
+            remedy += (
+                f". {self.ledger.pending} later events were already delivered, and follow it again. A start from one "
+                "of their positions fails, and names the position to use instead"
+            )
+        where = record_label(event.source, event.offset)
+        raise SettingsError(f"Event outside kafka_topics: {where} belongs to a chosen topic", remedy=remedy)
 
     def _limit_wait(self, now: float) -> float:
         """Stop waiting for the missing partitions if a limit is reached. Return how long a poll may wait."""
@@ -319,6 +340,9 @@ class LiveSession(Observer, ABC, Generic[S]):
         self.record_taken()
         if self.confirmation.run():
             self._select()
+        if self._options.kafka_topics is not None:
+            missing = self._stamped.missing_event()
+            self._unnamed = None if missing is None or self._options.reads(missing.source.topic) else missing
         if not self._stamped.ready:
             self.machine.advance()
 

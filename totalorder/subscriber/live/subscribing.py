@@ -200,6 +200,7 @@ class LiveSubscription(LiveSession[Session]):
                 remedy="Check that `totalorder sequence` is running, or increase start_timeout_s (--start-timeout)",
             )
         self.pass_acknowledgements()
+        self._check_named()
 
     def _wait_for_stamps(self, timeout_s: float) -> bool:
         deadline = self._clock() + timeout_s
@@ -214,7 +215,7 @@ class LiveSubscription(LiveSession[Session]):
         self._confirm()
         stamped = self._stamped
         is_over = stamped.subscription.finished is not None or stamped.machine.is_halted
-        return not self.ledger.pending or bool(stamped.ready) or is_over
+        return not self.ledger.pending or bool(stamped.ready) or is_over or self._unnamed is not None
 
     def stamped_copy(self, event: Event) -> Event:
         """Return an unacknowledged event with its `g` and `n`, after waiting for them. They are 0 if it has none."""

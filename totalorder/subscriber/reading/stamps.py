@@ -202,22 +202,21 @@ class Batches:
                     f"{one.g} in the second"
                 )
 
-    def _chosen(self, batch: StampedBatch) -> Rows:
-        """Return the batch's rows of chosen topics, and check that their sequence numbers are consecutive."""
+    def _chosen(self, batch: StampedBatch) -> list[Ints]:
+        """Return the columns of chosen topics, and check that their sequence numbers are consecutive."""
         ids = self._choice.ids(batch.names)
         for topic in ids:
             name = batch.names[topic]
             if self.names.setdefault(topic, name) != name or self._ids.setdefault(name, topic) != topic:
                 raise self._contradicts(f"batch {batch.batch} has a different id for topic {name!r}: {topic}")
-        at = np.flatnonzero(among(batch.rows.topic, ids)) if ids else np.zeros(0, np.int64)
         rows = batch.rows
-        table = np.zeros((7, len(at)), dtype=np.int64)
-        columns = (rows.topic, rows.n, rows.g, rows.source, rows.offset, rows.crc)
-        for line, column in zip(table, columns, strict=False):
-            line[:] = column[at]
-        for topic, indexes in groups(table[0]) if len(at) else ():
-            self._count_on(topic, table[1][indexes], batch)
-        return Rows(table, np.zeros(len(at) + 1, np.int64), np.zeros((2, 0), np.int64))
+        columns = [rows.topic, rows.n, rows.g, rows.source, rows.offset, rows.crc]
+        if len(ids) < len(batch.names):
+            at = np.flatnonzero(among(rows.topic, ids))
+            columns = [column[at] for column in columns]
+        for topic, indexes in groups(columns[0]):
+            self._count_on(topic, columns[1][indexes], batch)
+        return columns
 
     def _count_on(self, topic: int, n: Ints, batch: StampedBatch) -> None:
         expected = self._next_n.get(topic, int(n[0]))
@@ -229,10 +228,11 @@ class Batches:
             )
         self._next_n[topic] = int(n[-1]) + 1
 
-    def _in_order(self, parts: list[Rows]) -> Rows:
-        rows = Rows.joined([part for part in parts if len(part)])
-        order = np.argsort(rows.g, kind="stable")
-        rows = rows.take(order) if len(parts) > 1 or bool((np.diff(rows.g) < 0).any()) else rows
+    def _in_order(self, parts: list[list[Ints]]) -> Rows:
+        order = np.concatenate([columns[2] for columns in parts]).argsort(kind="stable")
+        rows = Rows(np.zeros((7, len(order)), np.int64), np.zeros(len(order) + 1, np.int64), np.zeros((2, 0), np.int64))
+        for line, pieces in zip(rows.table, zip(*parts, strict=True), strict=False):
+            np.concatenate(pieces).take(order, out=line, mode="clip")  # this mode needs no buffer
         if bool((np.diff(rows.g) <= 0).any()):
             raise self._contradicts(f"one position is stamped twice, between g {rows.g[0]} and {rows.g[-1]}")
         return rows

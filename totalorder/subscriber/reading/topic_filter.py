@@ -4,6 +4,7 @@ import re
 from collections.abc import Mapping
 
 from totalorder.sequencer.wire.position import partitions_of
+from totalorder.sequencer.wire.stamps_codec import topics_in
 
 ALL_TOPICS = "(?s).*"
 """The pattern that selects every topic."""
@@ -29,6 +30,10 @@ class TopicFilter:
             if name not in self._known:
                 self._known[name] = self.selects(name)
         return {topic for topic, name in names.items() if self._known[name]}
+
+    def is_named_in(self, value: bytes | None) -> bool:
+        """Return whether a stamps record names a selected topic. Raises WireError."""
+        return any(map(self.selects, topics_in(value)[0]))
 
     def partitions(self, count: int) -> list[int]:
         """Return which of `count` stamps partitions may hold the selected topics' stamps."""

@@ -230,6 +230,10 @@ class ReaderSession(StampedSession[ReaderMachine]):
         if self._has_machine:
             self._apply(self._machine.gap(is_open=is_open))
 
+    def needs_stamps(self, value: bytes | None, /) -> bool:
+        """See FetchListener."""
+        return self.choice.is_named_in(value)
+
     def take_stamps(self, batch: StampedBatch, _: range, /) -> None:
         """See FetchListener."""
         self.reporter.stamped(batch, self._wall_clock())

@@ -13,6 +13,7 @@ from totalorder.errors import BrokerUnavailable, EventsLost
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
+from totalorder.sequencer.wire.stamps_codec import topics_in
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import (
     DeliverCompacted,
@@ -495,6 +496,10 @@ class Session(StampedSession[DeliveryMachine]):
     def take_gap(self, *, is_open: bool) -> None:
         """See FetchListener."""
         self._apply(self._machine.gap(is_open=is_open))
+
+    def needs_stamps(self, value: bytes | None, /) -> bool:
+        """See FetchListener."""
+        return self._machine.needs_rows(*topics_in(value))
 
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
         """See FetchListener."""

@@ -35,7 +35,7 @@ class StampedSession(FetchListener, Generic[M]):
         self._clock, self._wall_clock = options.clock, options.wall_clock
         self._names = DomainTopics(domain=options.domain)
         self._grants = Partition(self._names.grants, 0)
-        self._fetcher = DomainFetcher(transport, options.domain, self)
+        self._fetcher = DomainFetcher(transport, options.domain, self, options.reads)
         self._unread = UnstampedPartitions(transport)
         self.ready = ReadyQueue(skips_lost=options.on_lost == "skip", loss_remedy=loss_remedy)
         self.observer = self.watcher = Observer()

@@ -1,6 +1,7 @@
 """Starts a process: sends its first request and builds a machine that resumes where previous processes stopped."""
 
 import logging
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -32,6 +33,8 @@ from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _MAX_NAMED = 10
+_MAX_FOREIGN = 1_000
+"""A partition that starts with this many records of other keys is read only once a stamp points to it."""
 _MAX_WAITING = 20_000
 """A stamps partition is paused when this many of its stamps wait for their events."""
 _RECEIPTS_REMEDY = (
@@ -145,6 +148,7 @@ class Takeover:
             delivered_through=reserved_g,
             max_buffered=self._options.max_buffered,
             max_waiting=_MAX_WAITING,
+            max_foreign=math.inf if self._options.live else _MAX_FOREIGN,  # live delivery fetches them anyway
             pattern_of=self._subscription.pattern_of,
             skips_unordered=self._options.on_lost == "skip",
         )

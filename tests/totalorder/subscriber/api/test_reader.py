@@ -428,7 +428,7 @@ def test_domain_whose_stamps_all_expired_is_read_from_now() -> None:
     assert [taken(reader).n for reader in readers] == [13, 13]
 
 
-@pytest.mark.parametrize("poll", range(6))  # three polls for the search, three for the scan
+@pytest.mark.parametrize("poll", range(4))  # one poll for the first record, three for the scan
 def test_retention_during_the_search_for_earliest_is_no_loss(poll: int) -> None:
     """The search reads all stamps, which takes time. Anything deleted meanwhile lies before the result."""
     sim = backlog(6, stamps_partitions=1)

@@ -509,3 +509,10 @@ def test_with_m_2_an_event_waits_for_its_entries_and_for_what_is_before_it_in_it
         assert one_event(feed.machine, source=one, offset=offset, topic=topic, crc=0) == []
     effects = one_event(feed.machine, source=other, offset=0, topic="b", crc=0)
     assert feed.delivered(effects) == [("b", 1), ("a", 1), ("c", 1)]
+
+
+def test_rows_of_other_topics_are_needed_only_while_a_grant_may_still_add_them() -> None:
+    machine = Feed.granted(AB).machine
+    assert [machine.needs_rows(*each) for each in ((["c"], 1), (["c", "a"], 1), (["c"], 2))] == [False, True, True]
+    machine.gap(is_open=True)
+    assert machine.needs_rows(["c"], 1)

@@ -45,6 +45,9 @@ class Taker:
     def take_gap(self, *, is_open: bool) -> None:
         self._give("gap" if is_open else "whole")
 
+    def needs_stamps(self, _: bytes | None, /) -> bool:
+        return True
+
     def take_stamps(self, batch: StampedBatch, offsets: range, /) -> None:
         self._give((batch.batch, offsets))
 
