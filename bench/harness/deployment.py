@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import count
+from typing import Any
 
 from totalorder import Subscriber
 from totalorder.bench.harness.java_producer import JavaProducer
@@ -101,9 +102,9 @@ class Deployment:
             self.topics, id=name, domain=self.domain, bootstrap_servers=self.servers, start_timeout_s=_START_S
         ).close()
 
-    def publish(self, events: int, rate: int, compression: str = "none", *, batched: bool = True) -> None:
-        """Publishes to all partitions with Java's producer."""
-        with JavaProducer(self.servers, compression, batched=batched) as producer:
+    def publish(self, events: int, rate: int, compression: str = "none", **settings: Any) -> None:
+        """Publishes to all partitions with a JavaProducer that has these settings."""
+        with JavaProducer(self.servers, compression, **settings) as producer:
             producer.start(self.topics, self.each, rate, events)
             producer.finish(self.processes.check)
 

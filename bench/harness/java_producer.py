@@ -23,6 +23,8 @@ VALUE = np.dtype({"names": ["sent_s", "number"], "formats": ["<f8", "<u8"], "ite
 _INDEXED_EVENTS, _PRIMING_RATE = 20, 2_000
 _TICK_S, _SPARE_S = 0.2, 180.0
 _SLOWEST_RATE = 1_000
+_UNIQUE = 2**62
+"""With this many keys, each event has its own."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,9 +42,12 @@ class JavaProducer(Resource):
     `batched=False` gives each Kafka batch about one record, as many producers with low rates would.
     """
 
-    def __init__(self, servers: str, compression: str = "none", *, batched: bool = True) -> None:
+    def __init__(
+        self, servers: str, compression: str = "none", *, batched: bool = True, linger_ms: int | None = None
+    ) -> None:
         self._settings = [f"bootstrap.servers={servers}", f"compression.type={compression}"]
         self._settings += [] if batched else ["batch.size=1"]
+        self._settings += [] if linger_ms is None else [f"linger.ms={linger_ms}"]
         self._events = self._rate = 0
 
     def _open(self, stack: ExitStack) -> None:
@@ -63,17 +68,17 @@ class JavaProducer(Resource):
         )
         stack.callback(self._process.kill)
 
-    def prime(self, topics: Sequence[str], each: int) -> None:
+    def prime(self, topics: Sequence[str], each: int, keys: int = _UNIQUE) -> None:
         """Publishes until every partition has an index entry. Many first entries at once would stall the broker."""
-        self.start(topics, each, _PRIMING_RATE, _INDEXED_EVENTS * len(topics) * each)
+        self.start(topics, each, _PRIMING_RATE, _INDEXED_EVENTS * len(topics) * each, keys)
         self.finish()
 
-    def start(self, topics: Sequence[str], each: int, rate: int, events: int) -> None:
+    def start(self, topics: Sequence[str], each: int, rate: int, events: int, keys: int = _UNIQUE) -> None:
         """Starts to publish at a steady rate, in rotation over the topics and the first `each` of their partitions."""
         assert self._process.stdin is not None
         self._events, self._rate = events, rate
         with contextlib.suppress(BrokenPipeError):  # `finish` reports the cause.
-            self._process.stdin.write(f"{','.join(topics)} {each} {rate} {events}\n".encode())
+            self._process.stdin.write(f"{','.join(topics)} {each} {rate} {events} {keys}\n".encode())
 
     def finish(self, check: Check = lambda: None) -> Published:
         """Waits until the broker has acknowledged the events, and calls `check` meanwhile. Raises Error if it fails."""

@@ -36,6 +36,7 @@ class Reading:
     """The Kafka client, or None for the library's default."""
     kafka: Mapping[str, str] = field(default_factory=dict)
     """Further settings of a plain consumer."""
+    kafka_topics: tuple[str, ...] | None = None
     backlog: int = 0
     """The number of events to read from the start. With 0, only new events are read."""
     is_large: bool = False
@@ -44,8 +45,8 @@ class Reading:
     @property
     def options(self) -> dict[str, Any]:
         """The arguments that a Reader and a Subscriber share."""
-        client = {"client": self.client} if self.client else {}
-        return {"domain": self.domain, "bootstrap_servers": self.servers, "live": self.way not in BY_STAMPS, **client}
+        given = {name: value for name in ("client", "kafka_topics") if (value := getattr(self, name))}
+        return {"domain": self.domain, "bootstrap_servers": self.servers, "live": self.way not in BY_STAMPS, **given}
 
 
 def opened(reading: Reading) -> AbstractContextManager[Read]:

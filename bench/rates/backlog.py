@@ -36,7 +36,8 @@ def measure(deployment: Deployment, plan: RatesPlan, compression: str) -> list[d
     readings = {way: deployment.reading(way, plan.client, events) for way in (*baselines, *plan.ways)}
     _subscribe(deployment, readings)
     progress(f"Publishing a backlog of {events:,} events")
-    deployment.publish(events, rate, compression, batched=partitions < SPARSE_PARTITIONS)
+    batched = partitions < SPARSE_PARTITIONS or plan.linger_ms is not None
+    deployment.publish(events, rate, compression, batched=batched, linger_ms=plan.linger_ms)
     deployment.wait_until_stamped()
     costs = {}
     for way, reading in readings.items():

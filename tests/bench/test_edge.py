@@ -26,7 +26,7 @@ def test_counting_tcp_bytes_leaks_no_descriptors():
         with server.accept()[0] as peer:
             peer.recv(1000, socket.MSG_WAITALL)
             before = len(os.listdir("/proc/self/fd"))
-            assert nats_client._tcp_bytes() >= 1000
+            assert sum(nats_client.tcp_bytes()) >= 1000
             assert len(os.listdir("/proc/self/fd")) - before < 3, "a leak copies at least the three standard streams"
 
 

@@ -13,13 +13,13 @@ import org.apache.kafka.clients.producer.RecordMetadata;
 /**
  * The process behind bench/harness/java_producer.py. Janino compiles it, so it uses neither generics nor lambdas.
  *
- * The arguments are the value size and producer settings as KEY=VALUE. Each input line is "TOPIC,TOPIC PARTITIONS RATE EVENTS".
+ * The arguments are the value size and producer settings as KEY=VALUE. Each input line is "TOPIC,TOPIC PARTITIONS RATE EVENTS KEYS".
  * Once these events are acknowledged, it prints the seconds that sending took and the median seconds to an acknowledgement.
  */
 public class BenchProducer implements Callback {
     private static final int HEAD_BYTES = 16;
     private static final byte[] TEXT = text();
-    private static long number = 0;
+    private static long number = 0, keys;
     private static double sent = 0;
 
     /** The number of acknowledgements by their latency in milliseconds. */
@@ -37,6 +37,7 @@ public class BenchProducer implements Callback {
         BufferedReader input = new BufferedReader(new InputStreamReader(System.in, "UTF-8"));
         for (String line = input.readLine(); line != null; line = input.readLine()) {
             String[] words = line.split(" ");
+            keys = Long.parseLong(words[4]);
             new BenchProducer().publish(producer, Integer.parseInt(arguments[0]), words[0].split(","),
                 Integer.parseInt(words[1]), Double.parseDouble(words[2]), Long.parseLong(words[3]));
         }
@@ -54,7 +55,7 @@ public class BenchProducer implements Callback {
             }
             Integer partition = Integer.valueOf((int) (number / topics.length % partitions));
             String topic = topics[(int) (number % topics.length)];
-            producer.send(new ProducerRecord(topic, partition, "key-" + number, value(size)), this);
+            producer.send(new ProducerRecord(topic, partition, "key-" + number % keys, value(size)), this);
         }
         double seconds = (System.nanoTime() - started) / 1e9;
         producer.flush();
