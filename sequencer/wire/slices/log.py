@@ -162,14 +162,14 @@ class SliceLog:
 
     def _advance_many(self, layout: Layout, record: SampleRecord) -> tuple[Ints, int]:
         """Does the same with arrays."""
-        indexes, ends = layout.indexes_of(record.advances), record.advances["end"]
+        indexes, ends = layout.indexes_of(record.advances), record.advances["end"].copy()
         if not (has_grown := (indexes >= 0) & (ends > self.ends[indexes])).all():
             indexes, ends = indexes[has_grown], ends[has_grown]
         if (indexes[1:] <= indexes[:-1]).any():  # The highest end of a repeated partition counts.
             order = np.lexsort((ends, indexes))
             order = order[np.append(indexes[order][1:] != indexes[order][:-1], True)]
             indexes, ends = indexes[order], ends[order]
-        table = np.stack((indexes, self.ends[indexes], ends))
+        table = np.array((indexes, self.ends[indexes], ends))
         self.ends[indexes] = ends
         sizes = table[2] - table[1]
         return table, int(sizes.sum()) if sizes.max(initial=0) < 1 << 40 else sum(sizes.tolist())

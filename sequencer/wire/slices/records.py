@@ -9,6 +9,7 @@ import hashlib
 import json
 import struct
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import accumulate, pairwise
@@ -135,13 +136,18 @@ class Layout:
 
     def indexes_of(self, entries: npt.NDArray[np.void]) -> Ints:
         """Returns the index of each partition in the entries of a sample record, or -1 if the layout lacks it."""
-        topics, partitions = entries["topic"].copy(), entries["partition"]
+        topics, partitions = entries["topic"].copy(), entries["partition"].astype(np.int64)
+        is_first = np.ones(len(topics) + 1, np.bool_)  # A topic's entries are usually adjacent, and need one search.
+        np.not_equal(topics[1:], topics[:-1], out=is_first[1:-1])
+        bounds = is_first.nonzero()[0]
+        topics, lengths = topics[bounds[:-1]], bounds[1:] - bounds[:-1]
         hashes, starts, counts = self._by_hash.take(self._by_hash[0].searchsorted(topics), axis=1, mode="clip")
-        return np.where((hashes == topics) & (partitions < counts), starts + partitions, -1)
+        is_known = partitions < (counts * (hashes == topics)).repeat(lengths)
+        return np.where(is_known, starts.repeat(lengths) + partitions, -1)
 
     def advances(self, indexes: Ints, ends: Ints) -> npt.NDArray[np.void]:
         """Returns the entries of a sample record that give these partitions these end offsets."""
-        entries = self._names[indexes]
+        entries = self._names.take(indexes)
         entries["end"] = ends
         return entries
 
@@ -224,6 +230,11 @@ def decode_record(value: bytes | None) -> SampleRecord | KeyRecord:
 
 
 def _decompressed(body: bytes) -> bytes:
+    with suppress(zstandard.ZstdError):  # Usually the frame states its size, which saves a buffer of the largest size.
+        if 0 < (size := zstandard.frame_content_size(body)) <= _MAX_ADVANCES_BYTES:
+            with zstandard.ZstdDecompressor().stream_reader(body) as stream:
+                if len(data := stream.read(size + 1)) == size:
+                    return data
     with zstandard.ZstdDecompressor().stream_reader(body) as stream:
         return stream.read(_MAX_ADVANCES_BYTES + ADVANCE.itemsize)
 

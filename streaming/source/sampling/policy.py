@@ -166,6 +166,11 @@ class Ends:
             self._note_good(indexes, offsets)  # The common case: the response is the same as in the previous sample.
             return
         fell = offsets.offset < self._ends[indexes]
+        is_odd = fell | (offsets.epoch != self._epochs[indexes]) | (offsets.error != 0) | (offsets.offset < 0)
+        if not np.count_nonzero(is_odd):  # The next most common case: offsets have grown under the same leaders.
+            self._accept_ends(indexes, offsets.offset)
+            self._note_good(indexes, offsets)
+            return
         stale = (offsets.epoch >= 0) & (offsets.epoch < self._epochs[indexes])
         newer = (offsets.epoch > self._epochs[indexes]) & (offsets.error == 0)
         if newer.any():
@@ -189,11 +194,14 @@ class Ends:
         if offsets is not None:
             self._taken.append((indexes, offsets))
 
-    def _accept(self, indexes: Ints, ends: Ints, epochs: Ints) -> None:
-        if not np.array_equal(ends, self._ends[indexes]):
+    def _accept_ends(self, indexes: Ints, ends: Ints) -> None:
+        if np.count_nonzero(ends != self._ends[indexes]):
             if self._next is None:
                 self._next = self._ends.copy()
             self._next[indexes] = ends
+
+    def _accept(self, indexes: Ints, ends: Ints, epochs: Ints) -> None:
+        self._accept_ends(indexes, ends)
         epochs = np.maximum(epochs, self._epochs[indexes])
         if not np.array_equal(epochs, self._epochs[indexes]):
             if self._next_epochs is None:
@@ -210,6 +218,8 @@ class Ends:
         A broker that has been unresponsive for long gets only `MOMENT_S`. It gets the full timeout again once a late
         response shows that its response time, `took_s`, is within that timeout.
         """
+        if not self._in_trouble:
+            return self._began_s + self._timeout_s
         until_s = np.minimum(self._lacking_since[indexes], self._began_s) + self._timeout_s
         moment_s = self._timeout_s if took_s <= self._timeout_s else min(self._timeout_s, MOMENT_S)
         return float(np.where(until_s > self._began_s, until_s, self._began_s + moment_s).max(initial=0.0))

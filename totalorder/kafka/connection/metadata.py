@@ -74,7 +74,7 @@ class MetadataClient:
         self._brokers: list[Address] = []
         self._failed: set[Address] = set()
         """The addresses that have failed to return metadata since any last did."""
-        self._encode, self._decode = lru_cache(1)(metadata_request), lru_cache(1)(read_metadata)
+        self._encode, self._decode = lru_cache(3)(metadata_request), lru_cache(3)(read_metadata)
         self._turn = 0
         self._leaders: tuple[frozenset[str], Cluster] | None = None
         self._refresh_at_s = 0.0

@@ -82,7 +82,7 @@ class _Shape(NamedTuple):
     throttle_at: int
     entries_at: Ints
     fixed_at: Ints
-    fixed: npt.NDArray[np.uint8]
+    fixed: bytes
 
 
 class OffsetsRequest:
@@ -104,7 +104,7 @@ class OffsetsRequest:
         self._places: dict[str, dict[int, int]] = {}
         for place, (topic, partition) in enumerate(asked):
             self._places.setdefault(topic, {})[partition] = place
-        self._partitions = np.array([partition for _, partition in asked], np.int64)
+        self._count, self._numbers = len(asked), np.array([partition for _, partition in asked], ">i4").tobytes()
         self._shape: _Shape | None = None
         self._last: tuple[bytes, Offsets] | None = None
         self._time_ms, self._epochs, self._client_id = time_ms, epochs or [-1] * len(asked), client_id
@@ -145,12 +145,13 @@ class OffsetsRequest:
         shape = self._shape
         if shape is None or len(answer) != shape.size:
             return None
-        if not np.array_equal(np.frombuffer(answer, np.uint8)[shape.fixed_at], shape.fixed):
+        if np.frombuffer(answer, np.uint8)[shape.fixed_at].tobytes() != shape.fixed:
             return None
         # This view has an entry at every byte offset, so indexing it copies each entry in one piece.
         entry, names = self._entry, self._entry.names or ()
-        entries = np.ndarray((max(0, shape.size - entry.itemsize + 1),), entry, answer, strides=(1,))[shape.entries_at]
-        if ("tags" in names and entries["tags"].any()) or not np.array_equal(entries["partition"], self._partitions):
+        every = np.ndarray((max(0, shape.size - entry.itemsize + 1),), f"V{entry.itemsize}", answer, strides=(1,))
+        entries = every[shape.entries_at].view(entry)
+        if ("tags" in names and np.count_nonzero(entries["tags"])) or entries["partition"].tobytes() != self._numbers:
             return None
         (throttle_ms,) = struct.unpack_from(">i", answer, shape.throttle_at)
         return Offsets(
@@ -164,7 +165,7 @@ class OffsetsRequest:
         form = Form(LIST_OFFSETS, self._version)
         at = form.cursor(answer)
         throttle_at = at.skip(4)
-        entries_at, left = np.full(len(self._partitions), -1, np.int64), len(self._partitions)
+        entries_at, left = np.full(self._count, -1, np.int64), self._count
         for _ in range(at.count()):
             places = self._places.get(at.text(), {})
             for _ in range(at.count()):
@@ -189,11 +190,11 @@ def _shape_of(answer: bytes, throttle_at: int, entries_at: Ints, entry_bytes: in
     fixed[throttle_at : throttle_at + 4] = False
     fixed[(entries_at[:, None] + np.arange(entry_bytes)).ravel()] = False
     fixed_at = np.flatnonzero(fixed)
-    return _Shape(len(data), throttle_at, entries_at, fixed_at, data[fixed_at])
+    return _Shape(len(data), throttle_at, entries_at, fixed_at, data[fixed_at].tobytes())
 
 
 def _checked(numbers: Ints) -> Ints:
-    if len(numbers) and int(numbers.min()) < -1:
+    if np.count_nonzero(numbers < -1):
         raise ResponseError("an offset or a leader's epoch is less than -1")
     return numbers
 
