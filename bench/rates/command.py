@@ -6,7 +6,7 @@ from typing import Any
 
 from totalorder.bench.harness.deployment import SHORT_JOB, deployed
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
-from totalorder.bench.rates import backlog, ramp
+from totalorder.bench.rates import advances, backlog, narrow, ramp
 from totalorder.bench.rates.plan import PARTS, PLANS
 
 Columns = Sequence[tuple[str, str, int]]
@@ -30,6 +30,14 @@ _HIGHEST: Columns = (
     ("keeps up", "highest_rate", 0),
     ("p50 within twice plain + 25 ms", "highest_rate_within_bound", 0),
 )
+_ADVANCES: Columns = (
+    ("events per batch", "batch_limit", 0),
+    ("sampler's writer", "writer_us", 2),
+    ("planner", "planner_us", 2),
+    ("its read ranges", "ranges_us", 2),
+    ("live reader", "reader_us", 2),
+)
+_NARROW: Columns = (("kB/s", "kb_per_s", 1), ("cores", "cores", 3), ("p50", "p50_ms", 1), ("p99", "p99_ms", 0))
 
 
 def run(request: Request) -> Outcome:
@@ -39,7 +47,11 @@ def run(request: Request) -> Outcome:
     if request.size is Size.SMOKE:
         flags += SHORT_JOB
     data: dict[str, Any] = {"client": plan.client, "trigger_ms": plan.trigger_ms} | {part: [] for part in PARTS}
-    for partitions, compression in () if plan.parts == ("large",) else product(plan.partitions, plan.compression):
+    if "advances" in plan.parts:
+        progress("Measuring synthetic slices")
+        data["advances"] = [row for count in advances.PARTITIONS for row in advances.measure(count, plan.advances)]
+    has_cases = not {"backlog", "latency"}.isdisjoint(plan.parts)
+    for partitions, compression in product(plan.partitions, plan.compression) if has_cases else ():
         progress(f"Starting a broker and the job: {partitions:,} partitions, compression {compression}")
         case = {"partitions": partitions, "compression": compression}
         with deployed(partitions) as deployment:
@@ -54,6 +66,12 @@ def run(request: Request) -> Outcome:
         with deployed(backlog.LARGE_PARTITIONS) as deployment:
             deployment.start_job(*flags)
             data["large"] = [case | row for row in backlog.measure_large(deployment, plan)]
+    if "narrow" in plan.parts:
+        progress("Starting a broker and the job for topics by key")
+        case = {"partitions": narrow.PARTITIONS, "compression": "none"}
+        with deployed(narrow.PARTITIONS) as deployment:
+            deployment.start_job(*flags, "--topic-by", "key")
+            data["narrow"] = [case | row for row in narrow.measure(deployment, plan)]
     return Outcome(data=data, tables=tables(data))
 
 
@@ -64,16 +82,18 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
         ("Latency, ms", _STEPS, [row | step for row in data["latency"] for step in row["steps"]]),
         ("Highest rate, events/s", _HIGHEST, data["latency"]),
         ("Backlog of large events, with ratios to plain", _BACKLOG, data.get("large")),
+        ("One key with 10 events/s beside 10,000 events/s: download, CPU and ms", _NARROW, data.get("narrow")),
+        ("CPU per advance, µs", _ADVANCES, data.get("advances")),
     )
     return [_table(title, columns, rows) for title, columns, rows in parts if rows]
 
 
 def _table(title: str, columns: Columns, rows: Sequence[Mapping[str, Any]]) -> Table:
+    names = ("partitions", "compression", "way") if "way" in rows[0] else ("partitions",)
     return Table(
         title=title,
-        columns=("partitions, way", *(heading for heading, _, _ in columns)),
+        columns=(", ".join(names[::2]), *(heading for heading, _, _ in columns)),
         rows=[
-            ("{partitions} {compression} {way}".format_map(row), *(cell(row[key], at) for _, key, at in columns))
-            for row in rows
+            (" ".join(str(row[key]) for key in names), *(cell(row[key], at) for _, key, at in columns)) for row in rows
         ],
     )

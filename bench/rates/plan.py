@@ -8,22 +8,26 @@ from totalorder.bench.harness.outcome import Size
 from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS
 
-PARTS = ("backlog", "latency", "large")
+PARTS = ("backlog", "latency", "large", "narrow", "advances")
 WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "export")
 COMPRESSIONS = ("lz4", "none")
 SPARSE_PARTITIONS = 100
-"""From this many partitions, a backlog has about one record per Kafka batch."""
+"""From this many partitions, a backlog has about one record per Kafka batch, unless `linger_ms` is given."""
 _SPARSE_SHARE = 5
 """Such a backlog costs the broker more, so by default it is this many times smaller and slower."""
 _BACKLOG_RATE = 50_000
 _CHOICES = {"parts": PARTS, "ways": WAYS, "compression": COMPRESSIONS}
 _MAX_VALUES = {"partitions": 10_000, "rates": 1_000_000}
-_ONLY_FOR = {"rates": "latency", "seconds": "latency", "events": "backlog", "backlog_rate": "backlog"}
+_ONLY_FOR = {
+    "rates": ("latency",),
+    "seconds": ("latency", "narrow"),
+    **dict.fromkeys(("events", "backlog_rate", "linger_ms"), ("backlog",)),
+}
 
 
 @dataclass(frozen=True, kw_only=True)
 class RatesPlan:
-    """The size of a run. The fields after the first four are the command's flags."""
+    """The size of a run. The fields after the first five are the command's flags."""
 
     warm_up_s: float
     backlog_s: float
@@ -31,6 +35,7 @@ class RatesPlan:
     baseline_trials: int = 3
     """Every ratio of a backlog depends on a plain consumer's short trial, so the median of several is used."""
     large_events: int = 5_600
+    advances: int = 1_800_000
     seconds: float
     parts: tuple[str, ...] = PARTS
     ways: tuple[str, ...] = WAYS
@@ -39,15 +44,16 @@ class RatesPlan:
     rates: tuple[int, ...] = (200, 1_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000)
     events: int | None = None
     backlog_rate: int | None = None
+    linger_ms: int | None = None
     client: str | None = None
     trigger_ms: int | None = None
 
     def narrowed(self, flags: Mapping[str, Any]) -> Self:
         """Applies the flags that were given. Raises SettingsError for an invalid one, or one without an effect."""
         plan = replace(self, **{name: _parsed(name, value) for name, value in flags.items()})
-        for name, part in _ONLY_FOR.items():
-            if name in flags and part not in plan.parts:
-                raise SettingsError(f"--{name.replace('_', '-')} needs the part {part}", remedy="Add it to --parts")
+        for name, parts in _ONLY_FOR.items():
+            if name in flags and set(parts).isdisjoint(plan.parts):
+                raise SettingsError(f"--{name.replace('_', '-')} needs the part {parts[0]}", remedy="Add it to --parts")
         if plan.client not in (None, *CLIENTS):
             raise SettingsError(f"Invalid --client: {plan.client!r}", remedy=f"Use one of: {', '.join(CLIENTS)}")
         return plan
@@ -61,7 +67,14 @@ class RatesPlan:
 _SMALL = RatesPlan(warm_up_s=10, backlog_s=10, seconds=5, parts=PARTS[:2], partitions=(4,), compression=("lz4",))
 PLANS = {
     Size.SMOKE: replace(
-        _SMALL, warm_up_s=0.5, backlog_s=0.1, baseline_trials=1, large_events=80, seconds=1, rates=(200,)
+        _SMALL,
+        warm_up_s=0.5,
+        backlog_s=0.1,
+        baseline_trials=1,
+        large_events=80,
+        advances=20_000,
+        seconds=1,
+        rates=(200,),
     ),
     Size.QUICK: replace(_SMALL, ways=("stamps", "live"), rates=(200, 5_000, 20_000, 50_000)),
     Size.FULL: RatesPlan(warm_up_s=60, backlog_s=40, seconds=10),

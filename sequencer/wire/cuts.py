@@ -48,7 +48,8 @@ KEY_EVERY = 64
 """The maximum interval between key cuts, which limits how many extra cuts a reader must read."""
 _KEY_EACH_S = 600.0
 """The time after which the next cut is a key cut. On a quiet domain, retention could otherwise delete the only one."""
-_LEVEL = 6
+_LEVEL, _FAST_FROM_BYTES = 6, 1 << 16
+"""Large cuts get zstd's fastest level."""
 _LENGTH = struct.Struct("<I")
 _MAX_OFFSET = 1 << 62
 """An upper bound on offsets that keeps their sums from overflowing."""
@@ -97,7 +98,7 @@ class Cut:
         DomainTopics(domain=self.domain)
         _check_within("cut", self.cut, 1)
         _check_within("incarnation", self.incarnation, 0)
-        _table(self.domain, self.sources, self.topic_order)
+        _ = self._table
         if self.begins.shape != (len(self.sources),) or (self.begins < 0).any():
             raise ValueError("a source has a missing or negative start offset")
         self._check_advances()
@@ -240,7 +241,7 @@ class Cut:
         """A checksum of the cut's end."""
         return _check(self._table, self.cut, self.ends)
 
-    @property
+    @cached_property
     def _table(self) -> bytes:
         return _table(self.domain, self.sources, self.topic_order)
 
@@ -342,7 +343,7 @@ def encode_cut(cut: Cut, *, is_key: bool) -> WireRecord:
     columns = {"slices": np.diff(cut.slice_start), "place": _steps_in_slices(cut), "count": cut.count}
     if cut.times is not None:
         columns["time"] = differences(np.array(cut.times, dtype=np.int64), 0)
-    topics = list(dict.fromkeys(source[:2] for source in cut.sources))
+    topics = list(dict.fromkeys(source[:2] for source in cut.sources)) if is_key else []
     if is_key:
         columns = _source_columns(cut, topics) | columns
     widths = [width_of(column) for column in columns.values()]
@@ -361,7 +362,7 @@ def encode_cut(cut: Cut, *, is_key: bool) -> WireRecord:
     text = json.dumps(head if is_key else head[:-3], separators=(",", ":")).encode()
     planes = [to_planes(column, width) for column, width in zip(columns.values(), widths, strict=True)]
     raw = b"".join([_LENGTH.pack(len(text)), text, *planes])
-    value = zstandard.compress(raw, _LEVEL)
+    value = zstandard.compress(raw, _LEVEL if len(raw) < _FAST_FROM_BYTES else 1)
     if len(raw) > MAX_RAW_PART_BYTES or len(text) > MAX_DIRECTORY_BYTES or len(value) > MAX_ROW_BYTES:
         raise LimitExceeded(
             f"Cut is too large: cut {cut.cut} needs {len(raw)} bytes, {len(text)} of them for its header, and "
@@ -429,11 +430,12 @@ class CutsAssembler:
     If a job publishes a cut but stops before Spark logs it, the next process plans that cut again. The same number then
     appears with different content. The last version is valid, unless the next cut continues another one. A version that
     no cut continues was never stamped, which a reader that also has the stamps can verify. If reading started at such a
-    version, the assembler starts again at the next key cut.
+    version, the assembler starts again at the next key cut. Cut 1 counts as such a version only with `seeks_newest`,
+    because other readers that find it rely on having the whole history.
     """
 
-    def __init__(self, *, domain: str, after: Cut | None = None) -> None:
-        self._domain, self._start_cut = domain, after
+    def __init__(self, *, domain: str, after: Cut | None = None, seeks_newest: bool = False) -> None:
+        self._domain, self._start_cut, self._seeks_newest = domain, after, seeks_newest
         self._before: Cut | None = None
         """The cut that the newest cuts continue."""
         self._newest: list[Cut] = [after] if after else []
@@ -468,7 +470,7 @@ class CutsAssembler:
                     f"{number} continues",
                     remedy="Retention may have left only a version that never ran. Retain cuts for as long as stamps",
                 ) from None
-            if self._before is not None or newest.cut == 1 or newest is self._start_cut:
+            if self._before is not None or (newest.cut == 1 and not self._seeks_newest) or newest is self._start_cut:
                 raise
             # No cut continues the key cut at which reading started, so it is a stale record that never ran.
             self._newest = []

@@ -3,40 +3,47 @@
 The stored format calls an offset sample a "look". A "place" is a partition's index in the list of all partitions.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+import base64
+import struct
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property, partial
-from itertools import accumulate, chain, pairwise
+from itertools import accumulate, chain, pairwise, starmap
 from typing import Any, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
+import zstandard
 
 from totalorder.errors import StateError
-from totalorder.jobs.reading.ranges import SliceEnd
-from totalorder.sequencer.wire.limits import MAX_COUNT
+from totalorder.jobs.reading.ranges import SliceEnd, SliceEnds
+from totalorder.sequencer.wire.arrays import differences, from_planes, sorted_order, to_planes, width_of
+from totalorder.sequencer.wire.limits import MAX_COUNT, MAX_CUT_ADVANCES
 
 Ints = npt.NDArray[np.int64]
 
 
-VERSION = 2
-"""Version 2 entries come from the slice log. Version 1 entries are still read, and replayed by their own rule."""
+VERSION = 3
+"""Version 3 is version 2 with packed samples. Both come from the slice log. Version 1 is replayed by its own rule."""
 MAX_PLACES = 100_000
 """The maximum number of partitions in a domain."""
-MAX_SAMPLES = 2_000
+MAX_SAMPLES = 20_000
 """The maximum number of offset samples in one batch."""
-MAX_ADVANCES = 100_000
-"""The maximum number of advances in all samples of one batch, in addition to one per partition."""
+MAX_ADVANCES = MAX_CUT_ADVANCES - MAX_PLACES
+"""The maximum number of advances in all samples of one batch, in addition to one per partition. A cut holds them."""
+MAX_LISTED = 2_000
+"""An entry with more advances than this is written in version 3."""
 MAX_NUMBER = 2**31 - 1
 MAX_OFFSET = 2**53
 """Keeps sums of validated values from overflowing. At a million records per second, it lasts 285 years."""
 _FIELDS = {
     1: frozenset({"version", "cut", "order", "ends", "looks"}),
-    2: frozenset({"version", "cut", "topic_order", "ends", "looks", "times"}),
+    **dict.fromkeys((2, 3), frozenset({"version", "cut", "topic_order", "ends", "looks", "times"})),
 }
 _REMEDY = "Restore the checkpoint from a backup, or rebuild it with `totalorder recover`"
-_SLICE_END: Callable[[tuple[int, int]], SliceEnd] = partial(tuple.__new__, SliceEnd)
-"""Equivalent to `SliceEnd._make` but twice as fast. These calls dominate the cost of `slices_of`."""
+_PACKED_HEAD = struct.Struct("<IIBBB")
+"""The numbers of samples and advances, and the widths of the three columns."""
+_MAX_PACKED_BYTES = _PACKED_HEAD.size + 8 * (MAX_SAMPLES + 2 * MAX_CUT_ADVANCES)
 
 
 class Advance(NamedTuple):
@@ -49,46 +56,75 @@ class Advance(NamedTuple):
     offsets: int
 
 
-@dataclass(frozen=True, kw_only=True)
 class SampleColumns:
-    """Offset samples in columnar form, oldest first.
+    """Offset samples in read-only columns, oldest first.
 
     Sample k has `sizes[k]` advances. `places` and `counts` hold the advances of all samples in sequence, with places
     ascending within a sample. Iterating yields the advances of each sample.
     """
 
-    sizes: tuple[int, ...] = ()
-    places: tuple[int, ...] = ()
-    counts: tuple[int, ...] = ()
+    def __init__(self, *, sizes: npt.ArrayLike = (), places: npt.ArrayLike = (), counts: npt.ArrayLike = ()) -> None:
+        self.sizes, self.places, self.counts = self._columns = _ints(sizes), _ints(places), _ints(counts)
 
     @classmethod
     def of(cls, looks: Iterable[Iterable[tuple[int, int]]]) -> Self:
         """Builds the columns from the (place, count) pairs of each sample."""
-        rows = [list(look) for look in looks]
-        pairs = list(chain.from_iterable(rows))
-        return cls(
-            sizes=tuple(map(len, rows)),
-            places=tuple(place for place, _ in pairs),
-            counts=tuple(count for _, count in pairs),
-        )
+        return cls.of_listed([list(chain.from_iterable(look)) for look in looks])
 
     def __len__(self) -> int:
         return len(self.sizes)
 
     def __iter__(self) -> Iterator[tuple[Advance, ...]]:
-        advances = list(map(Advance, self.places, self.counts))
-        for begin, end in pairwise(accumulate(self.sizes, initial=0)):
-            yield tuple(advances[begin:end])
+        return (tuple(map(Advance, look[::2], look[1::2])) for look in self.listed())
 
-    @cached_property
-    def columns(self) -> tuple[Ints, Ints, Ints]:
-        """Sizes, places and counts as arrays."""
-        return _ints(self.sizes), _ints(self.places), _ints(self.counts)
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, SampleColumns) and all(map(np.array_equal, self._columns, other._columns))
 
-    @cached_property
-    def sample_of(self) -> Ints:
-        """The index of the sample that each advance belongs to."""
-        return np.repeat(np.arange(len(self.sizes)), self.columns[0])
+    __hash__ = None  # type: ignore[assignment]
+
+    def listed(self) -> list[list[int]]:
+        """Returns each sample as a flat list of place, count pairs."""
+        flat = np.column_stack((self.places, self.counts)).ravel().tolist()
+        return [flat[2 * begin : 2 * end] for begin, end in pairwise(accumulate(self.sizes.tolist(), initial=0))]
+
+    @classmethod
+    def of_listed(cls, looks: Any) -> Self:
+        """Parses the output of `listed`. Raises ValueError."""
+        if not isinstance(looks, list | tuple) or not all(isinstance(look, list | tuple) for look in looks):
+            raise ValueError("'looks' must be a list of lists")
+        if any(len(look) % 2 for look in looks):
+            raise ValueError("a sample has a partition index without a count")
+        if not set(map(type, pairs := list(chain.from_iterable(looks)))) <= {int}:
+            raise ValueError("a value is not an integer")
+        try:
+            return cls(sizes=[len(look) // 2 for look in looks], places=pairs[::2], counts=pairs[1::2])
+        except OverflowError:
+            raise ValueError("the partition index or count of an advance is out of range") from None
+
+    def packed(self) -> str:
+        """Returns the columns as compressed byte planes in base64."""
+        columns = (self.sizes, differences(self.places, 0), self.counts)
+        widths = [width_of(column) for column in columns]
+        raw = b"".join([_PACKED_HEAD.pack(len(self), len(self.places), *widths), *map(to_planes, columns, widths)])
+        return base64.b64encode(zstandard.ZstdCompressor(level=1, write_checksum=True).compress(raw)).decode()
+
+    @classmethod
+    def of_packed(cls, text: Any) -> Self:
+        """Parses the output of `packed`. Raises ValueError."""
+        try:
+            frame = base64.b64decode(text, validate=True)
+            if not 0 <= zstandard.frame_content_size(frame) <= _MAX_PACKED_BYTES:
+                raise ValueError("the packed samples are too large")
+            raw = zstandard.decompress(frame)
+            samples, advances, *widths = _PACKED_HEAD.unpack_from(raw)
+        except (TypeError, zstandard.ZstdError, struct.error) as error:
+            raise ValueError(f"cannot unpack the samples: {error}") from None
+        sizes, rest = from_planes(memoryview(raw)[_PACKED_HEAD.size :], samples, widths[0])
+        steps, rest = from_planes(rest, advances, widths[1])
+        counts, rest = from_planes(rest, advances, widths[2])
+        if len(rest):
+            raise ValueError("the packed samples are longer than their columns")
+        return cls(sizes=sizes, places=np.cumsum(steps), counts=counts)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,13 +141,13 @@ class BatchEnd:
             the start of the batch. Slice k contains the records that sample k has and sample k - 1 does not. The last
             slice contains the records between the last sample and `ends`.
         times: The time of each slice in the slice log, or None in version 1.
-        topic_order: In version 2, the tie-breaking topic list.
+        topic_order: From version 2, the tie-breaking topic list.
     """
 
     cut: int
     order: int = -1
     ends: Mapping[int, tuple[int, ...]]
-    looks: SampleColumns = SampleColumns()
+    looks: SampleColumns = field(default_factory=SampleColumns)
     times: tuple[int, ...] | None = None
     topic_order: tuple[str, ...] = ()
 
@@ -123,7 +159,7 @@ class BatchEnd:
     @cached_property
     def flat(self) -> Ints:
         """`ends` as one array, by place."""
-        return _ints(tuple(chain.from_iterable(self.ends.values())))
+        return _ints(np.fromiter(chain.from_iterable(self.ends.values()), np.int64))
 
     @cached_property
     def shape(self) -> dict[int, int]:
@@ -140,19 +176,15 @@ class BatchEnd:
         return orders[self.order] if self.order >= 0 else self.topic_order
 
     def encode(self) -> dict[str, Any]:
-        """Returns the JSON representation for Spark's log.
-
-        Each sample is a flat list of place, count pairs. Each time is the difference from the previous one.
-        """
-        flat = np.column_stack(self.looks.columns[1:]).ravel().tolist()
-        bounds = accumulate(self.looks.sizes, initial=0)
+        """Returns the JSON representation for Spark's log. Each time is the difference from the previous one."""
+        version = 1 if self.times is None else 2 if len(self.looks.places) <= MAX_LISTED else VERSION
         slices = {"topic_order": list(self.topic_order), "times": np.diff(self.times or (), prepend=0).tolist()}
         return {
-            "version": 1 if self.times is None else VERSION,
+            "version": version,
             "cut": self.cut,
             **({"order": self.order} if self.times is None else slices),
             "ends": {str(number): list(ends) for number, ends in self.ends.items()},
-            "looks": [flat[2 * begin : 2 * end] for begin, end in pairwise(bounds)],
+            "looks": self.looks.packed() if version == VERSION else self.looks.listed(),
         }
 
     @classmethod
@@ -163,7 +195,7 @@ class BatchEnd:
         if type(content["version"]) is not int or content["version"] not in _FIELDS:
             raise StateError(
                 f"Unsupported checkpoint version: {where} has version {content['version']!r:.40}; this release reads "
-                f"versions 1 and {VERSION}",
+                f"versions 1 to {VERSION}",
                 remedy="Run the release that wrote it, or one that converts this version according to its CHANGELOG",
             )
         try:
@@ -181,7 +213,16 @@ class Span(NamedTuple):
     partition: int
     begin: int
     end: int
-    slices: tuple[SliceEnd, ...]
+    slices: Sequence[SliceEnd]
+
+
+class Advances(NamedTuple):
+    """All advances of a batch in the order of its slices, as the fields of `Cut` with these names."""
+
+    begins: Ints
+    slice_start: Ints
+    source_index: Ints
+    count: Ints  # type: ignore[assignment]
 
 
 def places_of(shape: Mapping[int, int]) -> list[tuple[int, int]]:
@@ -200,22 +241,40 @@ def laid_out(ends: Mapping[int, tuple[int, ...]], shape: Mapping[int, int], defa
     return result
 
 
-def slices_of(begin: BatchEnd, end: BatchEnd, starts: Mapping[tuple[int, int], int]) -> list[Span]:
-    """Returns the non-empty offset ranges of the batch from `begin` to `end`, in order of place.
+def advances_of(begin: BatchEnd, end: BatchEnd, starts: Mapping[tuple[int, int], int]) -> Advances:
+    """Returns the advances of the batch from `begin` to `end`, including those of its last slice.
 
     A partition that is not in `begin` starts at `starts[topic number, partition]`, or at 0. A topic that is not in
     `end` was retired. Raises StateError if `end` does not directly follow `begin`.
     """
-    begins = _begins(begin, end, starts)
-    rows, bounds = _slice_ends(begins, end)
-    slices = list(map(_SLICE_END, rows))
-    return [
-        Span(number, partition, at, until, tuple(slices[first:last]))
-        for (number, partition), at, until, (first, last) in zip(
-            end.places, begins.tolist(), end.flat.tolist(), pairwise(bounds), strict=True
-        )
-        if last > first
-    ]
+    begins, looks = _begins(begin, end, starts), end.looks
+    looked = begins.copy()
+    np.add.at(looked, looks.places, looks.counts)
+    if np.any(looked > end.flat):
+        raise _too_short(end, looked)
+    rest = np.flatnonzero(looked < end.flat)
+    return Advances(
+        begins=begins,
+        slice_start=np.cumsum(np.concatenate(([0], looks.sizes, [len(rest)]))),
+        source_index=np.concatenate((looks.places, rest)),
+        count=np.concatenate((looks.counts, (end.flat - looked)[rest])),
+    )
+
+
+def slices_of(begin: BatchEnd, end: BatchEnd, starts: Mapping[tuple[int, int], int]) -> list[Span]:
+    """Returns the non-empty offset ranges of a batch, in order of place. See `advances_of` for the arguments."""
+    begins, slice_start, place, count = advances_of(begin, end, starts)
+    by_place, lengths = sorted_order(place, size=len(begins)), np.bincount(place, minlength=len(begins))
+    table = np.empty((len(place), 2), "<i8")
+    table[:, 0] = np.arange(len(slice_start) - 1).repeat(np.diff(slice_start))[by_place]
+    table[:, 1] = np.cumsum(count[by_place]) + (end.flat - np.cumsum(end.flat - begins)).repeat(lengths)
+    data, moved = table.tobytes(), np.flatnonzero(lengths)
+    bounds = pairwise(accumulate((lengths[moved] * SliceEnds.ITEM_BYTES).tolist(), initial=0))
+    sizes = _ints(list(end.shape.values()))
+    numbers, firsts = _ints(list(end.shape)).repeat(sizes), (np.cumsum(sizes) - sizes).repeat(sizes)
+    columns = (numbers[moved], moved - firsts[moved], begins[moved], end.flat[moved])
+    slices = map(SliceEnds, map(data.__getitem__, starmap(slice, bounds)))
+    return list(map(partial(tuple.__new__, Span), zip(*(column.tolist() for column in columns), slices, strict=True)))
 
 
 def _begins(begin: BatchEnd, end: BatchEnd, starts: Mapping[tuple[int, int], int]) -> Ints:
@@ -228,24 +287,6 @@ def _begins(begin: BatchEnd, end: BatchEnd, starts: Mapping[tuple[int, int], int
         if partitions > end.shape.get(number, partitions):
             raise _contradiction(begin, end, f"topic number {number} has lost partitions")
     return laid_out(begin.ends, end.shape, _ints(tuple(starts.get(place, 0) for place in end.places)))
-
-
-def _slice_ends(begins: Ints, end: BatchEnd) -> tuple[list[tuple[int, int]], list[int]]:
-    """Returns all (slice, end offset) pairs, sorted by place and slice, and the index of each place's first pair."""
-    _, places, counts = end.looks.columns
-    looked = begins.copy()
-    np.add.at(looked, places, counts)
-    if np.any(looked > end.flat):
-        raise _too_short(end, looked)
-    rest = np.flatnonzero(looked < end.flat)
-    place = np.concatenate((places, rest))
-    slice_number = np.concatenate((end.looks.sample_of, np.full(len(rest), len(end.looks))))
-    count = np.concatenate((counts, (end.flat - looked)[rest]))
-    by_place = np.argsort(place, kind="stable")
-    bounds = np.searchsorted(place[by_place], np.arange(len(begins) + 1))
-    passed = np.concatenate(([0], np.cumsum(count[by_place])))
-    until = passed[1:] + (begins - passed[bounds[:-1]])[place[by_place]]
-    return list(zip(slice_number[by_place].tolist(), until.tolist(), strict=True)), bounds.tolist()
 
 
 def _too_short(end: BatchEnd, looked: Ints) -> StateError:
@@ -262,7 +303,7 @@ def _contradiction(begin: BatchEnd, end: BatchEnd, problem: str) -> StateError:
     return StateError(f"Invalid batch between cuts {begin.cut} and {end.cut}: {problem}", remedy=_REMEDY)
 
 
-def _ints(values: tuple[int, ...]) -> Ints:
+def _ints(values: npt.ArrayLike) -> Ints:
     array = np.array(values, dtype=np.int64)
     array.flags.writeable = False
     return array
@@ -272,20 +313,14 @@ def _checked(content: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments for BatchEnd. Raises ValueError if a field is missing, unknown or of the wrong type."""
     if content.keys() != _FIELDS[content["version"]]:
         raise ValueError(f"unexpected set of fields: {sorted(map(str, content))!r:.200}")
-    ends, looks = content["ends"], content["looks"]
-    if not isinstance(ends, Mapping) or not isinstance(looks, list | tuple):
-        raise ValueError("'ends' must be a mapping and 'looks' must be a list")
-    rows = [*ends.values(), *looks]
-    if not all(isinstance(row, list | tuple) for row in rows):
-        raise ValueError("every entry of 'ends' and 'looks' must be a list")
-    if any(len(look) % 2 for look in looks):
-        raise ValueError("a sample has a partition index without a count")
+    ends, parse = content["ends"], SampleColumns.of_packed if content["version"] == VERSION else SampleColumns.of_listed
+    if not isinstance(ends, Mapping) or not all(isinstance(row, list | tuple) for row in ends.values()):
+        raise ValueError("'ends' must be a mapping of lists")
     numbers = {_number(text): tuple(row) for text, row in ends.items()}
-    pairs = tuple(chain.from_iterable(looks))
     order, times, names = content.get("order", -1), content.get("times", []), content.get("topic_order", [])
     if not isinstance(times, list) or not isinstance(names, list) or not set(map(type, names)) <= {str}:
         raise ValueError("'times' must be a list and 'topic_order' must be a list of names")
-    if not {type(content["cut"]), type(order), *map(type, chain(*numbers.values(), pairs, times))} <= {int}:
+    if not {type(content["cut"]), type(order), *map(type, chain(*numbers.values(), times))} <= {int}:
         raise ValueError("a value is not an integer")
     return {
         "cut": content["cut"],
@@ -293,7 +328,7 @@ def _checked(content: Mapping[str, Any]) -> dict[str, Any]:
         "times": tuple(accumulate(times)) if "times" in content else None,
         "topic_order": tuple(names),
         "ends": dict(sorted(numbers.items())),
-        "looks": SampleColumns(sizes=tuple(len(look) // 2 for look in looks), places=pairs[::2], counts=pairs[1::2]),
+        "looks": parse(content["looks"]),
     }
 
 
@@ -322,22 +357,20 @@ def _problem_of_ends(end: BatchEnd) -> str:
 
 def _problem_of_samples(end: BatchEnd) -> str:
     """Describes the first problem in the samples, or returns an empty string. The other fields must be valid."""
-    looks = end.looks
-    if not looks.sizes:
-        return "there are advances without a sample" if looks.places or looks.counts else ""
-    if len(looks) > MAX_SAMPLES or len(looks.places) > MAX_ADVANCES + len(end.flat):
-        return f"{len(looks):,} samples with {len(looks.places):,} advances are too many"
-    try:
-        sizes, places, counts = looks.columns
-    except OverflowError:
-        return "the partition index or count of an advance is out of range"
-    if sizes.min() < 1 or not sizes.sum() == len(places) == len(counts):
+    sizes, places, counts = end.looks.sizes, end.looks.places, end.looks.counts
+    if not len(sizes):
+        return "there are advances without a sample" if len(places) or len(counts) else ""
+    if len(sizes) > MAX_SAMPLES or len(places) > MAX_ADVANCES + len(end.flat):
+        return f"{len(sizes):,} samples with {len(places):,} advances are too many"
+    if sizes.min() < 1 or not sum(sizes.tolist()) == len(places) == len(counts):
         return "a sample is empty, or the columns differ in length"
     if places.min() < 0 or places.max() >= len(end.flat):
         return "an advance refers to an unknown partition"
     if counts.min() < 1 or counts.max() > MAX_OFFSET:
         return "the count of an advance is out of range"
-    if np.any((np.diff(looks.sample_of) == 0) & (np.diff(places) <= 0)):
+    rises = places[1:] > places[:-1]
+    rises[np.cumsum(sizes[:-1]) - 1] = True
+    if not rises.all():
         return "the partition indexes of a sample are not ascending"
     if np.any(np.bincount(places, weights=counts, minlength=len(end.flat)) > end.flat):
         return "the samples exceed the end offsets"
@@ -345,7 +378,7 @@ def _problem_of_samples(end: BatchEnd) -> str:
 
 
 def _problem_of_times(end: BatchEnd) -> str:
-    """Describes the first problem in the fields of version 2, or returns an empty string."""
+    """Describes the first problem in the fields that version 2 added, or returns an empty string."""
     if end.times is None:
         return "a version 1 entry has a topic order of its own" if end.topic_order else ""
     if len(end.times) != len(end.looks) + 1 or min(end.times) < 0 or max(end.times) > MAX_COUNT:

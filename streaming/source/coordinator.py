@@ -35,6 +35,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import RETIRE
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
+from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.streaming.checkpoint.domain_record import ACCEPT_LOSS, CONTROL, EventTopic, changed
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import (
@@ -42,6 +43,7 @@ from totalorder.streaming.checkpoint.offset_log import (
     BatchEnd,
     SampleColumns,
     Span,
+    advances_of,
     laid_out,
     places_of,
     slices_of,
@@ -49,13 +51,14 @@ from totalorder.streaming.checkpoint.offset_log import (
 from totalorder.streaming.source.planner import PlannedBatch, end_at, plan
 from totalorder.streaming.source.prefetch import MAX_EVENTS, Prefetcher
 from totalorder.streaming.source.settings import SourceSettings
+from totalorder.streaming.source.shares import count_tasks, divide
 from totalorder.streaming.source.slice_feed import SliceFeed
 from totalorder.streaming.source.slice_queue import PendingSlices
 
 _AGAIN_S = 0.1
 _REPORT_EVERY_S = 1.0
-_SHARED_FROM = 20_000
-"""A batch with fewer events than this is read by a single task, regardless of `reading_tasks`."""
+_MAX_CUT_BYTES, _SHORTENED_FROM = 900_000, 100_000
+"""A batch with this many advances ends earlier if its cut is larger. Some brokers accept only 1 MB."""
 
 
 class SourceCoordinator:
@@ -139,6 +142,7 @@ class SourceCoordinator:
         while True:
             known = set(self._gone)
             try:
+                self._keep_sampling(begin, limit)
                 end = self._end_after(begin, limit, wait_s)
             except TopicGone:
                 self._admitted()  # Finds out which topic was deleted.
@@ -150,10 +154,9 @@ class SourceCoordinator:
 
     def _end_after(self, begin: BatchEnd, limit: int, wait_s: float) -> BatchEnd | None:
         """Like `end_after`, but returns None if the check after the last sample finds another deleted topic."""
-        self._keep_sampling(begin, limit)
         if lost := self._open_losses(begin):
             return self._skip_losses(begin, lost, wait_s)
-        waiting = self._awaited(begin, wait_s)
+        waiting = self._awaited(begin, limit, wait_s)
         if not len(waiting.sizes):
             return begin
         known = set(self._gone)
@@ -161,7 +164,7 @@ class SourceCoordinator:
             begin,
             waiting,
             limit=limit,
-            times=_Times(self._metadata, self._topics, waiting),
+            times=_Times(self._metadata, self._sources),
             now_ms=time.time_ns() // 1_000_000,
             tie_order=self._tie_order(waiting.topic_order),
             last=self._planned,
@@ -173,7 +176,11 @@ class SourceCoordinator:
         if not self._feed.is_written(self._sources, waiting.begins, end.flat):
             time.sleep(min(wait_s, _AGAIN_S))
             return begin
-        self._publish(begin, end)
+        record = self._encoded(begin, end)
+        if len(record.value) > _MAX_CUT_BYTES and len(end.looks.places) > _SHORTENED_FROM:
+            # The next record of the encoder is a key cut, because it does not continue this one.
+            return self._end_after(begin, int(0.9 * self._planned.taken * _MAX_CUT_BYTES / len(record.value)), 0.0)
+        self._send(record, end)
         if self._planned.taken <= MAX_EVENTS:
             for wanted in self._plans(begin, end):
                 self._prefetcher.begin(wanted)
@@ -205,7 +212,7 @@ class SourceCoordinator:
         if control < reported_to:  # Another client has an open transaction on the control topic.
             time.sleep(min(wait_s, _AGAIN_S))
             return begin
-        waiting = self._awaited(begin, 0.0)
+        waiting = self._awaited(begin, 0, 0.0)
         ends, index_of = waiting.begins.copy(), {source: index for index, source in enumerate(waiting.sources)}
         for source, (_, end) in {**lost, (CONTROL, 0): (0, control)}.items():
             ends[index_of[source]] = max(ends[index_of[source]], end)
@@ -316,8 +323,8 @@ class SourceCoordinator:
             if number not in self._gone:
                 known = max(known, len(found[topic.name].leaders), counts.get(topic.topic_id, 0))
             shape |= {number: known} if known else {}
-        places = places_of(shape)
         if shape != self._shape:
+            places = places_of(shape)
             new = [at for at in places if at[0] not in self._gone and at[1] >= self._shape.get(at[0], 0)]
             self._require_whole(new, begin)
             self._shape, self._sources = shape, tuple(self._named(places))
@@ -332,7 +339,8 @@ class SourceCoordinator:
             heartbeat_ms=self._settings.heartbeat_ms,
             incarnation=self._record.incarnation,
         )
-        self._feed.watch(layout, self._begins(begin), self._had(places, begin), (begin.times or (0,))[-1])
+        had = laid_out(begin.ends, shape, np.full(len(self._first), -1))  # No end offset can be lower.
+        self._feed.watch(layout, self._begins(begin), had.tolist(), (begin.times or (0,))[-1])
         self._grows_s = time.monotonic() + self._settings.topic_poll_s
 
     def _begins(self, begin: BatchEnd) -> Ints:
@@ -380,13 +388,10 @@ class SourceCoordinator:
             Source(self._topics[number].name, self._topics[number].topic_id, partition) for number, partition in sources
         ]
 
-    def _had(self, sources: Sequence[tuple[int, int]], begin: BatchEnd) -> list[int]:
-        """Returns the offset that batches have reached in each partition, or -1. No end offset can be lower."""
-        return [(*begin.ends.get(number, ())[partition : partition + 1], -1)[0] for number, partition in sources]
-
-    def _awaited(self, begin: BatchEnd, wait_s: float) -> PendingSlices:
+    def _awaited(self, begin: BatchEnd, limit: int, wait_s: float) -> PendingSlices:
         """Returns the pending slices after `begin`, waiting up to `wait_s` for one to arrive."""
-        return self._feed.pending(self._shape, self._sources, self._begins(begin), ignored=self._gone, wait_s=wait_s)
+        begins = self._begins(begin)
+        return self._feed.pending(self._shape, self._sources, begins, ignored=self._gone, limit=limit, wait_s=wait_s)
 
     # --- read plans and published cuts --------------------------------------------------------------------------------
 
@@ -410,10 +415,10 @@ class SourceCoordinator:
         spans = [span for span in slices_of(begin, end, self._starts) if span.number in self._read]
         ranges = [wanted for span in spans if (wanted := self._range(span)) is not None]
         order, by_slice = end.topic_order_in(self._record.orders), end.times is not None
-        return [
-            self._settings.plan(cut=end.cut, topic_order=order, ranges=part, by_slice=by_slice)
-            for part in _divided(ranges, self._settings.reading_tasks)
-        ]
+        events = sum(wanted.end - wanted.begin for wanted in ranges)
+        cores = self._mailbox.cores() if events > MAX_EVENTS else 0
+        tasks = count_tasks(events, configured=self._settings.reading_tasks, cores=cores)
+        return divide(self._settings.plan(cut=end.cut, topic_order=order, ranges=ranges, by_slice=by_slice), tasks)
 
     def _range(self, span: Span) -> Range | None:
         """Returns the part of a partition's range to read, leaving out lost offsets and everything before them."""
@@ -427,26 +432,27 @@ class SourceCoordinator:
             partition=span.partition,
             begin=max(span.begin, lost_end),
             end=span.end,
-            slices=tuple(part for part in span.slices if part.end > lost_end),
+            slices=tuple(part for part in span.slices if part.end > lost_end) if lost_end > span.begin else span.slices,
         )
 
     def _publish(self, begin: BatchEnd, end: BatchEnd) -> None:
         """Publishes the batch's cut once. An earlier process may have published it too."""
-        if end == self._published:
-            return
-        starts = np.array([self._starts.get(place, 0) for place in end.places], dtype=np.int64)
-        cut = Cut.of(
+        if end != self._published:
+            self._send(self._encoded(begin, end), end)
+
+    def _encoded(self, begin: BatchEnd, end: BatchEnd) -> WireRecord:
+        cut = Cut(
             domain=self._settings.domain,
             incarnation=self._record.incarnation,
             cut=end.cut,
-            sources=self._named(end.places),
-            begins=laid_out(begin.ends, end.shape, starts).tolist(),
-            ends=end.flat.tolist(),
-            looks=end.looks,
+            sources=self._sources if end.shape == self._shape else tuple(self._named(end.places)),
             topic_order=end.topic_order_in(self._record.orders),
             times=end.times,
+            **advances_of(begin, end, self._starts)._asdict(),
         )
-        record = self._encoder.encode(cut, now_s=time.monotonic())
+        return self._encoder.encode(cut, now_s=time.monotonic())
+
+    def _send(self, record: WireRecord, end: BatchEnd) -> None:
         self._publisher.send(record.value, record.headers)
         self._published = end
 
@@ -483,24 +489,9 @@ class SourceCoordinator:
 class _Times:
     """Implements `planner.Times` for the partitions of the pending slices."""
 
-    def __init__(self, metadata: MetadataClient, topics: Sequence[EventTopic], waiting: PendingSlices) -> None:
-        self._metadata = metadata
-        self._named = [(topics[number].name, partition) for number, partition in waiting.sources]
+    def __init__(self, metadata: MetadataClient, sources: Sequence[Source]) -> None:
+        self._metadata, self._sources = metadata, sources
 
     def offsets_at(self, indexes: Sequence[int], time_ms: int) -> Ints:
         """See `planner.Times`."""
-        return self._metadata.offsets_at([self._named[index] for index in indexes], time_ms)
-
-
-def _divided(ranges: Sequence[Range], tasks: int) -> list[list[Range]]:
-    """Divides the ranges evenly among up to `tasks` tasks, if the batch is large enough. No task is empty."""
-    sizes = [part.end - part.begin for part in ranges]
-    if tasks == 1 or sum(sizes) < _SHARED_FROM:
-        return [list(ranges)] if ranges else []
-    shares: list[list[Range]] = [[] for _ in range(min(tasks, len(ranges)))]
-    loads = np.zeros(len(shares), dtype=np.int64)
-    for at in np.argsort(sizes, kind="stable")[::-1].tolist():
-        least = int(np.argmin(loads))
-        shares[least].append(ranges[at])
-        loads[least] += sizes[at]
-    return shares
+        return self._metadata.offsets_at([self._sources[index][::2] for index in indexes], time_ms)

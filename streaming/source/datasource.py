@@ -5,6 +5,9 @@ offset. At query start, Spark loads this module in four processes, one after ano
 coordinator nor the reading code, so both are imported lazily.
 """
 
+import gc
+import sys
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -16,12 +19,14 @@ from pyspark.sql.datasource_internal import _SimpleStreamReaderWrapper
 from pyspark.sql.types import StructType
 
 from totalorder.errors import Error, StateError
+from totalorder.jobs.reading.chunk import encode
 from totalorder.jobs.reading.ranges import ReadPlan
 from totalorder.jobs.spark.log_forwarding import log_through_java
 from totalorder.jobs.spark.worker_errors import WorkerFailure
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.streaming.source.batches import CHUNK
+from totalorder.streaming.source.rows import encode_plan, read_share
 from totalorder.streaming.source.settings import SourceSettings
 
 if TYPE_CHECKING:
@@ -32,6 +37,8 @@ _OPTION = "secret.settings"
 """The option can contain passwords. Spark redacts options with "secret" in their name from plans and logs."""
 _IDLE_WAIT_S = 0.25
 """How long an offset request blocks when idle. Spark polls again immediately, and each poll costs JVM time."""
+_SWITCH_S = 0.0002
+"""How long the sampler waits for the GIL, after each of its system calls, while a batch is planned or read."""
 
 
 def read(spark: SparkSession, settings: SourceSettings) -> DataFrame:
@@ -55,10 +62,10 @@ class CutSource(DataSource):
 
 
 class TaskPartition(InputPartition):
-    """The read plan of one Spark task."""
+    """The read plans of one Spark task, by their numbers among the batch's `shares`."""
 
-    def __init__(self, plan: ReadPlan) -> None:
-        self.plan = plan
+    def __init__(self, plans: dict[int, ReadPlan], shares: int) -> None:
+        self.plans, self.shares = plans, shares
 
 
 class CutReader(_SimpleStreamReaderWrapper):
@@ -80,6 +87,7 @@ class CutReader(_SimpleStreamReaderWrapper):
         self._start: dict[str, Any] | None = None
         self._end: dict[str, Any] | None = None
         """The offsets of the batch that was planned last."""
+        self._recent: deque[tuple[dict[str, Any], BatchEnd]] = deque(maxlen=3)
 
     def initialOffset(self) -> dict[str, Any]:  # noqa: N802
         """Returns the start offsets of the domain."""
@@ -101,30 +109,44 @@ class CutReader(_SimpleStreamReaderWrapper):
             wait_s = 0.0 if is_first else _IDLE_WAIT_S
             if not is_first:
                 coordinator.report_first_trigger_over()
-            begin = BatchEnd.decode(start, "the offset in Spark's log")
+            begin = self._decoded(start)
             if is_first and coordinator.is_beginning(begin):
                 return start
             limit = SourceMailbox(self._settings.folder).limit(self._settings.max_events)
             end = coordinator.end_after(begin, limit, wait_s)
-            return start if end is begin else end.encode()
+            if end is begin:
+                return start
+            self._recent.append((content := end.encode(), end))
+            return content
+
+    def _decoded(self, content: dict[str, Any]) -> BatchEnd:
+        """Decodes an offset, unless it is a recent one. Spark passes each several times."""
+        for known, end in self._recent:
+            if known == content:
+                return end
+        self._recent.append((content, end := BatchEnd.decode(content, "the offset in Spark's log")))
+        return end
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:
         """Returns the tasks of a batch that is already in Spark's log. The cut is in Kafka when this returns."""
         with _worker_errors():
             self._is_first_trigger = False
-            where = "the offset in Spark's log"
-            begins, ends = BatchEnd.decode(start, where), BatchEnd.decode(end, where)
-            if begins != ends and self._start is not None and begins != BatchEnd.decode(self._start, where):
+            begins, ends = self._decoded(start), self._decoded(end)
+            if begins != ends and self._start is not None and begins != self._decoded(self._start):
                 raise StateError(
                     f"Spark and the source disagree about where cut {ends.cut} starts",
                     remedy="Make sure that only one job uses the checkpoint. Otherwise, please report this as a bug",
                 )
             if begins == ends and (seeds := self._coordinator().seeds()):
                 self._rows = seeds
-                return [TaskPartition(self._settings.plan(cut=begins.cut, topic_order=(), ranges=()))]
+                return [TaskPartition({}, 0)]
             plans = self._coordinator().shares(begins, ends)
             self._rows = self._direct_rows(plans[0]) if len(plans) == 1 else None
-            return [TaskPartition(plan) for plan in plans]
+            if len(plans) > 1 and self._settings.is_one_task:
+                mailbox = SourceMailbox(self._settings.folder)
+                self._rows = mailbox.read_on_executors(ends.cut, list(map(encode_plan, plans))) or None
+                return [TaskPartition(dict(enumerate(plans)), len(plans))]
+            return [TaskPartition({number: plan}, len(plans)) for number, plan in enumerate(plans)]
 
     def _direct_rows(self, plan: ReadPlan) -> list[bytes] | None:
         """Returns rows to pass directly to the task, or None if a source worker has to read the plan.
@@ -132,9 +154,6 @@ class CutReader(_SimpleStreamReaderWrapper):
         The rows are the prefetched chunks if there are any. Otherwise, with a single shard, the row is the plan itself,
         and the stamping task reads it. The list is never empty, because Spark mishandles an empty one.
         """
-        from totalorder.jobs.reading.chunk import encode
-        from totalorder.streaming.source.rows import encode_plan
-
         chunks = self._coordinator().read_ahead(plan)
         if chunks:
             return [encode(chunk) for chunk in chunks]
@@ -148,13 +167,11 @@ class CutReader(_SimpleStreamReaderWrapper):
         """Does nothing, because the source keeps no state for finished batches."""
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """Reads the chunks of one task. This runs in a worker."""
-        from totalorder.jobs.reading import task
-        from totalorder.jobs.reading.chunk import encode
-
+        """Reads and sorts the shares of one task. This runs in a worker."""
         assert isinstance(partition, TaskPartition)
         with _worker_errors():
-            yield from _batches(encode(chunk) for chunk in task.read(partition.plan))
+            for number, plan in partition.plans.items():
+                yield from _batches(read_share(plan, number, partition.shares))
 
     def stop(self) -> None:
         """Closes the coordinator, if this process has one."""
@@ -166,8 +183,16 @@ class CutReader(_SimpleStreamReaderWrapper):
             from totalorder.streaming.source.coordinator import SourceCoordinator
 
             log_through_java()
+            _shorten_pauses()
             self._made = SourceCoordinator(self._settings)
         return self._made
+
+
+def _shorten_pauses() -> None:
+    """Tunes the source's own process for its sampler, whose every pause delays live subscribers."""
+    sys.setswitchinterval(_SWITCH_S)
+    gc.freeze()  # A full collection would otherwise scan all imported objects.
+    gc.set_threshold(50_000, 20, 100)  # A batch's objects then rarely start one.
 
 
 def _batches(rows: Iterable[bytes]) -> Iterator[pa.RecordBatch]:

@@ -139,11 +139,7 @@ def _first_samples(waiting: PendingSlices, count: int) -> SampleColumns:
     """Returns the first `count` samples."""
     sizes = waiting.sizes[:count]
     advances = int(sizes.sum())
-    return SampleColumns(
-        sizes=tuple(sizes.tolist()),
-        places=tuple(waiting.indexes[:advances].tolist()),
-        counts=tuple(waiting.counts[:advances].tolist()),
-    )
+    return SampleColumns(sizes=sizes, places=waiting.indexes[:advances], counts=waiting.counts[:advances])
 
 
 class _Search:

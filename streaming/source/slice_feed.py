@@ -103,6 +103,7 @@ class SliceFeed:
         begins: Ints,
         *,
         ignored: Collection[int],
+        limit: int,
         wait_s: float,
     ) -> PendingSlices:
         """Returns the slices after `begins`, waiting up to `wait_s` for one. See `SliceQueue` for the arguments."""
@@ -113,6 +114,7 @@ class SliceFeed:
             self._next_offset = self._start_of(queue)
             self._queue, self._queued = queue, queued
         queue.take(begins)
+        queue.expect(limit)
         deadline = time.monotonic() + wait_s
         self._fill(queue)
         while not len(queue) and (left_s := deadline - time.monotonic()) > 0:

@@ -18,7 +18,7 @@ from totalorder.bench.harness.latency import Receiver
 from totalorder.bench.harness.outcome import Size
 from totalorder.bench.harness.readers import Reading, receive
 from totalorder.bench.harness.worker import Worker
-from totalorder.bench.rates import backlog, ramp
+from totalorder.bench.rates import advances, backlog, ramp
 from totalorder.bench.rates.backlog import LARGE_PARTITIONS, measure_large
 from totalorder.bench.rates.command import tables
 from totalorder.bench.rates.cost import Cost, Tally, read_backlog
@@ -93,6 +93,13 @@ def test_the_iterator_is_compared_with_poll_and_the_rest_with_consume():
     costs = {way: Cost(cpu_s=one, seconds=1, peak_mb=100, is_complete=True) for way, one in cpu_s.items()}
     found = [(row["cpu_us_per_event"], row["cpu_ratio"]) for row in backlog.figures(costs, 1_000_000)]
     assert found == [(2, 1), (4, 1), (6, 3), (20, 5)]
+
+
+def test_every_stage_handles_all_synthetic_advances():
+    rows = list(advances.measure(1_000, 5_000))
+    assert [row["batch_limit"] for row in rows] == list(advances.LIMITS)
+    (table,) = tables({"backlog": [], "latency": [], "advances": rows})
+    assert [len(row) for row in table.rows] == [len(table.columns)] * 2
 
 
 @pytest.mark.long

@@ -291,7 +291,9 @@ def test_unsupported_version_error_names_both_versions(name: str, more: int | No
             READ[name]([raised(vector, name, version)])
         if version is not None:
             found, read = min(version, 255) if name == "slices" else version, VERSIONS[name]
-            assert re.search(rf"version (b')?{found}\b.* reads (versions? )?(1 and )?{read}\b", str(refused.value))
+            assert re.search(
+                rf"version (b')?{found}\b.* reads (versions? )?(1 and |1 to )?{read}\b", str(refused.value)
+            )
 
 
 # --- fields that a later release may add ------------------------------------------------------------------------------

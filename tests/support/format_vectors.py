@@ -85,7 +85,7 @@ VERSIONS = {
     "domain": record.VERSION,
     "ends": offset.VERSION,
 }
-READ_TOO = {"receipts": {2}, "cuts": {1}, "ends": {1}}
+READ_TOO = {"receipts": {2}, "cuts": {1}, "ends": {1, 2}}
 """Versions that are still read but no longer written."""
 Vector = dict[str, Any]
 

@@ -99,7 +99,8 @@ def _rates(
     smoke: Smoke = False,
     as_json: Json = False,
     parts: Annotated[
-        str | None, typer.Option("--parts", metavar="NAME,…", help="Any of backlog, latency and large.")
+        str | None,
+        typer.Option("--parts", metavar="NAME,…", help="Any of backlog, latency, large, narrow and advances."),
     ] = None,
     ways: Annotated[
         str | None,
@@ -123,6 +124,10 @@ def _rates(
     backlog_rate: Annotated[
         int | None,
         typer.Option("--backlog-rate", min=1, metavar="N", help="Events per second at which to publish the backlog."),
+    ] = None,
+    linger_ms: Annotated[
+        int | None,
+        typer.Option("--linger-ms", min=0, max=10_000, metavar="N", help="Publish the backlog with this linger.ms."),
     ] = None,
     client: Annotated[
         str | None,

@@ -1,16 +1,19 @@
 """Tests a batch's entry in Spark's log: round trips, rejection of damaged entries, and division into slices."""
 
+import base64
 import json
 import random
 from typing import Any
 
 import pytest
+import zstandard
 from hypothesis import given, strategies as st
 
 from totalorder.errors import StateError
 from totalorder.jobs.reading.ranges import SliceEnd
 from totalorder.streaming.checkpoint.offset_log import (
     MAX_ADVANCES,
+    MAX_LISTED,
     MAX_OFFSET,
     MAX_SAMPLES,
     Advance,
@@ -111,6 +114,48 @@ def test_many_samples_of_few_partitions_keep_their_order() -> None:
     assert slices_of(begin, end, {}) == naive_spans(begin, end, {})
 
 
+@pytest.mark.parametrize(("advances", "version"), [(MAX_LISTED, 2), (MAX_LISTED + 1, 3)])
+def test_only_a_large_entry_is_packed(advances: int, version: int) -> None:
+    rng = random.Random(0)
+    looks = [
+        [(at, rng.choice([1, 300, 2**33])) for at in sorted(rng.sample(range(70_000), size))]
+        for size in (7, advances - 7)
+    ]
+    end = BatchEnd(cut=1, ends={0: (2**40,) * 70_000}, looks=SampleColumns.of(looks), times=(5, 6, 9))
+    content = json.loads(json.dumps(end.encode()))
+    assert (content["version"], isinstance(content["looks"], str)) == (version, version == 3)
+    assert list(map(list, BatchEnd.decode(content, "it").looks)) == looks
+
+
+def packed(raw: bytes) -> str:
+    return base64.b64encode(zstandard.ZstdCompressor(write_checksum=True).compress(raw)).decode()
+
+
+RAW = bytes.fromhex("02000000 03000000 010101 0201 0002ff 010104")
+"""The samples of GOOD as docs/reference/formats.md specifies them."""
+PACKED = {"version": 3, "cut": 3, "topic_order": [], "times": [5, 1, 1], "ends": {"0": [5], "4": [9, 2]}}
+
+
+def test_packed_samples_follow_the_specification() -> None:
+    looks = BatchEnd.decode({**PACKED, "looks": packed(RAW)}, "it").looks
+    assert looks.listed() == GOOD["looks"]
+    assert zstandard.decompress(base64.b64decode(looks.packed())) == RAW
+
+
+@pytest.mark.parametrize(
+    "looks",
+    [
+        *(None, [[0, 1]], "", "é", "AAAA", packed(RAW)[:-4], packed(RAW)[:-8] + "AAAAAAAA"),
+        *map(packed, (b"", RAW[:-1], RAW + b"\0", RAW[:8] + b"\x09" + RAW[9:], b"\xff" * 11, bytes(17_000_000))),
+        *map(packed, (RAW[:11] + b"\2\2" + RAW[13:], RAW[:14] + b"\3" + RAW[15:], RAW[:-1] + b"\0")),
+    ],
+    ids=lambda looks: str(looks)[:30],
+)
+def test_damaged_packed_samples_are_refused(looks: Any) -> None:
+    with pytest.raises(StateError, match="is damaged: offset 7"):
+        BatchEnd.decode({**PACKED, "looks": looks}, "offset 7")
+
+
 GOOD = {"version": 1, "cut": 3, "order": -1, "ends": {"0": [5], "4": [9, 2]}, "looks": [[0, 1, 2, 1], [1, 4]]}
 MANY = MAX_SAMPLES + 1
 
@@ -118,7 +163,7 @@ MANY = MAX_SAMPLES + 1
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        ({"version": 3}, "version 3"),
+        ({"version": 4}, "version 4"),
         ({"version": 2}, "unexpected set of fields"),
         ({"version": True}, "version True"),
         ({"version": "1" * 999}, "version '1111"),

@@ -1,5 +1,7 @@
 """Fixtures for running the source on the shared broker, without Spark."""
 
+import gc
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -9,6 +11,16 @@ from harness.spark_shared import settings_for
 from kafka import KafkaAdminClient
 
 from totalorder.local.broker import LocalBroker
+
+
+@pytest.fixture(autouse=True)
+def interpreter(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Undoes the tuning of a source that runs in the tests' own process."""
+    switch_s, thresholds = sys.getswitchinterval(), gc.get_threshold()
+    monkeypatch.setattr(gc, "freeze", lambda: None)
+    yield
+    sys.setswitchinterval(switch_s)
+    gc.set_threshold(*thresholds)
 
 
 @pytest.fixture

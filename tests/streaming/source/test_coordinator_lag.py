@@ -107,8 +107,8 @@ def test_a_broker_that_lags_while_a_batch_is_planned(
 ) -> None:
     begin, awaited = cutter.beginning(), cutter._awaited
 
-    def lagging(begin: BatchEnd, wait_s: float) -> object:
-        waiting = awaited(begin, wait_s)
+    def lagging(*given: object) -> object:
+        waiting = awaited(*given)
         brokers.stale = {0: told(brokers, **ids)}
         return waiting
 

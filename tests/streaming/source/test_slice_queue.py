@@ -1,8 +1,10 @@
 """The queue of slices between the slice log and the planner."""
 
+import random
 from dataclasses import replace
 
 import numpy as np
+import pytest
 from builders.slices import key_value, layout_of, sample_value
 
 from totalorder.sequencer.wire.slices.records import decode_record
@@ -79,6 +81,31 @@ def test_a_slice_that_is_no_backlog_is_taken_whole_whatever_the_limit():
     waiting = queue_of([0, 0, 0], VALUES).pending()
     end = plan(BatchEnd(cut=0, ends={}), waiting, limit=2, times=None, now_ms=0).end
     assert (end.ends, end.times) == ({0: (0, 4), 1: (2,)}, (10,))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_narrow_and_wide_slices_match_a_model(seed):
+    rng, job = random.Random(seed), layout_of({"a": 30, "b": 25})
+    log = layout_of({"b": 25, "other": 9, "a": 30})
+    queue, reached, model = SliceQueue({0: 30, 1: 25}, job.sources, np.zeros(55, np.int64)), [0] * 55, []
+    queue.add(0, key_value(0, log, logged := [0] * 64))
+    for offset in range(1, 60):
+        chosen = rng.sample(range(64), rng.choice([0, 1, 5, 16, 17, 40, 64]))
+        for at in chosen:
+            logged[at] += rng.randint(1, 3)
+        queue.add(offset, sample_value(log, {at: logged[at] for at in chosen}))
+        ends = [logged[log.sources.index(source)] for source in job.sources]
+        model.append({(index, at) for index, end in enumerate(ends) for at in range(reached[index], end)})
+        reached = list(map(max, reached, ends))
+        if rng.random() < 0.3:  # A batch may end anywhere, also beyond the log.
+            taken = [rng.randint(begin, end + 2) for begin, end in zip(queue.begins.tolist(), reached, strict=True)]
+            queue.take(np.array(taken))
+            reached = list(map(max, reached, taken))
+            model = [{(index, at) for index, at in one if at >= taken[index]} for one in model]
+        found = advances(queue)
+        assert all(begin < end for one in found for _, begin, end in one)
+        offsets = [[(index, at) for index, begin, end in one for at in range(begin, end)] for one in found]
+        assert offsets == [sorted(one) for one in model if one]
 
 
 def test_a_full_queue_fits_into_one_batch():

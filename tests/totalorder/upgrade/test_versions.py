@@ -47,7 +47,10 @@ RELEASED["0.3.0"] = RELEASED["0.2.0"] | {
     "kafka/producing/state.py": 1,
 }
 RELEASED["0.4.0"] = RELEASED["0.3.0"] | {"spark/source.py": 1}
-RELEASED["0.5.0"] = RELEASED["0.4.0"] | {"subscriber/positions/sql_version.py": 2}
+RELEASED["0.5.0"] = RELEASED["0.4.0"] | {
+    "subscriber/positions/sql_version.py": 2,
+    "streaming/checkpoint/offset_log.py": 3,
+}
 
 
 def in_code():
