@@ -5,6 +5,7 @@ stamping worker. Its stamps depend neither on the reading tasks and shards nor o
 """
 
 import contextlib
+import json
 import os
 import signal
 import sys
@@ -23,6 +24,7 @@ from waiting import wait_for_events
 from totalorder.bench.harness.load import publish_backlog
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
+from totalorder.local.java import SHORT_RUN
 from totalorder.streaming.checkpoint.directory import RECORD
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver.query_runner import READY
@@ -141,13 +143,17 @@ def descendants(parent: int, command: str) -> list[int]:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(2400)
 @pytest.mark.parametrize("shards", [1, 2])
 def test_stamps_equal_those_of_one_task_and_one_shard_when_an_executor_is_killed(
     shards, broker, new_topic, unique_name, tmp_path, monkeypatch
 ):
     """Several tasks read each batch: for one shard in a job of their own, and for two before a shuffle."""
-    monkeypatch.setenv("SPARK_WORKER_DIR", str(tmp_path / "work"))
+    spark = {"executor.extraJavaOptions": SHORT_RUN, "eventLog.dir": tmp_path, "eventLog.enabled": "true"}
+    spark |= {"eventLog.compress": "false", "eventLog.rolling.enabled": "false"}
+    flags = [f"--spark=spark.{name}={value}" for name, value in spark.items()]
+    monkeypatch.setattr(SequencerProcess, "command", (*SequencerProcess.command, *flags))
+    monkeypatch.setattr("harness.spark_process.START_BOUND_S", 600)
     monkeypatch.setenv("SPARK_LOCAL_IP", "127.0.0.1")
     topics, checkpoint = (new_topic("a"), new_topic("b")), tmp_path / "c"
     given = {"topic_by": "key", "shards": shards, "stamps_partitions": 2, "max_events_per_batch": 60_000}
@@ -169,6 +175,9 @@ def test_stamps_equal_those_of_one_task_and_one_shard_when_an_executor_is_killed
         job.until("all events are stamped", lambda: stamped() == 3 * len(keys))
         assert job.terminate() == 0
     assert any("Lost executor" in line for line in job.lines)
+    events = [json.loads(line) for path in tmp_path.glob("app-*") for line in path.read_text().splitlines()]
+    stages = [event["Stage Info"] for event in events if event["Event"] == "SparkListenerStageCompleted"]
+    assert [stage for stage in stages[1:] if stage["Number of Tasks"] > 1 and not stage["Parent IDs"]], "they read"
     assert not job.logged("reading a batch in one task")
     record, log = DomainRecord.decode((checkpoint / RECORD).read_text(encoding="utf-8"), "here"), read_log(settings)
     assert len(log.events()) == 3 * len(keys)
