@@ -57,7 +57,7 @@ class Confirmation:
             item = ready.front
             if (at := record_of(item)) is not None and self.is_late(at):
                 if at not in ledger.late:
-                    return None  # the stamp came first, so the application has yet to take it
+                    return False  # the stamp came first, so the application has yet to take it
                 self._stamped.confirm_next()
                 ledger.confirm_late(at, item)
                 self._machine.delivered({at[0]: at[1] + 1}, item.g)
@@ -74,7 +74,7 @@ class Confirmation:
                 if self.on_stamp is not None:
                     self.on_stamp(head.source, head.offset, item.n or 0, item.g)
             elif record_of(item) is None and not self._has_store:
-                return None  # a loss notice, which the application must take first
+                return False  # a loss notice, which the application must take first
             else:
                 self._drop_unstamped(removed, f"the stamps have {event_label(item)} in its place")
         if (checkpoint := self._checkpoints.take(self._stamped.frontier_g)) is not None:

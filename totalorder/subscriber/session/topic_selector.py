@@ -4,13 +4,12 @@ import logging
 from collections.abc import Callable, Collection
 
 from totalorder.errors import SettingsError
-from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.kafka.transport import Partition, Record, Transport, headers_of
 from totalorder.sequencer.wire.control import Answer, Grant, Retired
 from totalorder.sequencer.wire.cuts import KEY_EVERY, CutsAssembler, is_key_cut
 from totalorder.sequencer.wire.limits import MAX_TOPICS_PER_SUBSCRIPTION
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import KafkaTopic
-from totalorder.subscriber.fetch.stamps_scanner import headers_of
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 _LOG = logging.getLogger("totalorder.subscriber")
