@@ -11,6 +11,7 @@ from functools import partial
 import structlog
 from py4j.protocol import Py4JError
 from pyspark import SparkContext
+from pyspark.sql import SparkSession
 
 from totalorder.errors import Error
 from totalorder.streaming.checkpoint.mailbox import READ, ROWS, SourceMailbox
@@ -23,17 +24,17 @@ _MAX_ROWS = 32
 """About how many rows of 8 MB the driver collects. Only a flood of large control records needs more."""
 
 
-def serve(context: SparkContext, source: SourceSettings) -> None:
+def serve(spark: SparkSession, source: SourceSettings) -> None:
     """Reports the executors' cores to the source, and runs its reads until its mailbox is removed or Spark stops."""
     mailbox, cores, counted_s = SourceMailbox(source.folder), 0, -_CORES_EVERY_S
     with suppress(OSError, Py4JError, AttributeError), ExitStack() as stack:  # The last is from a stopped session.
         stack.callback(mailbox.give_cores, 0)
         while mailbox.folder.exists():
             if time.monotonic() >= counted_s + _CORES_EVERY_S:
-                cores, counted_s = context.defaultParallelism, time.monotonic()
+                cores, counted_s = spark.sparkContext.defaultParallelism, time.monotonic()
                 mailbox.give_cores(cores)
             if (request := mailbox.take(READ)) is not None:
-                mailbox.put(ROWS, (request[0], _read_all(context, source, request[1])))
+                mailbox.put(ROWS, (request[0], _read_all(spark.sparkContext, source, request[1])))
             time.sleep(_POLL_S if source.shards == 1 and cores >= MIN_CORES else _CORES_EVERY_S)
 
 

@@ -33,9 +33,9 @@ def served(monkeypatch):
     monkeypatch.setattr(executor_reads, "decode_plan", lambda plan, _: plan)
     monkeypatch.setattr(executor_reads, "read_share", read_share)
     monkeypatch.setattr(executor_reads, "_CORES_EVERY_S", 0.01)
-    mailbox, context = SourceMailbox.make(), Context()
+    mailbox, spark = SourceMailbox.make(), SimpleNamespace(sparkContext=Context())
     source = SourceSettings.of(make_settings(topics=("a",), checkpoint_dir="x"), str(mailbox.folder))
-    thread = threading.Thread(target=executor_reads.serve, args=(context, source), daemon=True)
+    thread = threading.Thread(target=executor_reads.serve, args=(spark, source), daemon=True)
     thread.start()
     wait_until(lambda: mailbox.cores() == 4, "the cores are reported")
     yield mailbox
