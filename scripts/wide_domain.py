@@ -29,7 +29,8 @@ def main(partitions: int, rate: int, minutes: float, trigger_ms: int) -> int:
     print(f"{published.events:,} events at {published.events_per_s:,.0f} a second. Median latency in seconds:")
     for way, rows in found.items():
         print(way, *(f"{np.median(delays_of(part)):.2f}" for part in np.array_split(rows, 10)))
-    agree = np.array_equal(*(rows[:, 0] for rows in found.values()))
+    live, stamped = found.values()
+    agree = np.array_equal(live[:, 0], stamped[:, 0])
     print("The subscribers agree." if agree else "The subscribers have different orders.")
     return int(not agree)
 
