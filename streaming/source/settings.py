@@ -45,7 +45,7 @@ class SourceSettings:
             topic_by=settings.topic_by,
             folder=folder,
             max_events=settings.max_events_per_batch,
-            reading_tasks=settings.reading_tasks,
+            reading_tasks=settings.reading_tasks if "reading_tasks" in settings.model_fields_set else None,
             shards=settings.shards,
             look_ms=settings.look_ms,
             idle_look_ms=settings.idle_look_ms,
