@@ -15,6 +15,7 @@ from totalorder.cli import app
 from totalorder.cli.app import main
 from totalorder.defects import defect_in
 from totalorder.errors import Defect, Error, HandlerFailed, PayloadError
+from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire import invariants
 from totalorder.subscriber import Event, Reader, Retry, SqlitePositions, Subscriber
 from totalorder.subscriber.api import domain_source
@@ -200,8 +201,10 @@ def test_reader_reports_a_defect(take_from: Callable[[Reader[Any]], object], mon
 
 def test_reader_reports_a_defect_during_start_up(monkeypatch: pytest.MonkeyPatch) -> None:
     lose_count(monkeypatch)
+    sim = sim_to_read()
+    sim.kafka.trim(Partition("a", 0), 1)  # "earliest" decodes stamps only as far as events are deleted
     with pytest.raises(Defect) as failed:
-        reader_of(sim_to_read())
+        reader_of(sim)
     assert_reported(failed.value, *READ)
 
 
