@@ -202,7 +202,7 @@ def test_reader_reports_a_defect(take_from: Callable[[Reader[Any]], object], mon
 def test_reader_reports_a_defect_during_start_up(monkeypatch: pytest.MonkeyPatch) -> None:
     lose_count(monkeypatch)
     sim = sim_to_read()
-    sim.kafka.trim(Partition("a", 0), 1)  # "earliest" decodes stamps only as far as events are deleted
+    sim.kafka.trim(Partition("a", 1), 1)  # "earliest" decodes stamps only as far as events are deleted
     with pytest.raises(Defect) as failed:
         reader_of(sim)
     assert_reported(failed.value, *READ)
