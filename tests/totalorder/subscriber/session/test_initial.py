@@ -65,7 +65,8 @@ def test_a_pattern_starts_at_the_earliest_event_once(sim, live):
 @pytest.mark.slow
 @pytest.mark.parametrize("has_store", [False, True])
 def test_no_event_is_lost_wherever_the_first_start_is_killed(sim, tmp_path, has_store):
-    for calls in range(1, 200, 7):
+    killed = []
+    for calls in range(1, 19):
         path, transport = tmp_path / f"{calls}.db", sim.transport()
         settings = {"id": f"s{calls}", "initial": "earliest"}
         transport.crash_in, first = calls, None
@@ -73,9 +74,8 @@ def test_no_event_is_lost_wherever_the_first_start_is_killed(sim, tmp_path, has_
             first = sim.subscriber("a", transport=transport, **settings, **store(path, has_store))
         with sim.subscriber("a", **settings, **store(path, has_store)) as second:
             assert values(drain(second)) == ["1", "2", "3"]
-        if first is not None:
-            break
-    assert calls > 10
+        killed.append(first is None)
+    assert killed[:5] + killed[-5:] == [True] * 5 + [False] * 5
 
 
 def store(path, has_store):
