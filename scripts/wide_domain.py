@@ -19,8 +19,9 @@ WAYS = ("subscriber", "stamps-subscriber")
 
 def main(partitions: int, rate: int, minutes: float, trigger_ms: int) -> int:
     with deployed(partitions) as deployment, JavaProducer(deployment.servers) as producer, ExitStack() as stack:
+        deployment.start_job("--trigger-ms", str(trigger_ms))  # This gives the broker time to open all partitions.
         producer.prime(deployment.topics, deployment.each)
-        deployment.start_job("--trigger-ms", str(trigger_ms))
+        deployment.wait_until_stamped()
         receivers = {way: stack.enter_context(Receiver(receive, deployment.reading(way))) for way in WAYS}
         print("publishing", flush=True)
         producer.start(deployment.topics, deployment.each, rate, round(rate * 60 * minutes))
