@@ -12,6 +12,7 @@ from typing import Any
 from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
+from totalorder.jobs.spark.watchdog import last_trigger
 from totalorder.streaming.query.processor import FIGURES
 
 OBSERVED = "figures"
@@ -47,19 +48,12 @@ class ProgressReader:
         """`looks` returns the source's offset sampling statistics."""
         self._query, self._looks = query, looks
         self._seen: Trigger | None = None
-        self._next = -1
-        """The next expected batch id, or -1 if the last trigger had no rows."""
 
     def read(self) -> Iterator[BatchProgress]:
         """The batches finished since the last call, oldest first."""
-        last = self._query.lastProgress
-        if last is None or _trigger(last) == self._seen:
-            return
-        for progress in [last] if last.batchId == self._next else progress_after(self._query, self._seen):
-            self._seen, self._next = _trigger(progress), -1
-            for batch in _figures(progress, self._looks):
-                self._next = progress.batchId + 1
-                yield batch
+        for progress in progress_after(self._query, self._seen) if last_trigger(self._query) != self._seen else ():
+            self._seen = _trigger(progress)
+            yield from _figures(progress, self._looks)
 
 
 def progress_after(query: StreamingQuery, seen: Trigger | None) -> list[StreamingQueryProgress]:

@@ -11,7 +11,8 @@ from pathlib import Path
 from totalorder.errors import EnvironmentProblem
 
 SUPPORTED_VERSIONS = (17, 21)
-SHORT_RUN = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:+UseSerialGC"
+QUICK_COMPILER = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
+SHORT_RUN = f"{QUICK_COMPILER} -XX:+UseSerialGC"
 """JVM options for short runs. Compiling less halves the CPU time of the first minutes. The code cache keeps its usual
 size, because it would otherwise shrink to 48 MB, and Spark's first queries fill half of that.
 """

@@ -304,18 +304,23 @@ def fold(checksum: int, topic: int, partition: int, offset: int, crc: int) -> in
     return (checksum * _BASE + topic + (partition << 16) + offset * _SPREAD + crc) % _PRIME
 
 
-def fold_all(checksum: int, partition_terms: _Ints, offsets: _Ints, crcs: _Ints) -> list[int]:
+def fold_all(checksum: int, partition_terms: _Ints, offsets: _Ints, crcs: _Ints) -> _Ints:
     """Return the checksum after each event. Its partition term is `fold(0, topic, partition, 0, 0)`.
 
     Dividing each event's term by its power of the base turns the recurrence into a sum. No product exceeds 64 bits.
     """
-    terms = ((offsets % _PRIME).view(np.uint64) * _SPREAD + (partition_terms + crcs).view(np.uint64)) % _PRIME
-    found: list[int] = []
+    terms = _reduced(_reduced(offsets.view(np.uint64)) * _SPREAD + (partition_terms + crcs).view(np.uint64))
     for start in range(0, len(terms), _FOLDED):
         some = terms[start : start + _FOLDED]
-        sums = (some * _powers(-1)[: len(some)] % _PRIME).cumsum() + (found[-1] if found else checksum)
-        found += (sums % _PRIME * _powers(1)[: len(some)] % _PRIME).tolist()
-    return found
+        sums = _reduced(some * _powers(-1)[: len(some)]).cumsum() + checksum
+        some[:] = _reduced(_reduced(sums) * _powers(1)[: len(some)])
+        checksum = some.item(-1)
+    return terms.view(np.int64)
+
+
+def _reduced(numbers: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+    """NumPy divides by a constant with vector instructions, but takes remainders one by one."""
+    return numbers % _PRIME if len(numbers) < _FOLDED // 4 else numbers - numbers // _PRIME * _PRIME
 
 
 @cache

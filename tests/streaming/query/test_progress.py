@@ -6,7 +6,6 @@ from itertools import count
 from typing import Any, cast
 from uuid import UUID
 
-from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.jobs.spark.session import KEPT_PROGRESS
@@ -24,6 +23,12 @@ class Finished:
     trigger: int = field(default_factory=lambda: next(TRIGGERS))
     told: int = 0
 
+    def batchId(self) -> int:  # noqa: N802
+        return self.batch_id
+
+    def timestamp(self) -> str:
+        return f"trigger {self.trigger}"
+
     def json(self) -> str:
         self.told += 1
         return json.dumps(
@@ -31,7 +36,7 @@ class Finished:
                 "id": str(UUID(int=1)),
                 "runId": str(UUID(int=2)),
                 "name": None,
-                "timestamp": f"trigger {self.trigger}",
+                "timestamp": self.timestamp(),
                 "batchId": self.batch_id,
                 "batchDuration": self.batch_id,
                 "durationMs": {"triggerExecution": self.batch_id},
@@ -56,9 +61,8 @@ class Query:
     def recentProgress(self) -> list[Finished]:  # noqa: N802
         return self.kept
 
-    @property
     def lastProgress(self) -> Any:  # noqa: N802
-        return StreamingQueryProgress.fromJson(json.loads(self.kept[-1].json())) if self.kept else None
+        return self.kept[-1] if self.kept else None
 
     def finish(self, *batch_ids: int) -> None:
         self.kept += [Finished(batch_id, json.dumps({"batch": batch_id})) for batch_id in batch_ids]

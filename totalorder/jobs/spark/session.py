@@ -31,7 +31,7 @@ from totalorder.jobs.spark.worker_errors import text_of
 from totalorder.kafka.config import aws_region
 from totalorder.local.class_archives import archive_options
 from totalorder.local.jars import jar_paths, temporary_dir
-from totalorder.local.java import find_java
+from totalorder.local.java import QUICK_COMPILER, find_java
 from totalorder.local.spark_versions import connect_refused, spark_version
 
 KEPT_PROGRESS = 128
@@ -74,6 +74,8 @@ _JAVA_OPTIONS = "spark.driver.extraJavaOptions"
 # The data of large batches survives collections, and full collections take a tenth of the time while the heap grows
 # (ADR 9). The heap therefore starts at its maximum size.
 _COLLECTOR = "-XX:+UseParallelGC -XX:NewSize=256m -XX:InitialRAMPercentage=100"
+_RARE_BATCHES_MS = 1_000
+"""With a trigger this long, the optimizing compiler uses more CPU time than all the code that it compiles."""
 _LOG4J_FILE = Path(str(files("totalorder") / "data" / "spark-log4j2.properties"))
 _ROCKSDB = "org.apache.spark.sql.execution.streaming.state.RocksDBStateStoreProvider"
 _SCRATCH: dict[int, Scratch] = {}
@@ -318,7 +320,8 @@ def static_conf(settings: Settings, tmpdir: Path | None = None) -> dict[str, str
             conf[name] = own[name] + separator + settings.spark[name]
     if not is_submitted():
         options = map(_quoted, (f"-Dlog4j2.configurationFile={_LOG4J_FILE}", *host.java_options(tmpdir)))
-        conf[_JAVA_OPTIONS] = " ".join((*options, settings.spark.get(_JAVA_OPTIONS, _COLLECTOR)))
+        tuning = f"{_COLLECTOR} {QUICK_COMPILER}" if settings.trigger_ms >= _RARE_BATCHES_MS else _COLLECTOR
+        conf[_JAVA_OPTIONS] = " ".join((*options, settings.spark.get(_JAVA_OPTIONS, tuning)))
     return conf
 
 

@@ -88,14 +88,20 @@ def _request_status(query: StreamingQuery | None) -> Status:
         gateway.jvm.java.lang.System.nanoTime()
     if query is None or context is None:
         return Status()
-    status, last, tracker = query.status, query.lastProgress, context.statusTracker()
+    status, tracker = query.status, context.statusTracker()
     stages = [(stage, tracker.getStageInfo(stage)) for stage in sorted(tracker.getActiveStageIds())]
     return Status(
         message=status["message"],
         is_active=status["isTriggerActive"],
-        newest=(last.batchId, last.timestamp) if last is not None else None,
+        newest=last_trigger(query),
         stages=tuple((stage, info.numCompletedTasks) for stage, info in stages if info is not None),
     )
+
+
+def last_trigger(query: StreamingQuery) -> tuple[int, str] | None:
+    """Returns the batch id and timestamp of `lastProgress`, which takes several times as long to transfer whole."""
+    last = query._jsq.lastProgress()
+    return None if last is None else (last.batchId(), last.timestamp())
 
 
 class MonitoredJob(Protocol):

@@ -1,5 +1,6 @@
 """The default Transport for live delivery, which returns every record as soon as it arrives."""
 
+import sys
 import time
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -15,6 +16,7 @@ class BuiltinLiveTransport(BuiltinTransport):
     def __init__(self, bootstrap_servers: str, kafka: Mapping[str, str] | None = None, **limits: Any) -> None:
         super().__init__(bootstrap_servers, {**(kafka or {}), **AT_ONCE}, **limits)
         self._checks = IdChecks()
+        self._limit = sys.maxsize  # A slice needs its records at once, and dividing a block would copy them.
 
     def _pacing(self, kafka: Mapping[str, str]) -> dict[str, Any]:
         given = plain_names(kafka)

@@ -19,6 +19,8 @@ UNPACKED_BYTES = 16 << 20
 """No further batch of a response is decompressed after this many bytes. The rest has to be fetched again."""
 _IN_PLACE = 1 << kernel.PLAIN | 1 << kernel.CONTROL
 _INFLATED = _IN_PLACE | 1 << kernel.LZ4
+_SMALL_BYTES = 2_000
+"""For larger batches, the lz4 library's speed repays the cost of a call for each."""
 _SCRATCH = threading.local()
 """Each thread's buffer for decompression. A new one for each response would cost a page fault for every 4 KB."""
 _FAULTS = {
@@ -83,7 +85,8 @@ def decode(
             _mark_aborted(data, batches[first:last], part.aborted)
     body: Any = data
     if kinds & ~_IN_PLACE:
-        inflated = _inflate(data, batches, compiled) if compiled and not kinds & ~_INFLATED else None
+        are_small = not kinds & ~_INFLATED and len(data) < count * _SMALL_BYTES
+        inflated = _inflate(data, batches, compiled) if compiled and are_small else None
         body, batches = inflated or _unpack(data, batches, faults)
         records = int(batches[:, COUNT].sum(where=batches[:, KIND] >= 0))
     rows = np.empty((min(records, len(body) // kernel.MIN_RECORD_BYTES), WIDTH), np.int64)
@@ -136,30 +139,38 @@ def _mark_aborted(data: bytes, batches: Any, aborted: Sequence[tuple[int, int]])
                 aborting.remove(batch[PRODUCER])
 
 
-def _inflate(data: bytes, batches: Any, compiled: Compiled) -> tuple[Any, Any] | None:
+def _scratch() -> memoryview:
     if len(getattr(_SCRATCH, "buffer", ())) != UNPACKED_BYTES:
         _SCRATCH.buffer = np.empty(UNPACKED_BYTES, np.uint8)
-    out, moved = _SCRATCH.buffer, batches.copy()
-    size = compiled.inflate(np.frombuffer(data, np.uint8), moved, out)
+    return memoryview(_SCRATCH.buffer)
+
+
+def _inflate(data: bytes, batches: Any, compiled: Compiled) -> tuple[memoryview, Any] | None:
+    out, moved = _scratch(), batches.copy()
+    size = compiled.inflate(np.frombuffer(data, np.uint8), moved, np.frombuffer(out, np.uint8))
     return None if size < 0 else (out[:size], moved)
 
 
-def _unpack(data: bytes, batches: Any, faults: dict[int, str]) -> tuple[bytearray, Any]:
+def _unpack(data: bytes, batches: Any, faults: dict[int, str]) -> tuple[memoryview, Any]:
     """Returns the decompressed records and their batches. Each part gets a share of the limit, and notes its fault."""
-    body, kept, parts = bytearray(), [], batches.item(-1, PART) + 1
+    out, size, kept, parts = _scratch(), 0, [], batches.item(-1, PART) + 1
     for part, own in groupby(batches.tolist(), itemgetter(PART)):
-        limit = len(body) + (UNPACKED_BYTES - len(body)) // (parts - part)
+        limit = size + (UNPACKED_BYTES - size) // (parts - part)
         for batch in own:
-            if (begin := len(body)) > limit:
+            if (begin := size) > limit:
                 break
             try:
-                body += _records_of(data[batch[BEGIN] : batch[END]], batch)
+                records = _records_of(data[batch[BEGIN] : batch[END]], batch)
             except (CorruptRecordError, UnsupportedCodecError) as error:
                 faults[part] = error.args[0]
                 break
-            batch[BEGIN], batch[END] = begin, len(body)
+            if (size := begin + len(records)) > len(out):
+                out = memoryview(b"".join((out[:begin], records)))
+            else:
+                out[begin:size] = records
+            batch[BEGIN], batch[END] = begin, size
             kept.append(batch)
-    return body, np.array(kept, np.int64).reshape(-1, kernel.BATCH_WIDTH)
+    return out[:size], np.array(kept, np.int64).reshape(-1, kernel.BATCH_WIDTH)
 
 
 def _records_of(content: bytes, batch: list[int]) -> bytes | bytearray:

@@ -306,7 +306,7 @@ def _put_compiled(table: Any, row: int, numbers: tuple[int, ...]) -> None:
 
 def _is_utf8(data: Any, at: int, end: int) -> bool:
     try:
-        data[at:end].decode()
+        str(data[at:end], "utf-8")
     except UnicodeDecodeError:
         return False
     return True

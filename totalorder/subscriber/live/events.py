@@ -166,7 +166,7 @@ class LivePart(NamedTuple):
             return stamped_texts(self.origin, positions.g[some])
         topics = [topic_ref(source.topic_id) for source in self.events[some].each_source()]
         spans = (positions.last_g[some] - positions.g).tolist()
-        events = zip(positions.keys[some].tolist(), topics, spans, positions.checksums[some], strict=True)
+        events = zip(positions.keys[some].tolist(), topics, spans, positions.checksums[some].tolist(), strict=True)
         return event_texts(
             self.origin.at(positions.g), positions.scope, positions.prefix, positions.earlier + rows.start, events
         )

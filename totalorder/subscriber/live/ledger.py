@@ -65,7 +65,7 @@ class Ledger:
         self.unconfirmed.append(self._next(), source, offset, crc)
         return self.last_delivered
 
-    def deliver_run(self, events: EventColumns) -> tuple[int, list[int]]:
+    def deliver_run(self, events: EventColumns) -> tuple[int, Ints]:
         """Do the same for at most `room` events. Returns the first one's number, and the checksum after each."""
         first = self._next_numbers(len(events))[0]
         return first, self.unconfirmed.extend(first, events)

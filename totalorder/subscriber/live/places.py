@@ -101,7 +101,7 @@ class LivePositions(NamedTuple):
     scope: int
     prefix: int
     earlier: int
-    checksums: list[int]
+    checksums: Ints
     last_g: Ints
     keys: Ints
 
@@ -109,10 +109,11 @@ class LivePositions(NamedTuple):
         """See StampedPositions."""
         records = zip(*located, strict=True)
         g, scope, prefix, earlier = self[:4]
-        each = zip(self.keys[rows].tolist(), records, self.last_g[rows].tolist(), self.checksums[rows], strict=True)
+        columns = (column[rows].tolist() for column in (self.keys, self.last_g, self.checksums))
+        each = zip(records, *columns, strict=True)
         return [
             PositionParts(g, "e", tuple(key), record, (max(events, last_g - g), events, scope, checksum, prefix))
-            for events, (key, record, last_g, checksum) in enumerate(each, earlier + rows.start + 1)
+            for events, (record, key, last_g, checksum) in enumerate(each, earlier + rows.start + 1)
         ]
 
 
@@ -144,7 +145,7 @@ class PositionIssuer:
         self.last = PositionParts(self._g, "e", key, record, self._window(last_g))
         return self.last
 
-    def live_run(self, events: EventColumns, keys: Ints, last_g: Ints, checksums: list[int]) -> LivePositions:
+    def live_run(self, events: EventColumns, keys: Ints, last_g: Ints, checksums: Ints) -> LivePositions:
         """Do the same for the ledger's newest run."""
         prefix, earlier = self._unconfirmed.prefix, len(self._unconfirmed) - len(events)
         self.live(_last_record(events), tuple(keys[-1].tolist()), last_g.item(-1))

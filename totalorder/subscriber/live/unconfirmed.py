@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
@@ -71,7 +72,7 @@ class Unconfirmed:
         self._rows += _PACKED.pack(number, offset, crc, self.checksum)
         self._count(sequence, 1)
 
-    def extend(self, sequence: int, events: EventColumns) -> list[int]:
+    def extend(self, sequence: int, events: EventColumns) -> Ints:
         """Add a run that is numbered from `sequence`. Returns the checksum after each event."""
         numbers = [self._numbers.get(source) or self._number(source) for source in events.sources]
         number, term = np.array((numbers, [self._terms[each] for each in numbers])).take(events.source, axis=1)
@@ -79,7 +80,7 @@ class Unconfirmed:
         rows["checksum"] = checksums = fold_all(self.checksum, term, records.offsets, records.crcs)
         rows["source"], rows["offset"], rows["crc"] = number, records.offsets, records.crcs
         self._rows += rows.tobytes()
-        self.checksum = checksums[-1]
+        self.checksum = checksums.item(-1)
         self._count(sequence, len(events))
         return checksums
 

@@ -203,8 +203,16 @@ def test_snappy_needs_no_framing():
     assert decoded_both_ways(packed(bytes(cramjam.snappy.compress_raw(GOOD)), 2))[0][0][2] == b"v"
 
 
-def test_compiled_lz4_needs_no_library_call(monkeypatch):
+@pytest.mark.parametrize(("records", "unused"), [(40, "decompress"), (400, "_inflate")])
+def test_only_large_lz4_batches_get_a_library_call(records, unused, monkeypatch):
+    content = batch(0, [(0, 5, b"%d" % number, b"abc" * number, []) for number in range(records)], compression=3)
+    monkeypatch.delattr(batches, unused)
+    assert decoded(content, is_compiled=True) == reference(content)
+
+
+def test_compiled_lz4_reads_a_large_batch_among_small_ones(monkeypatch):
     content = batch(0, [(0, 5, b"%d" % number, b"abc" * number, []) for number in range(400)], compression=3)
+    content += b"".join(batch(offset, [(0, 5, b"k", b"v", [])], compression=3) for offset in range(400, 420))
     monkeypatch.delattr(batches, "decompress")
     assert decoded(content, is_compiled=True) == reference(content)
 

@@ -15,4 +15,4 @@ def test_a_run_has_the_checksums_of_its_single_events(count):
     start = checksum = fold(0, *events[0])
     expected = [checksum := fold(checksum, *event) for event in events]
     columns = np.array([(fold(0, topic, partition, 0, 0), offset, crc) for topic, partition, offset, crc in events]).T
-    assert fold_all(start, *columns) == expected
+    assert fold_all(start, *columns).tolist() == expected

@@ -25,7 +25,7 @@ from totalorder.subscriber.live.ordering.late import LateRanges
 from totalorder.subscriber.live.ordering.runs import Blocks, Row, Run, ordered_run, unordered_run
 from totalorder.subscriber.live.ordering.slices import CONTROL_NUMBER, PartitionTable, QueuedSlice
 
-MAX_ORDERED = 20_000
+MAX_ORDERED = 100_000
 """A slice with more offsets than this in the partitions being read is delivered by its stamps, to bound the memory."""
 _MAX_SLICES = 20_000
 _RUN = 4_096
