@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from threading import Lock, RLock, Thread, current_thread
+from threading import Event, Lock, RLock, Thread, current_thread
 from typing import Any, NamedTuple, cast
 
 from totalorder.kafka.decoding import kernel
@@ -20,6 +20,8 @@ _BEHIND, _YIELD_S = 2_000, 2.0
 _PAUSE_S = 0.0001
 _SWITCH_S = 0.0005
 """Python's switch interval during a load. With its usual 5 ms, each system call of a poll would take that long."""
+_POLL_S, _MAX_PAUSED = 0.02, 0.7
+"""The longest pause of a load for the work that follows a fetch, and the share of its time that such pauses may take."""
 _FORK_S = 120.0
 """How long a fork waits for a running load."""
 
@@ -68,12 +70,17 @@ def compile_kernel() -> Compiled:
     )
 
 
-def _compile_cooperatively() -> Compiled:
-    """Calls `compile_kernel`. If gevent or eventlet has made this thread a greenlet, the others keep running."""
+def _compile_cooperatively(give_way: Callable[..., None]) -> Compiled:
+    """Calls `compile_kernel`, and lets other threads run, even if gevent or eventlet has made them greenlets."""
     if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
         return cast("Compiled", sys.modules["gevent"].get_hub().threadpool.apply(compile_kernel))
     if not ((patcher := sys.modules.get("eventlet.patcher")) and patcher.is_monkey_patched("thread")):
-        return compile_kernel()
+        tracer = sys.gettrace()
+        sys.settrace(tracer or give_way)
+        try:
+            return compile_kernel()
+        finally:
+            sys.settrace(tracer)
     # eventlet's locks cannot wake a waiter in another system thread, so this one yields between numba's steps.
     from numba.core import event
 
@@ -109,18 +116,36 @@ class Loader:
         self._clock, self._counted_at, self._excess = clock, clock(), 0.0
         self._started, self._loading = Lock(), RLock()
         self._thread: Thread | None = None
+        self._idle, self._busy_until, self._began_at, self._paused_s = Event(), 0.0, 0.0, 0.0
+        self._is_awaited = True
+
+    def note_waiting(self, *, is_waiting: bool) -> None:
+        """Notes that a fetch loop starts or stops waiting for the brokers. A load runs mainly during those waits."""
+        if self._thread is not None and self.compiled is None:
+            self._busy_until = 0.0 if is_waiting else time.monotonic() + _POLL_S
+            (self._idle.set if is_waiting else self._idle.clear)()
+
+    def _give_way(self, *_: object) -> None:
+        """Runs before each call of a load. A poll releases the GIL dozens of times, and would wait for it each time."""
+        if self._is_awaited:
+            sys.settrace(None)  # Tracing makes a load take half as long again.
+        elif (now := time.monotonic()) < self._busy_until and self._paused_s < _MAX_PAUSED * (now - self._began_at):
+            self._idle.wait(self._busy_until - now)
+            self._paused_s += time.monotonic() - now
 
     def count(self, records: int) -> Compiled | None:
         """Notes that records are about to be decoded in Python, and returns the kernel if it is ready by now."""
         now = self._clock()
         self._excess, self._counted_at = max(0.0, self._excess - RATE * (now - self._counted_at)) + records, now
         if self._excess > BURST and self._started.acquire(blocking=False):
+            self._is_awaited, self._began_at = False, time.monotonic()
             # Not a daemon: a process that exits while LLVM runs may crash, and would never fill the cache.
             with suppress(RuntimeError):  # The interpreter is shutting down.
                 thread = Thread(target=self.load, name="totalorder-compiler", daemon=False)
                 thread.start()
                 self._thread = thread
         if records >= _BEHIND and self._thread is not None:
+            self._is_awaited = True
             self._thread.join(_YIELD_S)
         return self.compiled
 
@@ -128,7 +153,7 @@ class Loader:
         """Loads the kernel now. If that fails, decoding continues in Python."""
         try:
             with self._loading, _switching_often():
-                self.compiled = _compile_cooperatively()
+                self.compiled = _compile_cooperatively(self._give_way)
         except Exception as error:
             _LOG.warning("records are decoded more slowly, because numba could not compile the decoder: %s", error)
 
@@ -146,7 +171,7 @@ class Loader:
 
     def after_fork_in_child(self) -> None:
         """Lets a child without the kernel load it."""
-        self._started, self._loading, self._thread = Lock(), RLock(), None
+        self._started, self._loading, self._idle, self._thread = Lock(), RLock(), Event(), None
 
 
 LOADER = Loader()

@@ -394,8 +394,9 @@ class Fetcher:
 def wait(fetchers: Iterable[Fetcher], timeout_s: float) -> Collection[int]:
     """Waits until a broker sends something, and returns the file descriptors that are ready. It changes nothing."""
     wires = [link.wire for fetcher in fetchers for link in fetcher.connections if link.wire and link.wire.is_in_flight]
-    if wires:
-        return wait_ready(wires, timeout_s)
-    if timeout_s > 0:
+    LOADER.note_waiting(is_waiting=timeout_s > 0)
+    if not wires and timeout_s > 0:
         time.sleep(timeout_s)  # poll() would round up to a millisecond.
-    return ()
+    ready = wait_ready(wires, timeout_s) if wires else ()
+    LOADER.note_waiting(is_waiting=False)
+    return ready
