@@ -5,32 +5,20 @@ It prints each one's median latency in every tenth of the run, and fails if they
 
 import argparse
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import numpy as np
 
-from totalorder.bench.harness.deployment import Deployment, deployed
+from totalorder.bench.harness.deployment import deployed
 from totalorder.bench.harness.java_producer import JavaProducer
 from totalorder.bench.harness.latency import Receiver, arrivals, delays_of
-from totalorder.bench.harness.lifecycle import wait_until
 from totalorder.bench.harness.readers import receive
-from totalorder.bench.harness.topics import records_in
-from totalorder.errors import Error
-from totalorder.kafka.kafka_python import clients
 
 WAYS = ("subscriber", "stamps-subscriber")
 
 
-def are_open(deployment: Deployment) -> bool:
-    """The metadata names a partition's leader long before that broker has created its log."""
-    with suppress(Error), clients.kafka_errors(deployment.servers), clients.admin(deployment.servers) as admin:
-        return records_in(admin, deployment.topics, deployment.each) == 0
-    return False
-
-
 def main(partitions: int, rate: int, minutes: float, trigger_ms: int) -> int:
     with deployed(partitions) as deployment, JavaProducer(deployment.servers) as producer, ExitStack() as stack:
-        wait_until(lambda: are_open(deployment), "Opening the partitions", 600)
         deployment.start_job("--trigger-ms", str(trigger_ms))
         producer.prime(deployment.topics, deployment.each)
         deployment.wait_until_stamped()

@@ -161,8 +161,8 @@ class Settings(BaseSettings):
     """What to do when retention removes events before they are stamped. "fail" stops the job. "record" continues and
     gives the loss a place in the order, so that every subscriber is notified."""
     max_events_per_batch: int = Field(default=100_000, ge=1, le=10_000_000)
-    """The approximate maximum number of events in a micro-batch. If it is not set, a batch may exceed the default to
-    keep up with a `trigger_ms` above 0: it takes what the job stamps in two triggers or 4 s, up to 1,000,000 events."""
+    """The approximate maximum number of events in a micro-batch. If it is not set, a batch may take the default for
+    each shard, or what the job stamps in two `trigger_ms` or 4 s if that is more, up to 1,000,000 events."""
     reading_tasks: int = Field(default=1, ge=1, le=256)
     """How many Spark tasks read a batch of 20,000 events or more from Kafka. More than one adds a shuffle. If it is not
     set and the executors have at least three cores, a batch gets a task per 20,000 events, and at most one per core."""

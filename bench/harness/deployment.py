@@ -1,7 +1,6 @@
 """A temporary broker with event topics, and the `totalorder` commands that run on it as separate processes."""
 
 import math
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -10,10 +9,10 @@ from typing import Any
 
 from totalorder import Subscriber
 from totalorder.bench.harness.java_producer import JavaProducer
+from totalorder.bench.harness.lifecycle import wait_until
 from totalorder.bench.harness.readers import Reading
 from totalorder.bench.harness.topics import TOPICS, create_topics
 from totalorder.demo.sequencer import SEQUENCER_READY
-from totalorder.errors import Error
 from totalorder.local.broker import LocalBroker
 from totalorder.local.java import SHORT_RUN
 from totalorder.local.processes import Process, Processes
@@ -54,15 +53,9 @@ class Deployment:
         """Starts a command, and returns as soon as it has logged `ready`."""
         arguments = ["--domain", self.domain, "--bootstrap-servers", self.servers, *flags]
         process = self.processes.start_command(f"{command}-{next(self._numbers)}", command, *arguments)
-        deadline = time.monotonic() + _START_S
-        while ready not in process.log_text():  # Check often, because an export is measured from this point.
-            self.processes.check()
-            if time.monotonic() > deadline:
-                raise Error(
-                    f"Starting {command} took longer than {_START_S:g} s",
-                    remedy=f"The end of its log:\n{process.log_tail()}",
-                )
-            time.sleep(_CHECK_S)
+        # Check often, because an export is measured from this point.
+        what, check = f"Starting {command}", self.processes.check
+        wait_until(lambda: ready in process.log_text(), what, _START_S, check=check, every_s=_CHECK_S)
         return process
 
     def start_job(self, *flags: str) -> Process:

@@ -6,7 +6,6 @@ from contextlib import ExitStack
 from typing import Self
 
 from totalorder.errors import Error
-from totalorder.local.processes import StallTimer as StallTimer
 
 Check = Callable[[], object]
 """Is called during a wait, and raises Error if a process or query that the wait depends on has failed."""

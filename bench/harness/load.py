@@ -19,10 +19,10 @@ _BACKLOG_S = 300.0
 _SPARE_S = 60.0
 
 
-def publish_backlog(servers: str, topics: Sequence[str], keys: Sequence[str | None]) -> None:
+def publish_backlog(servers: str, topics: Sequence[str], keys: Sequence[str | None], later: int = 0) -> None:
     """Publishes one event per key, round-robin over the topics, with timestamps that imply a steady rate."""
     producer, padding = fast_producer(servers), _padding()
-    started_ms = round(time.time() * 1_000) - len(keys) * 1_000 // BACKLOG_RATE
+    started_ms = round(time.time() * 1_000) - (len(keys) + later) * 1_000 // BACKLOG_RATE
     for number, key in enumerate(keys):
         value = SENT.pack(0.0) + padding[number % len(padding)]
         _send(producer, topics[number % len(topics)], value, started_ms + number * 1_000 // BACKLOG_RATE, key)
@@ -74,9 +74,9 @@ def _send(producer: Any, topic: str, value: bytes, timestamp_ms: int, key: str |
             producer.poll(_POLL_S)
 
 
-def fill(servers: str, topics: Sequence[str], keys: Sequence[str | None]) -> None:
-    """Runs `publish_backlog` in a worker and waits for it to finish."""
-    with Task(publish_backlog, servers, topics, keys) as publisher:
+def fill(servers: str, topics: Sequence[str], keys: Sequence[str | None], later: int = 0) -> None:
+    """Runs `publish_backlog` in a worker and waits for it. The timestamps leave room for `later` events."""
+    with Task(publish_backlog, servers, topics, keys, later) as publisher:
         publisher.receive("Publishing the backlog", _BACKLOG_S)
 
 

@@ -1,11 +1,14 @@
 """Creates topics on a benchmark's broker, and measures their logs."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from kafka import TopicPartition
 from kafka.admin import OffsetSpec
 
+from totalorder.bench.harness.lifecycle import wait_until
+from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.kafka_python import clients
 
 TOPICS = ("a", "b", "c", "d")
@@ -20,6 +23,13 @@ def create_topics(servers: str, topics: Sequence[str], partitions: int = 1, **co
     with clients.kafka_errors(servers), clients.admin(servers) as admin:
         admin.create_topics({name: {"num_partitions": partitions, "configs": given} for name in topics})
         admin.wait_for_topics(topics, timeout_ms=_CREATE_MS)
+
+        def are_open() -> bool:  # The metadata names a leader long before that broker has created its log.
+            with suppress(BrokerUnavailable), clients.kafka_errors(servers):
+                return records_in(admin, topics, partitions) >= 0
+            return False
+
+        wait_until(are_open, "Opening the partitions", _CREATE_MS / 1_000)
 
 
 def records_in(admin: Any, topics: Sequence[str], partitions: int = 1) -> int:

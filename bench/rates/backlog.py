@@ -12,7 +12,6 @@ import psutil
 
 from totalorder.bench.harness.deployment import Deployment
 from totalorder.bench.harness.java_producer import VALUE
-from totalorder.bench.harness.lifecycle import StallTimer
 from totalorder.bench.harness.outcome import progress
 from totalorder.bench.harness.readers import SUBSCRIBING, Reading
 from totalorder.bench.harness.topics import records_in
@@ -22,6 +21,7 @@ from totalorder.bench.rates.cost import Cost, read_backlog
 from totalorder.bench.rates.plan import SPARSE_PARTITIONS, RatesPlan
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python.clients import admin, producer as producer_of
+from totalorder.local.processes import StallTimer
 
 _STALL_S, _CHECK_S = 300.0, 0.05
 LARGE_PARTITIONS, _LARGE_BYTES = 8, 150_000

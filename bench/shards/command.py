@@ -7,6 +7,7 @@ isolation, and a model uses it to predict the throughput on more cores.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from statistics import median
 from typing import Any
 
@@ -31,14 +32,14 @@ CORES = 100
 _NOTHING_OWN = 256
 """With this many shards, each owns almost no topics, so its CPU time is the cost of ingesting events."""
 _MASTER = "local-cluster[2,1,2048]"
-_SUBSCRIBED = 10
+_SUBSCRIBED, _ALONE_BATCHES = 10, 4
 _TIMEOUT_S = 300.0
-_LOCAL = "127.0.0.1"
+_SPARK = dict.fromkeys(("spark.driver.host", "spark.driver.bindAddress"), "127.0.0.1")
 
 
 @dataclass(frozen=True, kw_only=True)
 class ShardsPlan:
-    """The size of a run: `turns` trials, each with a backlog of `events` events."""
+    """The size of a run: `turns` trials, each with a backlog of `events` events. `batch` is the limit per shard."""
 
     events: int
     turns: int
@@ -50,7 +51,7 @@ class ShardsPlan:
     def workload(self) -> Workload:
         return Workload(topics=self.topics, shape=SHAPES[0])
 
-    @property
+    @cached_property
     def names(self) -> list[str]:
         """All pub/sub topics."""
         return [topic_name(topic) for topic in range(self.topics)]
@@ -66,9 +67,9 @@ class ShardsPlan:
 
 
 PLANS = {
-    Size.SMOKE: ShardsPlan(events=3_000, turns=1, batch=1_000, topics=20, subscribers=5),
-    Size.QUICK: ShardsPlan(events=150_000, turns=2, batch=50_000, topics=200, subscribers=100),
-    Size.FULL: ShardsPlan(events=500_000, turns=3, batch=100_000, topics=1_000, subscribers=500),
+    Size.SMOKE: ShardsPlan(events=6_000, turns=1, batch=500, topics=20, subscribers=5),
+    Size.QUICK: ShardsPlan(events=300_000, turns=2, batch=25_000, topics=200, subscribers=100),
+    Size.FULL: ShardsPlan(events=1_200_000, turns=2, batch=100_000, topics=1_000, subscribers=500),
 }
 
 
@@ -114,8 +115,8 @@ def run(request: Request) -> Outcome:
     plan = PLANS[request.size]
     drawn = plan.drawn()
     progress(f"Starting a broker and Spark with two executors ({_MASTER})")
-    with Cluster(TOPICS, **_cluster_settings(plan)) as cluster:
-        domains = {shards: cluster.settings(f"shards-{shards}", shards=shards) for shards in SHARDS}
+    with Cluster(TOPICS, master=_MASTER, topic_by=TOPIC_BY, spark=_SPARK) as cluster:
+        domains = {shards: cluster.settings(f"shards-{shards}", **_limits(plan, shards)) for shards in SHARDS}
         for shards, settings in domains.items():
             progress(f"Subscribing, {shards} shards")
             cluster.subscribe(settings, plan.subscriptions())
@@ -124,24 +125,22 @@ def run(request: Request) -> Outcome:
         trials: dict[int, list[BacklogTrial]] = {shards: [] for shards in SHARDS}
         for trial, topics in enumerate(drawn, 1):
             progress(f"Publishing a backlog of {plan.events} events ({trial} of {plan.turns})")
-            fill(cluster.servers, TOPICS, [plan.names[topic] for topic in topics.tolist()])
+            # If timestamps went back, the order of a backlog would depend on where its batches end.
+            later = (plan.turns - trial) * plan.events
+            fill(cluster.servers, TOPICS, [plan.names[topic] for topic in topics.tolist()], later)
             for shards, settings in domains.items():
                 trials[shards].append(_trial(cluster, settings, plan))
                 progress(f"{shards} shards: {events_per_s(trials[shards][-1].whole):,.0f} events/s")
         progress("Measuring reading and stamping in isolation")
-        alone = _alone(cluster.servers, plan, drawn[0])
-        runs = {shards: _run(trials[shards], settings, plan, drawn[0]) for shards, settings in domains.items()}
+        alone = _alone(cluster.servers, plan, some := drawn[0][: _ALONE_BATCHES * plan.batch])
+        runs = {shards: _run(trials[shards], settings, plan, some) for shards, settings in domains.items()}
     data = summary(runs, alone)
     return Outcome(data=data, tables=tables(data))
 
 
-def _cluster_settings(plan: ShardsPlan) -> dict[str, Any]:
-    return {
-        "master": _MASTER,
-        "topic_by": TOPIC_BY,
-        "max_events_per_batch": plan.batch,
-        "spark": {"spark.driver.host": _LOCAL, "spark.driver.bindAddress": _LOCAL},
-    }
+def _limits(plan: ShardsPlan, shards: int) -> dict[str, int]:
+    is_default = plan.batch == Settings.model_fields["max_events_per_batch"].default
+    return {"shards": shards} | ({} if is_default else {"max_events_per_batch": plan.batch * shards})
 
 
 # --- measuring --------------------------------------------------------------------------------------------------------
@@ -189,7 +188,7 @@ def _run(trials: Sequence[BacklogTrial], settings: Settings, plan: ShardsPlan, d
 def _alone(servers: str, plan: ShardsPlan, drawn: Ints) -> Alone:
     state = _state(plan, _NOTHING_OWN, 0, _NOTHING_OWN)
     return Alone(
-        reading_s=reading_s(servers, TOPICS, events=plan.events, size=plan.batch),
+        reading_s=reading_s(servers, TOPICS, events=len(drawn), size=plan.batch),
         intake_s=stamping_s(state, list(chunks(plan.names, drawn, plan.batch, TOPICS))),
     )
 

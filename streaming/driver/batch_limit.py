@@ -2,7 +2,8 @@
 
 Spark runs one batch per trigger, so a fixed limit would cap the job's rate. A large fixed limit is no answer, because a
 stamp can have a thousand entries, and a batch that exhausts the memory would do so again in every replay. The limit
-therefore follows the job's measured speed, which falls with the size of the stamps.
+therefore follows the job's measured speed, which falls with the size of the stamps. It also grows with the shards,
+which divide the stamps, so that Spark's fixed time for each batch does not cap the rate of a large cluster.
 """
 
 from totalorder.config import Settings
@@ -12,10 +13,9 @@ _MAX_WORK_MS = 4_000
 """The engine writes about 30 million entries a second, so a batch of this duration stays near `MAX_BATCH_BYTES`."""
 
 
-def next_limit(settings: Settings, *, events: int, took_ms: int) -> int:
+def next_limit(settings: Settings, *, events: int = 0, took_ms: int = 0) -> int:
     """Returns the limit after a batch of `events`. A full batch outlasts a short trigger, so that no time is idle."""
-    least = settings.max_events_per_batch
     if "max_events_per_batch" in settings.model_fields_set:
-        return least
+        return settings.max_events_per_batch
     work_ms = min(2 * settings.trigger_ms, _MAX_WORK_MS)
-    return max(least, min(MAX_EVENTS, events * work_ms // max(1, took_ms)))
+    return min(MAX_EVENTS, max(settings.max_events_per_batch * settings.shards, events * work_ms // max(1, took_ms)))

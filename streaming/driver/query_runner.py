@@ -92,9 +92,9 @@ class QueryRunner:
         self._mailbox.give_record(keeper.record)
         self._mailbox.give_logged_end(logged_end(keeper.store, self._settings.checkpoint_dir))
         self._mailbox.give_seeds(read_seeds(keeper.store, keeper.record, self._settings.checkpoint_dir))
-        if "reading_tasks" not in self._settings.model_fields_set:
-            args = spark, SourceSettings.of(self._settings, str(self._mailbox.folder))
-            threading.Thread(target=serve, args=args, name="totalorder-reads", daemon=True).start()
+        self._mailbox.give_limit(next_limit(self._settings))
+        if (source := SourceSettings.of(self._settings, str(self._mailbox.folder))).reading_tasks is None:
+            threading.Thread(target=serve, args=(spark, source), name="totalorder-reads", daemon=True).start()
         with self._within("query start-up"):
             self.query = start_query(
                 spark,

@@ -7,10 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from totalorder.bench.harness.lifecycle import Resource, StallTimer, wait_until
+from totalorder.bench.harness.lifecycle import Resource, wait_until
 from totalorder.bench.harness.usage import descendants
 from totalorder.bench.harness.worker import Task
 from totalorder.errors import Error
+from totalorder.local.processes import StallTimer
 
 
 def test_a_wait_ends_with_its_timeout_or_with_the_error_of_its_check():

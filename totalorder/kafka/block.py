@@ -168,7 +168,10 @@ class RecordBlock:
         return self._bytes(VALUE_AT, VALUE_SIZE)
 
     def _bytes(self, starts: int, sizes: int) -> list[bytes | None]:
-        data, spans = self.data, zip(self.table[:, starts].tolist(), self.table[:, sizes].tolist(), strict=True)
+        data, begins, lengths = self.data, self.table[:, starts], self.table[:, sizes]
+        if self.count >= _MANY and lengths.min() >= 0:
+            return [data[at:end] for at, end in zip(begins.tolist(), (begins + lengths).tolist(), strict=True)]
+        spans = zip(begins.tolist(), lengths.tolist(), strict=True)
         return [None if size < 0 else data[at : at + size] for at, size in spans]
 
     def headers(self) -> list[Headers]:

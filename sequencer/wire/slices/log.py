@@ -8,15 +8,26 @@ however many samplers write and whichever of their records are late, repeated or
 - Partitions that are not in the current layout are ignored, and so are invalid records and void key records.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, pairwise, repeat
 from operator import itemgetter
 from typing import NamedTuple, Protocol, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 
 from totalorder.errors import WireError
-from totalorder.sequencer.wire.slices.records import Ints, KeyRecord, Layout, SampleRecord, decode_record, is_key
+from totalorder.sequencer.wire.arrays import differences, sorted_order
+from totalorder.sequencer.wire.slices.records import (
+    ADVANCE,
+    Ints,
+    KeyRecord,
+    Layout,
+    SampleRecord,
+    decode_record,
+    is_key,
+)
 from totalorder.sequencer.wire.stamps import Source
 
 KEY_EVERY = 256
@@ -24,6 +35,8 @@ KEY_EVERY = 256
 _NONE = np.zeros(0, np.int64)
 _FEW = 32
 """For up to this many entries, a loop is faster than NumPy."""
+_RUN, _AT_ONCE = 8, 20_000
+"""The fewest records, and about the most entries, that are worth handling together."""
 
 
 class SliceRange(NamedTuple):
@@ -105,6 +118,24 @@ class SliceLog:
 
         The caller must not leave out a record. One that was already added is ignored.
         """
+        record = self._decoded(offset, value)
+        return None if record is None else self._slice(offset, record)
+
+    def add_all(self, records: Iterable[tuple[int, bytes | None]]) -> Iterator[list[Slice]]:
+        """Does the same for many records, and faster. Yields their slices in parts, and before and after each key."""
+        samples, entries = dict[int, SampleRecord](), 0
+        for offset, value in records:
+            if (has_key := is_key(value)) or entries > _AT_ONCE:
+                yield self._slices(samples)
+                samples, entries = {}, 0
+            if (record := self._decoded(offset, value)) is not None:
+                samples[offset], entries = record, entries + len(record.advances)
+            elif has_key:
+                yield []
+        yield self._slices(samples)
+
+    def _decoded(self, offset: int, value: bytes | None) -> SampleRecord | None:
+        """Returns the next record if it is a valid sample, and otherwise handles it."""
         if offset < self.next_offset:
             return None
         self.next_offset = offset + 1
@@ -116,7 +147,7 @@ class SliceLog:
             self.invalid, self.last_invalid = self.invalid + 1, (offset, error)
             return None
         if isinstance(record, SampleRecord):
-            return self._slice(offset, record)
+            return record
         if record.at == offset:
             self._take_key(record)
         return None
@@ -134,10 +165,32 @@ class SliceLog:
         known = {} if self.layout is None else dict(zip(self.layout.sources, self.ends.tolist(), strict=True))
         return np.array(list(map(known.get, layout.sources, others.tolist())), np.int64)
 
-    def _slice(self, offset: int, record: SampleRecord) -> Slice:
+    def _slices(self, samples: Mapping[int, SampleRecord]) -> list[Slice]:
+        found = self._advance_all([record.advances for record in samples.values()]) if len(samples) >= _RUN else ()
+        return list(map(self._slice, samples, samples.values(), found or repeat(None)))
+
+    def _advance_all(self, records: Sequence[npt.NDArray[np.void]]) -> list[tuple[Ints, int]]:
+        """Does `_advance_many` for each record. It does nothing unless all entries are in order and advance."""
+        assert self.layout is not None
+        entries, counts = np.frombuffer(b"".join(map(np.ndarray.tobytes, records)), ADVANCE), list(map(len, records))
+        table = np.array((self.layout.indexes_of(entries), entries["end"], entries["end"]))
+        places = np.arange(len(records)).repeat(counts) * len(self.ends) + table[0]
+        order = sorted_order(table[0], size=len(self.ends))
+        indexes, ends = table[0, order], table[2, order]
+        table[1, order] = np.where(differences(indexes, -1), self.ends[indexes], np.roll(ends, 1))
+        sizes = table[2] - table[1]
+        if not ((table[0] >= 0) & (differences(places, -1) > 0) & (table[2] > table[1]) & (sizes < 1 << 40)).all():
+            return []
+        np.maximum.at(self.ends, indexes, ends)
+        bounds = [0, *accumulate(counts)]
+        totals = np.diff(np.append(0, sizes.cumsum())[bounds]).tolist()
+        return [(table[:, start:stop], total) for (start, stop), total in zip(pairwise(bounds), totals, strict=True)]
+
+    def _slice(self, offset: int, record: SampleRecord, advanced: tuple[Ints, int] | None = None) -> Slice:
         assert self.layout is not None
         self.time_ms = max(record.time_ms, self.time_ms + 1)
-        table, size = (self._advance_few if len(record.advances) <= _FEW else self._advance_many)(self.layout, record)
+        advance = self._advance_few if len(record.advances) <= _FEW else self._advance_many
+        table, size = advanced or advance(self.layout, record)
         return Slice(
             offset=offset,
             time_ms=self.time_ms,

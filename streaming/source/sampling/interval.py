@@ -12,8 +12,6 @@ QUIET_S = 1.0
 """Sampling slows down when no offset has advanced for this long."""
 IDLE_S, IDLE_WALL_SHARE = 0.010, 1 / 10
 """The default interval while idle, and the fraction of the time that a sample may then be in flight."""
-CONGESTED_S = 0.020
-"""The longest interval that samples get because they queue for a CPU or for a broker."""
 _GROWTH = 1.25
 _MEMORY = 1 / 16
 _FORGETTING = 1.05
@@ -25,7 +23,7 @@ class SampleInterval:
 
     def __init__(self, least_s: float, idle_s: float = IDLE_S) -> None:
         self._least_s, self._idle_s = least_s, idle_s
-        self._cost_s = self._took_s = self._mean_s = 0.0
+        self._cost_s = self._took_s = 0.0
         self._moved_s = 0.0
         self.period_s = least_s
 
@@ -37,15 +35,13 @@ class SampleInterval:
     def after(self, now_s: float, *, moved: bool, cost_s: float, took_s: float) -> float:
         """Returns the interval after a sample that used `cost_s` of CPU time. `moved` is true if an offset advanced.
 
-        `took_s` is the sample's duration. Its recent minimum is the round trip, and its mean includes any queueing.
+        `took_s` is the sample's duration. The recent minimum is used, because slower samples were waiting for a CPU.
         """
         self._cost_s += _MEMORY * (cost_s - self._cost_s)
         self._took_s = min(took_s, _FORGETTING * self._took_s) if self._took_s else took_s
-        self._mean_s += _MEMORY * (min(took_s, CONGESTED_S) - self._mean_s)
         if moved:
             self._moved_s = now_s
         busy_s = max(self._least_s, self._cost_s / BUSY_SHARE, self._took_s / WALL_SHARE)
-        busy_s = max(busy_s, min(CONGESTED_S, self._mean_s / WALL_SHARE))
         if now_s - self._moved_s < QUIET_S:
             self.period_s = busy_s
         else:

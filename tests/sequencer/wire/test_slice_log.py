@@ -245,3 +245,37 @@ def test_arrays_and_the_loop_derive_the_same_slices(monkeypatch, seed):
 
     assert derived(-1) == derived(1_000)
     assert sum(len(table[0]) for table, _ in derived(-1)[1:]) > 200
+
+
+@pytest.mark.parametrize("flaw", [None, "repeated", "unordered", "unknown", "falls", "same", "huge", "key", "invalid"])
+def test_many_records_at_once_give_the_slices_of_single_ones(flaw):
+    rng, layout = random.Random(1), layout_of({"b": 40, "a": 7})
+    values, ends = [key_value(0, layout, [3] * 47, 10)], np.full(47, 3)
+    for step in range(1, 40):
+        places = np.array(sorted(rng.sample(range(47), 20 if step == 25 else rng.randrange(47))), np.int64)
+        ends[places] += [rng.randint(1, 3) for _ in places]
+        entries, now = layout.advances(places, ends[places]), flaw if step == 25 else None
+        if now == "repeated":
+            entries[1] = (*entries[0].tolist()[:2], entries[0]["end"] + 1)
+        elif now == "unordered":
+            entries = entries[::-1]
+        elif now == "unknown":
+            entries["topic"][0] = 5
+        elif now == "huge":
+            entries["end"][0] = MAX_OFFSET
+        elif now == "falls":
+            entries["end"][4] = 1
+        values.append(encode_record(SampleRecord(time_ms=step // 2, advances=entries)))
+        other = key_value(len(values), layout_of({"c": 2, "a": 7, "b": 40}), [1] * 49, 10)
+        values += {"same": values[-1:], "key": [other], "invalid": [b"x"]}.get(now, [])
+
+    def summary(log, pieces):
+        found = [(one.offset, one.time_ms, one.layout, one.table.tolist(), one.size) for one in pieces if one]
+        return found, log.ends.tolist(), log.next_offset, log.invalid
+
+    single, many, pieces = SliceLog(), SliceLog(), []
+    for part in many.add_all(enumerate(values)):
+        assert all(piece.layout is many.layout for piece in part)
+        pieces += part
+    assert summary(many, pieces) == summary(single, list(map(single.add, range(len(values)), values)))
+    assert (pieces[0].table.base is pieces[1].table.base is not None) == (flaw in (None, "key", "invalid"))

@@ -21,7 +21,7 @@ _PAUSE_S = 0.0001
 _SWITCH_S = 0.0005
 """Python's switch interval during a load. With its usual 5 ms, each system call of a poll would take that long."""
 _POLL_S, _MAX_PAUSED = 0.02, 0.7
-"""The longest pause of a load for the work that follows a fetch, and the share of its time that such pauses may take."""
+"""The longest pause of a load for the work that follows a fetch, and the largest share of its time in pauses."""
 _FORK_S = 120.0
 """How long a fork waits for a running load."""
 

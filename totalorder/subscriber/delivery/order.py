@@ -215,6 +215,7 @@ class Line:
         rows = self._placed[0]
         if not events.has_come(int(rows.source[0]), int(rows.offset[0])):
             return None
+        rows = self._join_front(events)
         limit = min(_MAX_SIZE, int(np.searchsorted(rows.g, through, side="right")))
         count = min(_FIRST, limit)
         while count < limit and events.has_come(int(rows.source[count - 1]), int(rows.offset[count - 1])):
@@ -229,6 +230,17 @@ class Line:
         else:
             self._placed[0] = rows.part(arrived, len(rows))
         return rows.part(0, arrived), found[:arrived]
+
+    def _join_front(self, events: Arrivals) -> Rows:
+        """Join the first block with those after it whose events have begun to arrive, and return it."""
+        placed, size = self._placed, len(self._placed[0])
+        parts = [placed.popleft()]
+        while placed and (size := size + len(placed[0])) <= _MAX_SIZE:
+            if not events.has_come(placed[0].source.item(0), placed[0].offset.item(0)):
+                break
+            parts.append(placed.popleft())
+        placed.appendleft(Rows.joined(parts))
+        return placed[0]
 
 
 class Pool:

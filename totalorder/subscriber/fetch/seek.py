@@ -2,7 +2,6 @@
 
 import logging
 import math
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -34,6 +33,8 @@ _LOG = logging.getLogger("totalorder.subscriber")
 _NEVER = 2**63 - 1
 _MAX_WALKS = 5
 """The maximum number of scans for the earliest position while retention keeps deleting stamps."""
+_MAX_STALE = 8
+"""More batches than a replaced job writes. After this many consecutive ones, no gap follows in the stamps."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -170,7 +171,7 @@ class StartLocator:
     def earliest(self, answers: Sequence[Answer], through: int | None = _NEVER) -> Earliest:
         """Find the first point after which Kafka still has every event of the chosen topics, up to g `through`.
 
-        A consistent cut across all topics takes a scan of all stamps. If a log starts with a stale duplicate from a
+        A consistent cut across all topics may take a scan of all stamps. If a log starts with a stale duplicate from a
         replaced job, batches are missing after it, and the usable stamps start after those. Anything that retention
         deletes during the scan lies before the result.
 
@@ -179,7 +180,8 @@ class StartLocator:
         """
         last = _NEVER if through is None else through
         after = max((loss.g for loss in losses_in(answers, self._choice) if loss.g <= last), default=0)
-        return self._from_first(lambda marks, first: self._scan_for_deleted(marks, first, after, through))
+        by_topic = {answer.topic_by for answer in answers if isinstance(answer, Grant)} == {"topic"}
+        return self._from_first(lambda marks, first: self._scan_for_deleted(marks, first, after, through, by_topic))
 
     def _from_first(self, scan: Callable[[Mapping[int, StampsMark], int], T]) -> T:
         """Call `scan` with the marks of the first batch after which none is missing, and a g before that batch."""
@@ -202,26 +204,39 @@ class StartLocator:
             else:
                 return found
 
-    def _last_deleted(self, marks: Mapping[int, StampsMark], begins: dict[Source, int]) -> int:
-        """Return the end of the last batch with a deleted event of the chosen topics, or 0. It fills `begins`."""
-        found = [0]
+    def _last_deleted(self, marks: Mapping[int, StampsMark], begins: dict[Source, int], by_topic: bool) -> int:
+        """Return the end of the last batch with a deleted event of the chosen topics, or 0. It fills `begins`.
+
+        If those are named Kafka topics, it stops once the stamps have reached the first record of all their partitions.
+        """
+        found, may_stop = [0], by_topic and self._choice.pattern is None
+        unseen = {name: self._transport.topic_id(name) for name in sorted(self._choice.topics) if may_stop}
+        own = [Source(name, unseen[name], at) for name in unseen for at in range(self._transport.partitions(name))]
+        self._fetch_starts(own, begins)
+        trimmed = {source for source in own if begins[source]}
 
         def note(value: bytes | None) -> bool:
             offsets, g = first_offsets(value, self._choice.selects)
             self._fetch_starts(offsets, begins)
             found[0] = max(found[0], g * any(offset < begins[source] for source, offset in offsets.items()))
+            for source in (source for source, offset in offsets.items() if offset >= begins[source]):
+                unseen.pop(source.topic, None)  # an earlier topic of that name has no later stamps
+                trimmed.discard(source)
             return False
 
-        deque(self.log.walk(marks, self._choice, partitions=self.partitions, after=0, needs=note), maxlen=0)
+        for count, _ in enumerate(self.log.walk(marks, self._choice, partitions=self.partitions, after=0, needs=note)):
+            if may_stop and count >= _MAX_STALE and not unseen and not trimmed:
+                self.log.stop()
+                break
         return found[0]
 
     def _scan_for_deleted(
-        self, marks: Mapping[int, StampsMark], first: int, after: int, through: int | None
+        self, marks: Mapping[int, StampsMark], first: int, after: int, through: int | None, by_topic: bool
     ) -> Earliest:
         """Scan from `marks` for the last deleted event of the chosen topics. The result's g is at least `after`."""
         begins, oldest, retained, left_out = dict[Source, int](), first, 0, 0
         if through is None:
-            through = max(after, self._last_deleted(marks, begins))
+            through = max(after, self._last_deleted(marks, begins, by_topic))
         for whole in self.log.walk(marks, self._choice, partitions=self.partitions, after=first) if through else ():
             rows = whole.rows.part(0, int(np.searchsorted(whole.rows.g, through, side="right")))
             self._fetch_starts({whole.sources[at] for at in np.unique(rows.source).tolist()}, begins)

@@ -34,6 +34,12 @@ def test_small_batches_wait_for_nothing_that_can_be_left_out() -> None:
     assert conf["spark.python.daemon.module"] == "totalorder.streaming.daemon"
 
 
+@pytest.mark.parametrize(("trigger_ms", "is_quick"), [(0, False), (999, False), (1_000, True)])
+def test_only_rare_batches_do_without_the_optimizing_compiler(trigger_ms, is_quick) -> None:
+    rare = settings().model_copy(update={"trigger_ms": trigger_ms})
+    assert ("-XX:TieredStopAtLevel=1" in static_conf(rare)[OPTIONS].split()) == is_quick
+
+
 def test_the_heap_is_whole_from_the_start_however_its_limit_is_given() -> None:
     options = [option for option in static_conf(settings())[OPTIONS].split() if option.startswith("-X")]
     printed = subprocess.run(

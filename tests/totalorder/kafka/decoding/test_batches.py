@@ -1,6 +1,7 @@
 """The decoder agrees with kafka-python's, as Python and compiled, and names what is wrong with a bad batch."""
 
 import struct
+import sys
 import threading
 from types import SimpleNamespace
 from typing import Any
@@ -24,6 +25,7 @@ from kafka import TopicPartition
 from kafka.consumer.fetcher import Fetcher
 from kafka.protocol.consumer import IsolationLevel
 from kafka.record import MemoryRecords
+from waiting import wait_until
 
 from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.decoding import batches, compiler
@@ -234,3 +236,28 @@ def test_only_a_high_rate_loads_the_compiled_kernel(factor, compiled):
         if thread.name == "totalorder-compiler":
             thread.join()
     assert loader.compiled is (compiled if factor > 1 else None)
+
+
+def test_a_load_pauses_only_while_a_fetch_loop_is_busy(monkeypatch):
+    loader, pauses, may_end = compiler.Loader(), [], threading.Event()
+
+    def compile_kernel():
+        while not may_end.wait(0.001):
+            pass
+        return "compiled"
+
+    monkeypatch.setattr(compiler, "compile_kernel", compile_kernel)
+    monkeypatch.setattr(compiler, "_POLL_S", 60)
+    monkeypatch.setattr(sys, "gettrace", lambda: None)
+    monkeypatch.setattr(loader._idle, "wait", pauses.append)
+    try:
+        while loader._thread is None:
+            loader.count(1_000)
+        loader.note_waiting(is_waiting=True)
+        loader._give_way()
+        assert not pauses
+        loader.note_waiting(is_waiting=False)
+        wait_until(lambda: pauses, "a pause")
+    finally:
+        may_end.set()
+    wait_until(lambda: loader.compiled == "compiled", "the load")

@@ -15,7 +15,7 @@ from sim.small_domain import Simulation, take
 from totalorder.errors import Contradiction, Error, EventsLost, SettingsError
 from totalorder.kafka.transport import Partition, Record
 from totalorder.subscriber import Event, Lost, Position, Reader
-from totalorder.subscriber.fetch import stamps_scanner
+from totalorder.subscriber.fetch import seek, stamps_scanner
 
 
 def reader_of(
@@ -272,6 +272,24 @@ def test_earliest_is_one_point_after_all_deleted_events() -> None:
     assert summary(read(sim)) == summary(rest)
     assert summary(read(sim, on_lost="skip")) == summary(rest)
     assert summary(read(sim, "ac")) == summary([event for event in everything if event.topic in "ac"])
+
+
+@pytest.mark.parametrize("deleted", [0, 2, 25, "topic"])
+def test_earliest_scans_stamps_only_as_far_as_events_may_be_deleted(deleted, monkeypatch) -> None:
+    sim = backlog(60)
+    sim.subscriber("c").close()  # Its grant shows that topics are Kafka topics.
+    everything, last = read(sim, "ab"), 0
+    if deleted == "topic":
+        sim.kafka.delete("b")
+        sim.kafka.create("b", 2)
+        last = max(event.g for event in everything if event.topic == "b")
+    elif deleted:
+        gone(sim, "b", 1, deleted)
+        last = max(one.g for one in everything if (one.topic, one.partition) == ("b", 1) and one.offset < deleted)
+    scanned, first_offsets = [], seek.first_offsets
+    monkeypatch.setattr(seek, "first_offsets", lambda *given: scanned.append(found := first_offsets(*given)) or found)
+    assert summary(read(sim, "ab")) == summary([event for event in everything if event.g > last])
+    assert (len(scanned) < 40) == (deleted in (0, 2))
 
 
 def test_deleted_event_stops_a_reader_or_is_reported_in_its_place() -> None:

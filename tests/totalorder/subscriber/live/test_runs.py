@@ -46,8 +46,7 @@ class History:
             table = np.array([places, begins, [ends[place] for place in places]], np.int64)
             size = int((table[2] - table[1]).sum())
             piece = Slice(offset=number, time_ms=100 + number, layout=layout, table=table, size=size)
-            self.slices.append(QueuedSlice(piece, numbers))
-            self.slices[-1].narrow(partitions)
+            self.slices.append(QueuedSlice(piece, numbers, partitions))
             for tau, one in slice_order_with_tau(piece, {part.source: self._write(*part) for part in piece.ranges}):
                 if layout.topic_by == "topic" or one.key == b"wanted":
                     key = piece.time_ms, tau, layout.ranks[one.topic_id], one.partition, one.offset
@@ -111,7 +110,7 @@ def test_stamped_events_get_their_live_keys_or_only_the_time(seed):
     assert keys(history.latest) == [key for _, key in history.expected]
     delivered = {(record.at, record.offset) for record, _ in history.expected}
     for (record, key), found in zip(history.expected, keys(lambda *_: None), strict=True):
-        earlier = range(history.slices[key[0] - 100].begins[record.at.source], record.offset)
+        earlier = range(dict(history.slices[key[0] - 100].begins)[record.at.source], record.offset)
         assert found == (key if all((record.at, offset) in delivered for offset in earlier) else key[:1])
 
 

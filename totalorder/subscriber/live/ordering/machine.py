@@ -194,7 +194,7 @@ class LiveMachine:
             return None
         if offset < self._partitions.passed.item(number):
             return 0
-        while self._slices and offset >= self._slices[0].ends_by_number.get(number, 0):
+        while self._slices and offset >= self._slices[0].end_of(number):
             self._pop()
         self._trim()
         if not self._slices:
@@ -222,7 +222,7 @@ class LiveMachine:
         slices = []
         for each in islice(self._slices, bisect_left(self._slices, self._keyed_at, key=attrgetter("offset")), None):
             slices.append(each)
-            if offset < each.ends_by_number.get(number, 0):
+            if offset < each.end_of(number):
                 self._keyed_at = each.offset
                 return self._keys.of(events, numbers, slices)
         return unknown_keys(len(events))
@@ -241,12 +241,11 @@ class LiveMachine:
     def log_records(self, records: RecordBlock) -> None:
         """Process the next records of the slice log."""
         has_stamped = False
-        for offset, value in zip(records.offsets.tolist(), records.values(), strict=True):
-            piece = self.log.add(offset, value)
+        for pieces in self.log.add_all(zip(records.offsets.tolist(), records.values(), strict=True)):
             if self.log.layout is not self._layout:
                 self._change_layout()
-            if piece is not None:
-                has_stamped |= self._admit(QueuedSlice(piece, self._numbers))
+            for piece in pieces:
+                has_stamped |= self._admit(QueuedSlice(piece, self._numbers, self._partitions))
         if has_stamped:
             self._bound_g()
         self._advance()
@@ -415,8 +414,6 @@ class LiveMachine:
         if is_stamped := self.is_behind and queued.starts_below(self._partitions.landmarks):
             self._note_landmarks()
             self._drop_stamped(len(self._slices))
-        if self._slices:
-            queued.narrow(self._partitions)
         return is_stamped
 
     def _count_stamped(self) -> int:
@@ -443,7 +440,8 @@ class LiveMachine:
         if queued.has_events and not queued.lies_below(self._partitions.stamped):
             self._unstamped = queued
         self._partitions.passed[queued.numbers] = queued.table[2]
-        self._untrimmed.update(queued.ends)
+        if queued.positions > queued.size or any(source != CONTROL for source in self.buffers):
+            self._untrimmed.update(queued.ends)
         self._given_up.clear()
         self._g_bound += queued.positions
         self.frontier_ms = max(self.frontier_ms, queued.time_ms)
@@ -491,7 +489,7 @@ class LiveMachine:
         if (concerned := set(filter(self._concerns, logged))) != self._concerned:
             self._concerned, partitions.is_own[:] = concerned, partitions.column_of(dict.fromkeys(concerned, 1))
             for queued in self._slices:
-                queued.narrow(partitions)
+                queued.forget_own()
         self._is_reading = True
         self.buffers.read_only((at, end) for at, end in self.passed.items() if self._is_read(at))
 
@@ -510,7 +508,7 @@ class LiveMachine:
         """Return whether a slice is one that the machine orders, unless it holds a barrier."""
         if not self._orders or queued.is_backlog or queued is self._oversized:
             return False
-        return queued.size <= MAX_ORDERED or sum(queued.ends.values()) - sum(queued.begins.values()) <= MAX_ORDERED
+        return queued.size <= MAX_ORDERED or sum(queued.ends[at] - begin for at, begin in queued.begins) <= MAX_ORDERED
 
     def _is_done(self, queued: QueuedSlice) -> bool:
         """Work on the first slice. Return whether it has nothing left for the application."""

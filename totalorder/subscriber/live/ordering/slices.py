@@ -3,7 +3,7 @@
 Only a reader's own partitions also get an entry in a dict, so the others cost little however many they are.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 
 import numpy as np
@@ -67,34 +67,44 @@ class QueuedSlice:
 
     Attributes:
         table: The number, first offset and end offset of each partition that advanced, as three rows.
-        begins: The first offset of each own partition, as of the last `narrow`. `ends` has the same keys and order.
         size: The number of offsets.
         positions: The most positions that its records can take. A request can start a lease, whose expiry takes one.
     """
 
-    def __init__(self, piece: Slice, numbers: Ints) -> None:
+    def __init__(self, piece: Slice, numbers: Ints, partitions: PartitionTable) -> None:
+        self._partitions = partitions
         self.offset, self.time_ms, self.layout = piece.offset, piece.time_ms, piece.layout
         self.table: Ints = piece.table.copy()
         self.table[0] = numbers[piece.indexes]
         self.numbers: Ints = self.table[0]
-        self.begins: dict[Source, int] = {}
-        self.ends: dict[Source, int] = {}
         self.size = self.positions = piece.size
         self.is_backlog, self.has_events = piece.is_backlog, piece.size > 0
         for at in (self.numbers == CONTROL_NUMBER).nonzero()[0].tolist():
             self.positions += self.table.item(2, at) - self.table.item(1, at)
             self.has_events = len(self.numbers) > 1
 
-    def narrow(self, partitions: PartitionTable) -> None:
-        """List the own partitions in `begins` and `ends`."""
-        numbers, begins, ends = self.table.take(partitions.is_own[self.numbers].nonzero()[0], axis=1).tolist()
-        self.begins = dict(zip(map(partitions.sources.__getitem__, numbers), begins, strict=True))
-        self.ends = dict(zip(self.begins, ends, strict=True))
+    @cached_property
+    def _own(self) -> list[list[int]]:
+        return list(self.table.take(self._partitions.is_own[self.numbers].nonzero()[0], axis=1).tolist())
 
     @cached_property
-    def ends_by_number(self) -> dict[int, int]:
-        """The end offsets of all partitions that advanced."""
-        return dict(zip(*self.table[::2].tolist(), strict=True))
+    def ends(self) -> dict[Source, int]:
+        """The end offset of each own partition that advanced."""
+        return dict(zip(map(self._partitions.sources.__getitem__, self._own[0]), self._own[2], strict=True))
+
+    @property
+    def begins(self) -> Iterator[tuple[Source, int]]:
+        """The first offset of each of them."""
+        return zip(self.ends, self._own[1], strict=True)
+
+    def forget_own(self) -> None:
+        """Note that other partitions are the reader's own now."""
+        vars(self).pop("_own", None)
+        vars(self).pop("ends", None)
+
+    def end_of(self, number: int) -> int:
+        """Return the end offset of any partition, or 0 if it did not advance."""
+        return self.table.item(2, at[0]) if len(at := (self.numbers == number).nonzero()[0]) else 0
 
     def count_below(self, offsets: Ints) -> int:
         """Return the number of offsets that lie below those of their partitions."""
@@ -116,7 +126,9 @@ def locate(slices: Sequence[QueuedSlice], number: Ints, offset: Ints) -> tuple[I
     """
     numbers, begins, ends = np.concatenate([each.table for each in slices], axis=1)
     order = sorted_order(numbers, size=int(numbers.max()) + 1)
-    # NumPy compares complex numbers as pairs, and they hold every offset up to MAX_OFFSET exactly.
-    at = order.take((numbers + 1j * ends)[order].searchsorted(number + 1j * offset, side="right"), mode="clip")
+    # NumPy compares complex numbers as pairs, and they hold every offset up to MAX_OFFSET exactly. Integers are faster.
+    first, second = (1 << 40, 1) if max(ends.max(), offset.max()) < 1 << 40 and numbers.max() < 1 << 22 else (1, 1j)
+    known, wanted = numbers * first + ends * second, number * first + offset * second
+    at = order.take(known[order].searchsorted(wanted, side="right"), mode="clip")
     owners, begins = np.arange(len(slices)).repeat([len(each.numbers) for each in slices]), begins[at]
     return np.where((numbers[at] == number) & (begins <= offset) & (offset < ends[at]), owners[at], -1), begins
