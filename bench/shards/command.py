@@ -34,7 +34,8 @@ _NOTHING_OWN = 256
 _MASTER = "local-cluster[2,1,2048]"
 _SUBSCRIBED, _ALONE_BATCHES = 10, 4
 _TIMEOUT_S = 300.0
-_SPARK = dict.fromkeys(("spark.driver.host", "spark.driver.bindAddress"), "127.0.0.1")
+_LOCAL = {"spark.driver.host": "127.0.0.1", "spark.driver.bindAddress": "127.0.0.1"}
+_SETTINGS: dict[str, Any] = {"master": _MASTER, "topic_by": TOPIC_BY, "spark": _LOCAL}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,7 +116,7 @@ def run(request: Request) -> Outcome:
     plan = PLANS[request.size]
     drawn = plan.drawn()
     progress(f"Starting a broker and Spark with two executors ({_MASTER})")
-    with Cluster(TOPICS, master=_MASTER, topic_by=TOPIC_BY, spark=_SPARK) as cluster:
+    with Cluster(TOPICS, **_SETTINGS) as cluster:
         domains = {shards: cluster.settings(f"shards-{shards}", **_limits(plan, shards)) for shards in SHARDS}
         for shards, settings in domains.items():
             progress(f"Subscribing, {shards} shards")
@@ -132,7 +133,7 @@ def run(request: Request) -> Outcome:
                 trials[shards].append(_trial(cluster, settings, plan))
                 progress(f"{shards} shards: {events_per_s(trials[shards][-1].whole):,.0f} events/s")
         progress("Measuring reading and stamping in isolation")
-        alone = _alone(cluster.servers, plan, some := drawn[0][: _ALONE_BATCHES * plan.batch])
+        alone, some = _alone(cluster.servers, plan, drawn[0]), drawn[0][: _ALONE_BATCHES * plan.batch]
         runs = {shards: _run(trials[shards], settings, plan, some) for shards, settings in domains.items()}
     data = summary(runs, alone)
     return Outcome(data=data, tables=tables(data))
@@ -188,8 +189,8 @@ def _run(trials: Sequence[BacklogTrial], settings: Settings, plan: ShardsPlan, d
 def _alone(servers: str, plan: ShardsPlan, drawn: Ints) -> Alone:
     state = _state(plan, _NOTHING_OWN, 0, _NOTHING_OWN)
     return Alone(
-        reading_s=reading_s(servers, TOPICS, events=len(drawn), size=plan.batch),
-        intake_s=stamping_s(state, list(chunks(plan.names, drawn, plan.batch, TOPICS))),
+        reading_s=reading_s(servers, TOPICS, events=_ALONE_BATCHES * plan.batch, size=plan.batch),
+        intake_s=stamping_s(state, list(chunks(plan.names, drawn, plan.batch * max(SHARDS), TOPICS))),
     )
 
 

@@ -253,7 +253,7 @@ def test_many_records_at_once_give_the_slices_of_single_ones(flaw):
     values, ends = [key_value(0, layout, [3] * 47, 10)], np.full(47, 3)
     for step in range(1, 40):
         places = np.array(sorted(rng.sample(range(47), 20 if step == 25 else rng.randrange(47))), np.int64)
-        ends[places] += [rng.randint(1, 3) for _ in places]
+        ends[places] += np.array([rng.randint(1, 3) for _ in places], np.int64)
         entries, now = layout.advances(places, ends[places]), flaw if step == 25 else None
         if now == "repeated":
             entries[1] = (*entries[0].tolist()[:2], entries[0]["end"] + 1)

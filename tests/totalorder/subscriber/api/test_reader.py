@@ -289,7 +289,7 @@ def test_earliest_scans_stamps_only_as_far_as_events_may_be_deleted(deleted, mon
     scanned, first_offsets = [], seek.first_offsets
     monkeypatch.setattr(seek, "first_offsets", lambda *given: scanned.append(found := first_offsets(*given)) or found)
     assert summary(read(sim, "ab")) == summary([event for event in everything if event.g > last])
-    assert (len(scanned) < 40) == (deleted in (0, 2))
+    assert (len(scanned) < 20) == (deleted in (0, 2))
 
 
 def test_deleted_event_stops_a_reader_or_is_reported_in_its_place() -> None:
