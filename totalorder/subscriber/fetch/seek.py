@@ -210,17 +210,18 @@ class StartLocator:
         If those are named Kafka topics, it stops once the stamps have reached the first record of all their partitions.
         """
         found, may_stop = [0], by_topic and self._choice.pattern is None
-        unseen = {name: self._transport.topic_id(name) for name in sorted(self._choice.topics) if may_stop}
-        own = [Source(name, unseen[name], at) for name in unseen for at in range(self._transport.partitions(name))]
-        self._fetch_starts(own, begins)
-        trimmed = {source for source in own if begins[source]}
+        unseen, trimmed = set(self._choice.topics if may_stop else ()), set[Source]()
 
         def note(value: bytes | None) -> bool:
             offsets, g = first_offsets(value, self._choice.selects)
             self._fetch_starts(offsets, begins)
             found[0] = max(found[0], g * any(offset < begins[source] for source, offset in offsets.items()))
             for source in (source for source, offset in offsets.items() if offset >= begins[source]):
-                unseen.pop(source.topic, None)  # an earlier topic of that name has no later stamps
+                if source.topic in unseen:  # an earlier topic of that name has no later stamps
+                    unseen.remove(source.topic)
+                    own = [source._replace(partition=at) for at in range(self._transport.partitions(source.topic))]
+                    self._fetch_starts(own, begins)
+                    trimmed.update(each for each in own if begins[each])
                 trimmed.discard(source)
             return False
 

@@ -101,7 +101,7 @@ class Confirmation:
     def pass_block(self, block: Deliveries) -> None:
         """Note that the application has these stamped events, however it got them."""
         events, rows = block.columns, block.rows
-        self._machine.delivered(events.ends(), rows.g.item(-1))
+        self._machine.delivered_run(events, rows.g.item(-1))
         self._positions.passed(rows.g.item(-1))
         if self.on_stamp is not None:
             for stamp in zip(events.each_source(), rows.offset.tolist(), rows.n.tolist(), rows.g.tolist(), strict=True):

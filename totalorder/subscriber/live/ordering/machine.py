@@ -2,7 +2,7 @@
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from operator import attrgetter
@@ -79,6 +79,9 @@ class LiveMachine:
         self._reads_control = True
         self._floors: dict[Source, int] = {}
         """For each partition, the offset below which the stamps have left nothing to deliver."""
+        self._run_sources: Sequence[Source] = ()
+        self._run_ends = np.zeros(0, np.int64)
+        """The offsets from `delivered_run` that are not in `_floors` yet."""
         self._partitions = PartitionTable()
         self._retired: set[KafkaTopic] = set()
         self._is_compacted: dict[KafkaTopic, bool] = {}
@@ -153,6 +156,7 @@ class LiveMachine:
 
     def checkpoint(self, checkpoint: Checkpoint) -> None:
         """Drop the slices that the stamps have covered."""
+        self._raise_floors()
         self.delivered(checkpoint.ends, checkpoint.g)
         partitions, ends = self._partitions, self._partitions.column_of(checkpoint.ends)
         np.maximum(partitions.stamped, ends, out=partitions.stamped)
@@ -183,6 +187,19 @@ class LiveMachine:
                 floors[source] = end
         self._g = max(self._g, g)
         self._is_stale = self._has_new_floors = True
+
+    def delivered_run(self, events: EventColumns, g: int) -> None:
+        """Do the same for some events. Consecutive runs share the work for each of their partitions."""
+        if self._run_sources is not events.sources or len(self._run_ends) != len(events.sources):
+            self._raise_floors()
+            self._run_sources, self._run_ends = events.sources, np.zeros(len(events.sources), np.int64)
+        np.maximum.at(self._run_ends, events.source, events.records.offsets + 1)
+        self.delivered({}, g)
+
+    def _raise_floors(self) -> None:
+        if sources := self._run_sources:
+            self._run_sources, numbers = (), self._run_ends.nonzero()[0].tolist()
+            self.delivered({sources[number]: self._run_ends.item(number) for number in numbers}, 0)
 
     def time_of(self, source: Source, offset: int) -> int | None:
         """Return the slice time of the event that the stamps deliver next, and drop all earlier slices.
@@ -387,6 +404,7 @@ class LiveMachine:
         return offset < self._floor(source)
 
     def _floor(self, source: Source) -> int:
+        self._raise_floors()
         return GONE if self._retired and source.kafka_topic in self._retired else self._floors.get(source, 0)
 
     # --- the queue of slices ------------------------------------------------------------------------------------------
@@ -470,6 +488,7 @@ class LiveMachine:
     def _advance(self) -> None:
         self.awaited, self.is_held, self.doubted = {}, False, None
         if self._has_new_floors:
+            self._raise_floors()
             self._ordered, self._overdue = self._ordered.above(self._floor), self._overdue.above(self._floor)
         if self.late.unfetched and not self._overdue.left:
             self._overdue = self._selected(dict(self.late.take(self._floors))).above(self._floor)
