@@ -19,7 +19,7 @@ def main() -> None:
     axes.loglog(rates, live, "o-", color="tab:blue", label="totalorder, live=True")
     axes.loglog(rates, plain, "s-", color="tab:gray", label="plain consumer, no common order")
     axes.set_xticks(rates, [f"{rate:,}" for rate in rates])
-    axes.set_yticks(ticks := [5, 10, 20, 50, 100, 200, 500], map(str, ticks))
+    axes.set_yticks(ticks := [5, 10, 20, 50, 100], map(str, ticks))
     axes.set(xlabel="Events per second, in 4 partitions on two cores", ylabel="Median latency, ms")
     axes.minorticks_off()
     axes.grid(alpha=0.3)
