@@ -231,8 +231,10 @@ def decode_record(value: bytes | None) -> SampleRecord | KeyRecord:
 
 def _decompressed(body: bytes) -> bytes:
     with suppress(zstandard.ZstdError):  # Usually the frame states its size, which saves a buffer of the largest size.
-        if 0 < zstandard.frame_content_size(body) <= _MAX_ADVANCES_BYTES:
-            return zstandard.decompress(body)
+        if 0 < (size := zstandard.frame_content_size(body)) <= _MAX_ADVANCES_BYTES:
+            with zstandard.ZstdDecompressor().stream_reader(body) as stream:
+                if len(data := stream.read(size + 1)) == size:
+                    return data
     with zstandard.ZstdDecompressor().stream_reader(body) as stream:
         return stream.read(_MAX_ADVANCES_BYTES + ADVANCE.itemsize)
 
