@@ -258,6 +258,8 @@ class ReaderMachine:
             self._know_all()
         if delivers:
             self._deliver_what_may_go()
+        else:
+            self._batches.regulate(len(self._line))
 
     def _take(self, whole: CompleteBatch) -> None:
         if whole.time_ms >= self._until_ms:
