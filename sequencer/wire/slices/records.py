@@ -240,7 +240,7 @@ def _decompressed(body: bytes) -> bytes:
 
 
 def _key(body: bytes, time_ms: int, is_standby: bool) -> KeyRecord:
-    head, column = unpacked(body, lambda head: 8 * len(_layout(head).sources))
+    head, column = unpacked(body, lambda head: 8 * sum(partitions for _, partitions in _layout(head).topics))
     ends = np.frombuffer(column, "<i8").astype(np.int64)
     _check_number(head["at"], 0, MAX_COUNT)
     _check_number(time_ms, 0, MAX_COUNT)

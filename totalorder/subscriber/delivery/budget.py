@@ -21,6 +21,7 @@ BUFFER_BYTES = 32 << 20
 """The most that a machine buffers after it has processed a poll, unless the next event alone is larger."""
 BATCH_BYTES = 4 << 20
 """A block of deliveries ends with the event that reaches this size, and a batch with the block that does."""
+_PIECE_PARTITIONS = 64
 _UNSTAMPED = 2**62
 """Greater than any g."""
 
@@ -92,15 +93,18 @@ def _ranks(state: EventPartition) -> Ints:
 
 
 def pieces(rows: Rows, found: Found, state_of: Callable[[int], EventPartition]) -> Iterator[Taken]:
-    """Divide deliverable rows into pieces of about `BATCH_BYTES`, because a piece is copied, and freed as a whole."""
+    """Divide deliverable rows into pieces of about `BATCH_BYTES`, because a piece is copied, and freed as a whole.
+
+    A piece also has a cost for each of its partitions, so with many it is up to four times as large.
+    """
     counts, size = np.bincount(rows.source), 0
     numbers = counts.nonzero()[0]
     for number, count in zip(numbers.tolist(), counts[numbers].tolist(), strict=True):
         records = state_of(number).records
         size += records.memory * count // (records.count or 1)
-    if size <= BATCH_BYTES:
+    if size <= (limit := BATCH_BYTES * min(4, 1 + len(numbers) // _PIECE_PARTITIONS)):
         yield rows, found
         return
-    step = max(1, len(rows) * BATCH_BYTES // size)
+    step = max(1, len(rows) * limit // size)
     for start in range(0, len(rows), step):
         yield rows.part(start, min(len(rows), start + step)), found[start : start + step]

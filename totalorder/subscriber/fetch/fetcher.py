@@ -130,12 +130,6 @@ class DomainFetcher:
 
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
-        count = self.receive(timeout_s)
-        self.explain_missing()
-        return count
-
-    def receive(self, timeout_s: float) -> int:
-        """Do the first half of `pump`. It may be repeated before the second, `explain_missing`."""
         self._moved.clear()
         fetched = self._poll(timeout_s)
         gone = [at for at in self._events.vanished() if self.event_partitions.pop(at.source, None) is not None]
@@ -147,9 +141,10 @@ class DomainFetcher:
             self._fed.take_deleted(partition.source, GONE)
         if self.has_gap:
             self._close_gap()
+        self._explain_missing()
         return count
 
-    def explain_missing(self) -> None:
+    def _explain_missing(self) -> None:
         """Give the machine the reason for each next event that the consumer has passed without returning it."""
         while (missing := self._fed.missing_event()) is not None:
             end: int | None = missing.received_to

@@ -213,6 +213,8 @@ class StartLocator:
         unseen, trimmed = set(self._choice.topics if may_stop else ()), set[Source]()
 
         def note(value: bytes | None) -> bool:
+            if may_stop and not unseen and not trimmed:
+                return False  # the scan goes on only to find a gap
             offsets, g = first_offsets(value, self._choice.selects)
             self._fetch_starts(offsets, begins)
             found[0] = max(found[0], g * any(offset < begins[source] for source, offset in offsets.items()))

@@ -131,16 +131,16 @@ class ReaderMachine:
         self._advance()
         return self._flush()
 
-    def stamped(self, batch: StampedBatch, *, delivers: bool = True) -> list[Effect]:
-        """Process the next complete batch of a stamps partition. Without `delivers`, a call of `events` must follow."""
+    def stamped(self, batch: StampedBatch) -> list[Effect]:
+        """Process the next complete batch of a stamps partition."""
         if not self._all_known:
             self._batches.admit(batch)
-            self._advance(delivers=delivers)
+            self._advance()
         return self._flush()
 
     def events(self, *blocks: EventBlock) -> list[Effect]:
         """Process the next records of event partitions. Their `topics` are ignored."""
-        if sum(map(self._events.take, blocks)) or not blocks:
+        if sum(map(self._events.take, blocks)):
             self._deliver_what_may_go()
         return self._flush()
 
@@ -248,7 +248,7 @@ class ReaderMachine:
 
     # --- ordering -----------------------------------------------------------------------------------------------------
 
-    def _advance(self, *, delivers: bool = True) -> None:
+    def _advance(self) -> None:
         while not self._all_known and not self._has_gap and self._batches.g < self._through:
             whole = self._batches.take(self._answers_g)
             if whole is None:
@@ -256,10 +256,7 @@ class ReaderMachine:
             self._take(whole)
         if self._batches.g >= self._through or self._after >= self._through:
             self._know_all()
-        if delivers:
-            self._deliver_what_may_go()
-        else:
-            self._batches.regulate(len(self._line))
+        self._deliver_what_may_go()
 
     def _take(self, whole: CompleteBatch) -> None:
         if whole.time_ms >= self._until_ms:

@@ -33,8 +33,6 @@ _WAIT_S = 0.2
 _NEVER = 2**63 - 1
 _MAX_NAMED = 10
 _MAX_WAITING = 50_000
-_MANY_STAMPS, _AT_ONCE = 500, 20_000
-"""A poll with many stamps suggests a backlog. More polls then follow before any is delivered, up to this total."""
 
 
 class ReaderSession(StampedSession[ReaderMachine]):
@@ -47,7 +45,6 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self._received_at = 0.0
         """During start-up, when a needed record last arrived."""
         self._reads_grants = self._has_machine = False
-        self._new_stamps = self._new_batches = 0
         self._answers: list[Answer] = []
         """Responses that arrived before the machine was created."""
         self._ends: dict[Partition, int] | None = None
@@ -185,14 +182,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         if self._skip_live():
             timeout_s = 0.0
         self._fetcher.hold(holding=self.ready.is_full(self._options.max_buffered))
-        self._new_stamps = self._new_batches = 0
-        received, before = self._fetcher.receive(timeout_s), 0
-        while before + _MANY_STAMPS <= self._new_stamps < _AT_ONCE:  # a delivery has a cost for each partition in it
-            before = self._new_stamps
-            received += self._fetcher.receive(0.0)
-        if self._new_batches:
-            self._apply(self._machine.events())
-        self._fetcher.explain_missing()
+        received = self._fetcher.pump(timeout_s)
         self._check_end()
         return received
 
@@ -249,8 +239,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self.reporter.stamped(batch, self._wall_clock())
         self.observer.take_stamps(batch)
         self.watcher.take_stamps(batch)
-        self._new_stamps, self._new_batches = self._new_stamps + len(batch.rows), self._new_batches + 1
-        self._apply(self.machine.stamped(batch, delivers=False))
+        self._apply(self.machine.stamped(batch))
 
     def take_events(self, blocks: list[EventBlock], /) -> None:
         """See FetchListener."""
