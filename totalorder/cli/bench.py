@@ -224,11 +224,11 @@ def _show(outcome: "Outcome") -> None:
     from rich.console import Console
     from rich.table import Table
 
-    console = Console()
+    console = Console(width=None if sys.stdout.isatty() else 160)
     for table in outcome.tables:
         drawn = Table(title=table.title, title_justify="left")
         for number, column in enumerate(table.columns):
-            drawn.add_column(column, justify="right" if number else "left")
+            drawn.add_column(column, justify="right" if number else "left", overflow="fold")
         for row in table.rows:
             drawn.add_row(*row)
         console.print(drawn)

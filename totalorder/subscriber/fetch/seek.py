@@ -212,8 +212,11 @@ class StartLocator:
         found, may_stop = [0], by_topic and self._choice.pattern is None
         unseen, trimmed = set(self._choice.topics if may_stop else ()), set[Source]()
 
+        def is_found() -> bool:
+            return may_stop and not unseen and not trimmed
+
         def note(value: bytes | None) -> bool:
-            if may_stop and not unseen and not trimmed:
+            if is_found():
                 return False  # the scan goes on only to find a gap
             offsets, g = first_offsets(value, self._choice.selects)
             self._fetch_starts(offsets, begins)
@@ -228,7 +231,7 @@ class StartLocator:
             return False
 
         for count, _ in enumerate(self.log.walk(marks, self._choice, partitions=self.partitions, after=0, needs=note)):
-            if may_stop and count >= _MAX_STALE and not unseen and not trimmed:
+            if count >= _MAX_STALE and is_found():
                 self.log.stop()
                 break
         return found[0]

@@ -1,6 +1,7 @@
 """The bytes that a Subscriber or Reader holds do not grow with the backlog, the partitions or the events' size."""
 
 import tracemalloc
+from unittest.mock import patch
 
 import pytest
 from live_delivery.domain import LiveSimulation
@@ -8,6 +9,7 @@ from sim.kafka import SimTransport
 
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.delivery import budget
+from totalorder.subscriber.fetch.ready_queue import ReadyQueue
 
 pytestmark = pytest.mark.slow
 BUDGET, EVENT = 2 << 20, 20_000
@@ -95,6 +97,21 @@ def test_a_backlog_is_read_in_order_within_the_budget(sim, way, shape):
     assert largest <= 2 * budget.BATCH_BYTES + EVENT
     fetches = sum(transport.events for transport in sim.transports) / sim.count
     assert fetches < (1.3 if "another" in shape else 4)
+
+
+@pytest.mark.parametrize(("partitions", "times_larger"), [(60, 1), (300, 4)])
+def test_a_wide_backlog_is_copied_in_larger_pieces_but_batches_stay_small(sim, partitions, times_larger):
+    sim.kafka.create("b", partitions)
+    for number in range(1_200):
+        sim.kafka.append(Partition("b", number % partitions), value=bytes(1_500), timestamp_ms=number + 1)
+    sim.sequencer.run()
+    reader = sim.reader("b")
+    with patch.object(ReadyQueue, "append", autospec=True, side_effect=ReadyQueue.append) as append:
+        times, _, largest = read(reader, 1_200)
+        sizes = [len(call.args[1].records.data) / budget.BATCH_BYTES for call in append.call_args_list]
+    assert times == list(range(1, 1_201))
+    assert times_larger / 2 < max(sizes) <= times_larger
+    assert largest <= 2 * budget.BATCH_BYTES + 1_500
 
 
 def test_live_delivery_of_large_events_needs_no_job(sim):

@@ -286,10 +286,11 @@ def test_earliest_scans_stamps_only_as_far_as_events_may_be_deleted(deleted, mon
     elif deleted:
         gone(sim, "b", 1, deleted)
         last = max(one.g for one in everything if (one.topic, one.partition) == ("b", 1) and one.offset < deleted)
-    scanned, first_offsets = [], seek.first_offsets
+    scanned, first_offsets, walked, walk = [], seek.first_offsets, [], seek.StampsScanner.walk
+    monkeypatch.setattr(seek.StampsScanner, "walk", lambda *a, **k: (walked.append(1) or one for one in walk(*a, **k)))
     monkeypatch.setattr(seek, "first_offsets", lambda *given: scanned.append(found := first_offsets(*given)) or found)
     assert summary(read(sim, "ab")) == summary([event for event in everything if event.g > last])
-    assert (len(scanned) < 20) == (deleted in (0, 2))
+    assert (len(walked) < 20) == (len(scanned) < 8) == (deleted in (0, 2))
 
 
 def test_deleted_event_stops_a_reader_or_is_reported_in_its_place() -> None:
