@@ -1,20 +1,35 @@
-"""The shared Spark session as a fixture, and both of the subscriber's Kafka clients."""
+"""Fixtures: the shared Spark session, jobs without snapshots, and both of the subscriber's Kafka clients."""
 
+import math
+import sys
 from collections.abc import Callable
 from typing import cast
 
 import pytest
+from harness.spark_process import SequencerProcess
 from harness.spark_shared import shared_session
 from pyspark.sql import SparkSession
 
 from totalorder.kafka.base_transport import KafkaTransport
 from totalorder.kafka.factory import CLIENTS, Client, transport_of
+from totalorder.streaming.driver import snapshots
 
 
 @pytest.fixture(scope="session")
 def spark() -> SparkSession:
     """The run's shared session. Tests must leave it running."""
     return shared_session()
+
+
+@pytest.fixture
+def no_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep jobs from requesting snapshots, so that the newest batch is the last one that the test caused.
+
+    The first request comes after a minute, which a slow machine reaches at any step. Its batch may have no stamps.
+    """
+    monkeypatch.setattr(snapshots, "FIRST_S", math.inf)
+    program = f"import math, {snapshots.__name__} as s, totalorder.entry as e; s.FIRST_S = math.inf; e.main()"
+    monkeypatch.setattr(SequencerProcess, "command", (sys.executable, "-Pc", program, *SequencerProcess.command[1:]))
 
 
 @pytest.fixture(params=CLIENTS)

@@ -168,6 +168,7 @@ def test_an_empty_topic_that_the_domain_does_not_read_causes_a_warning(cleaned, 
 
 @pytest.mark.long
 @pytest.mark.spark
+@pytest.mark.usefixtures("no_snapshots")
 def test_the_job_recovery_lineage_and_audits(servers, spark, tmp_path) -> None:
     create(servers, customers=HELD_BACK)
     settings = settings_for("cdc", servers, tmp_path / "state", topics=("customers",))

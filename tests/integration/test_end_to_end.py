@@ -125,6 +125,7 @@ def receipts_by_id(domain: str, servers: str) -> dict[str, list[Told]]:
     return {id_: [found[at] for at in sorted(found) if at[0] == id_] for id_, _ in found}
 
 
+@pytest.mark.usefixtures("no_snapshots")
 def test_subscribers_agree_through_a_change_and_a_killed_driver(
     broker: LocalBroker, new_topic: NewTopic, unique_name: Callable[[str], str], tmp_path: Path
 ) -> None:

@@ -347,6 +347,7 @@ def stamp_three_batches(settings: Settings, spark: SparkSession, producer: Kafka
 @pytest.mark.parametrize(
     "damage", [_lose_all, *(pytest.param(each, marks=pytest.mark.long) for each in (_lose_files, _cut_newest_change))]
 )
+@pytest.mark.usefixtures("no_snapshots")
 def test_lost_state_is_refused_and_nothing_more_is_stamped(
     damage: Callable[[Path], None],
     broker: LocalBroker,
@@ -368,6 +369,7 @@ def test_lost_state_is_refused_and_nothing_more_is_stamped(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("no_snapshots")
 def test_outdated_checkpoint_is_refused_at_every_start_and_left_unchanged(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:

@@ -47,6 +47,7 @@ def assert_chained(log: DomainLog) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_snapshots")
 def test_job_killed_between_sink_and_commit_replays_the_batch_and_stops_gracefully(
     broker: LocalBroker, new_topic: NewTopic, unique_name: Callable[[str], str], tmp_path: Path
 ) -> None:
@@ -112,7 +113,6 @@ class SubmittedProcess(SequencerProcess):
         return self.wait()
 
 
-@pytest.mark.long
 @pytest.mark.long
 def test_job_under_spark_submit_logs_only_json_and_exits_with_its_jvm(
     broker: LocalBroker,

@@ -9,7 +9,8 @@ from zlib import crc32
 
 import pytest
 from confluent_kafka import Producer
-from harness.spark_job import read_log, records
+from harness.spark_job import read_log
+from harness.spark_process import uncommit
 from harness.spark_shared import settings_for
 from kafka import KafkaAdminClient
 from kafka.errors import TopicAlreadyExistsError
@@ -274,6 +275,7 @@ def test_topic_can_be_retired_with_the_cli(world: World, spark: SparkSession, do
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("no_snapshots")
 def test_partly_written_batch_is_not_replayed_with_other_control_keys(
     world: World, spark: SparkSession, domain: str, tmp_path: Path
 ) -> None:
@@ -284,18 +286,10 @@ def test_partly_written_batch_is_not_replayed_with_other_control_keys(
     settings = settings_for(domain, world.servers, tmp_path / "state", topics=(a,), control_key_file=str(keys))
     request = Subscribe(id="s", generation=1, nonce="n", topics=(a,), lease_s=0, stamps_ends={})
     value, control = encode_request(request, Signer(key=new, domain=domain, signer="s")), settings.own_topics.control
-    offset = -1
-    with kafka_clients.producer(world.servers) as producer:
-        for _ in range(RACES):  # on a slow machine a snapshot request may follow this request
-            with Sequencer(settings, spark=spark):
-                offset = producer.send(control, value=value).get(BOUND_S).offset
-                wait_until(partial(is_answered, settings, offset), "it is refused", bound_s=BOUND_S)
-            if max(record.offset for record in records(world.servers, control)) == offset:
-                break
-    commits = tmp_path / "state" / "query" / "commits"
-    newest = max(int(path.name) for path in commits.iterdir() if path.name.isdecimal())
-    for name in (str(newest), f".{newest}.crc"):
-        (commits / name).unlink(missing_ok=True)
+    with kafka_clients.producer(world.servers) as producer, Sequencer(settings, spark=spark):
+        offset = producer.send(control, value=value).get(BOUND_S).offset
+        wait_until(partial(is_answered, settings, offset), "it is refused", bound_s=BOUND_S)
+    commit = tmp_path / "state" / "query" / "commits" / str(uncommit(tmp_path / "state"))
     keys.write_text(f"{new}\n{old}")
     for other in (settings, settings.model_copy(update={"control_key_file": None})):
         with pytest.raises(
@@ -304,7 +298,7 @@ def test_partly_written_batch_is_not_replayed_with_other_control_keys(
             Sequencer(other, spark=spark).start()
     keys.write_text(old)
     with Sequencer(settings, spark=spark):
-        wait_until((commits / str(newest)).exists, "the batch has run again", bound_s=BOUND_S)
+        wait_until(commit.exists, "the batch has run again", bound_s=BOUND_S)
     keys.write_text(f"{new}\n{old}")
     with Sequencer(settings, spark=spark):
         assert {type(answer) for answer in read_log(settings).answers} == {Rejection}

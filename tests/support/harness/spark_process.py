@@ -107,6 +107,7 @@ def uncommit(checkpoint: Path) -> int:
     """Leave the newest planned batch uncommitted, as if the job had been killed in it. Return its number.
 
     Earlier commits must stay, because Spark plans a batch only after it has committed the previous one.
+    Use the fixture `no_snapshots` if that batch must be one with stamps.
     """
     offsets, commits = checkpoint / "query" / "offsets", checkpoint / "query" / "commits"
     newest = max(int(path.name) for path in offsets.iterdir() if path.name.isdecimal())
