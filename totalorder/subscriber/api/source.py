@@ -149,6 +149,8 @@ class SubscriptionSource(StreamSource):
     """The id's marks, if there is a position store."""
     marked = 0
     """The number of events that were skipped because of a previous process's marks."""
+    oldest_unfinished: Callable[[], Event | Lost | None] = staticmethod(lambda: None)
+    """During `run`, returns the oldest event that is being handled or awaits a retry. Safe in any thread."""
 
     def pause(self, *, is_paused: bool) -> None:
         """Suspend or resume delivery."""
