@@ -26,6 +26,7 @@ from kafka.errors import (
 from totalorder.errors import BrokerUnavailable, Error, EventsLost
 from totalorder.kafka import losses
 from totalorder.kafka.auth.history import history_of
+from totalorder.kafka.decoding.damage import CorruptBatch
 from totalorder.kafka.errors import ANSWER_S, TAKES, UNREACHABLE, OutageTimer, is_outage, with_offset
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.kafka_python.admin import topic_configs
@@ -342,6 +343,9 @@ class KafkaTransport(ABC):
             wanted = error.args[0] if error.args else {}
             still_read = {at for reader in self._readers for at in reader.next}
             return self._lost({at: offset for at, offset in wanted.items() if at in still_read})
+        if isinstance(error, CorruptBatch) and not error.is_header_name:
+            damaged = Partition(error.topic, error.partition, self._by_id.id_of(error.topic))
+            return losses.corrupt(damaged, error.offsets, error.args[0])
         if isinstance(error, _UNREADABLE):
             read = {at: offset for reader in self._readers for at, offset in reader.next.items()}
             return losses.unreadable(self._named(met_at or read), error)

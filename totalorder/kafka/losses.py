@@ -4,12 +4,36 @@ from collections.abc import Collection, Mapping
 
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.damage import repair_command
+from totalorder.sequencer.wire.stamps import Source
 
 _START_NOW = 'start="now" (--start now) starts at the present and discards the undelivered events of every topic'
 BEGIN = 'start="earliest" (--start earliest) starts with the oldest events that are still available'
+_OTHER_REPLICA = "Check the broker's disk. If another replica has an intact copy, make it the leader"
 _PLACES_SHOWN = 5
 
 Offsets = Mapping[Partition, int]
+
+
+class CorruptRecords(EventsLost):
+    """The records of `source` at `offsets` are corrupt. All earlier ones were returned, and `read` can skip them."""
+
+    source: Source
+    offsets: range
+
+
+def corrupt(at: Partition, offsets: range, reason: str) -> CorruptRecords:
+    """Returns the error for a corrupt batch."""
+    error = CorruptRecords(
+        f"Corrupt records: {_place(at, offsets.start)} to {offsets[-1]} cannot be read: {reason}", remedy=_OTHER_REPLICA
+    )
+    error.source, error.offsets = at.source, offsets
+    return error
+
+
+def corruption_remedy(source: Source) -> str:
+    """Returns the remedy for a corrupt batch of an event partition."""
+    return f"{_OTHER_REPLICA}. Otherwise, `{repair_command(source.topic, source.partition)}` accepts the loss"
 
 
 def removed(positions: Offsets, begins: Offsets) -> EventsLost | None:

@@ -1,7 +1,7 @@
 """Reads a plan's offset ranges with the built-in Kafka client, and explains why a range cannot be read."""
 
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError, TopicChanged
@@ -10,8 +10,10 @@ from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.config import plain_names
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.fetching.ranges import Failure, RangeFetcher
+from totalorder.kafka.losses import corruption_remedy
 from totalorder.kafka.throttling import THROTTLING
 from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.text import few
 
 QUIET_S = 0.5
@@ -20,6 +22,16 @@ _POLL_S = 0.1
 _NAMED = 5
 _UNSUPPORTED = ("proxy.url", "sasl.kerberos.domain.name")
 """Our client applies these settings, but the job also writes through Spark's, which would ignore them."""
+
+
+class DamagedRecords(StateError):
+    """The records of `source` at `offsets` are corrupt. More damage may follow, even at the next offset."""
+
+    source: Source
+    offsets: range
+
+
+OnDamage = Callable[[DamagedRecords], object]
 
 
 def check_job_settings(bootstrap_servers: str, kafka: Mapping[str, str]) -> None:
@@ -46,12 +58,15 @@ class RangeReader:
         self._fetcher.close()
         self._metadata.close()
 
-    def read(self, plan: ReadPlan) -> Iterator[tuple[int, RecordBlock]]:
+    def read(self, plan: ReadPlan, *, on_damage: OnDamage | None = None) -> Iterator[tuple[int, RecordBlock]]:
         """Yields all committed records of the plan's ranges as pairs of a range's index and a non-empty block.
 
         Records are in offset order within a range, and ranges come in any order. Raises StateError for offsets that
         Kafka no longer has, TopicChanged if a topic was deleted or recreated, and BrokerUnavailable if none of the
         remaining records arrive for `silence_s`.
+
+        Raises DamagedRecords after yielding the partition's earlier records. With `on_damage`, it passes the error to
+        that function instead, and continues after the damage.
         """
         if len({(part.topic, part.partition) for part in plan.ranges}) < len(plan.ranges):
             raise Error("Read plan has two ranges of one partition", remedy="Report this as a bug")
@@ -66,7 +81,11 @@ class RangeReader:
             if (failure := self._fetcher.failure()) is not None:
                 if failure.kind == "removed":  # A recreated topic lacks the planned offsets too.
                     self._check_ids(self._planned)
-                raise _unreadable(plan.ranges[indexes[failure.partition]], failure)
+                error = _unreadable(plan.ranges[indexes[failure.partition]], failure)
+                if on_damage is None or not isinstance(error, DamagedRecords):
+                    raise error
+                on_damage(error)
+                self._fetcher.skip(failure)
             before, unread, now_s = unread, self._fetcher.unread, time.monotonic()
             if unread != before:
                 advanced_s = checked_s = now_s
@@ -118,10 +137,13 @@ def _unreadable(wanted: Range, failure: Failure) -> Error:
                 'Set on_data_loss = "record" to continue and record the loss in the total order',
             )
         case "damaged":
-            return StateError(
-                f"Cannot read a record: {name}, between offsets {wanted.begin} and {wanted.end}: {failure.reason}",
-                remedy="Check the broker's log and disk. Another replica may have an intact copy",
+            error = DamagedRecords(
+                f"Cannot read a record: {name}, offsets {failure.offsets[0]} to {failure.offsets[-1]}: "
+                f"{failure.reason}",
+                remedy=corruption_remedy(wanted.source),
             )
+            error.source, error.offsets = wanted.source, failure.offsets
+            return error
         case "unauthorized":
             return Error(f"Not authorized to read {name}: {failure.reason}", remedy="Grant the job READ on the topic")
     return Error(f"The broker refused to return {name}, {offsets}: {failure.reason}", remedy="Check the broker's log")

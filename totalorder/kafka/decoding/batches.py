@@ -23,7 +23,7 @@ _SMALL_BYTES = 2_000
 """For larger batches, the lz4 library's speed repays the cost of a call for each."""
 _SCRATCH = threading.local()
 """Each thread's buffer for decompression. A new one for each response would cost a page fault for every 4 KB."""
-_FAULTS = {
+FAULTS = {
     kernel.BAD_LENGTH: "has an impossible length",
     kernel.BAD_FORMAT: "has an unknown message format",
     kernel.BAD_CHECKSUM: "fails its checksum",
@@ -99,7 +99,7 @@ def decode(
     found, first = [], 0
     for number, (last, begin, end, offset, epoch, fault) in enumerate(results.tolist()):
         block = RecordBlock(rows[first:last].copy(), bytes(view[begin:end])) if last > first else None
-        found.append(Decoded(block, offset, epoch, _FAULTS[fault] if fault else faults.get(number, "")))
+        found.append(Decoded(block, offset, epoch, FAULTS[fault] if fault else faults.get(number, "")))
         first = last
     return found
 

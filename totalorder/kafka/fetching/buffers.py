@@ -39,6 +39,8 @@ class Flow:
     """No fetch begins at or after this offset."""
     stable_offset: int = -1
     """The partition's last stable offset in the latest response with records."""
+    was_faulty: bool = False
+    """Whether the latest response could not be decoded in full."""
 
 
 class Buffers:

@@ -23,8 +23,9 @@ from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.base_transport import MANY_BYTES
 from totalorder.kafka.connection.broker import Connector, wait_ready
 from totalorder.kafka.connection.protocol import EPOCH_END, Address, EpochQuery, read_epochs
-from totalorder.kafka.decoding.batches import UNPACKED_BYTES, Part, batch_size, decode
+from totalorder.kafka.decoding.batches import UNPACKED_BYTES, Decoded, Part, batch_size, decode
 from totalorder.kafka.decoding.compiler import LOADER
+from totalorder.kafka.decoding.damage import CorruptBatch, isolate
 from totalorder.kafka.errors import ANSWER_S
 from totalorder.kafka.fetching.buffers import Buffers, Flow
 from totalorder.kafka.fetching.leaders import Leaders
@@ -309,10 +310,14 @@ class Fetcher:
     def _keep(self, answer: bytes, replies: list[Reply]) -> bool:
         """Decodes and buffers the replies. Returns whether the broker has more."""
         parts = [Part(reply.begin, reply.end, reply.entry.offset, reply.aborted) for reply in replies]
-        decoded, size, has_more = decode(answer, parts, LOADER.compiled, LOADER, self.limits.checks_names), 0, False
-        for reply, (whole, offset, epoch, fault) in zip(replies, decoded, strict=True):
+        size, has_more = 0, False
+        for reply, (decoded, damage_end) in zip(replies, self._decode(answer, parts), strict=True):
+            whole, offset, epoch, fault = decoded
             flow, block = self._known[reply.at], whole
             if offset < flow.fetched:
+                continue
+            was_faulty, flow.was_faulty = flow.was_faulty, bool(fault)
+            if fault and not was_faulty:  # It may be damage in transit, so fetch the same offsets once more.
                 continue
             # Decoding from `flow.fetched` instead could miss the marker that ends an aborted transaction.
             if whole is not None and reply.entry.offset < flow.fetched:
@@ -325,7 +330,7 @@ class Fetcher:
             if block is not None:
                 size += len(block.data)
             if fault:
-                self._refuse(flow, fault)
+                self._refuse(flow, fault, damage_end)
             if offset < reply.stable_offset:
                 self._behind.add(reply.at)
                 has_more = True
@@ -334,6 +339,17 @@ class Fetcher:
         if size > MANY_BYTES:  # Ask for no more than will be decompressed.
             self._budget = min(self.limits.fetch_max_bytes, UNPACKED_BYTES // 2 * len(answer) // size)
         return has_more
+
+    def _decode(self, answer: bytes, parts: list[Part]) -> list[tuple[Decoded, int]]:
+        """Returns each part's intact start, with the offset after the damage if it has a fault."""
+
+        def decoded(some: list[Part]) -> list[Decoded]:
+            return decode(answer, some, LOADER.compiled, LOADER, self.limits.checks_names)
+
+        return [
+            isolate(answer, part, lambda piece: decoded([piece])[0]) if found.fault else (found, 0)
+            for part, found in zip(parts, decoded(parts), strict=True)
+        ]
 
     def _make_room(self, link: Link, batch_bytes: int) -> None:
         """Only one partition of a response may exceed its limit, so the others with a backlog get a larger one."""
@@ -361,9 +377,9 @@ class Fetcher:
         else:
             self.buffers.fail(flow, for_code(code)(flow.at.topic))
 
-    def _refuse(self, flow: Flow, fault: str) -> None:
-        place = f"{flow.at.topic}[{flow.at.partition}]@{flow.fetched}"
-        self.buffers.fail(flow, CorruptRecordError(f"the batch at {place} {fault}"))
+    def _refuse(self, flow: Flow, fault: str, end: int = 0) -> None:
+        offsets = range(flow.fetched, max(end, flow.fetched + 1))
+        self.buffers.fail(flow, CorruptBatch(*flow.at, offsets, fault))
 
     # --- health -------------------------------------------------------------------------------------------------------
 

@@ -9,11 +9,12 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Literal, NamedTuple
 
-from kafka.errors import AuthorizationError, CorruptRecordError, LogTruncationError, OffsetOutOfRangeError
+from kafka.errors import AuthorizationError, LogTruncationError, OffsetOutOfRangeError
 
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.block import Fetched
 from totalorder.kafka.connection.broker import Connector
+from totalorder.kafka.decoding.damage import CorruptBatch
 from totalorder.kafka.fetching.buffers import Buffers, Flow
 from totalorder.kafka.fetching.fetcher import Fetcher, wait
 from totalorder.kafka.fetching.leaders import Leaders
@@ -41,6 +42,8 @@ class Failure(NamedTuple):
     partition: Partition
     kind: Literal["removed", "damaged", "unauthorized", "other"]
     reason: str
+    offsets: range = range(0)
+    """The damaged offsets within the range."""
 
 
 class _Used(NamedTuple):
@@ -190,11 +193,18 @@ class RangeFetcher:
                 return Failure(flow.partition, "removed", f"the log was truncated before offset {flow.fetched}")
             if isinstance(error, OffsetOutOfRangeError):
                 return Failure(flow.partition, "removed", f"offset {flow.fetched} is out of range")
-            if isinstance(error, CorruptRecordError):
-                return Failure(flow.partition, "damaged", error.args[0])
+            if isinstance(error, CorruptBatch):
+                offsets = range(error.offsets.start, min(error.offsets.stop, self._ends[flow]))
+                return Failure(flow.partition, "damaged", error.args[0], offsets)
             is_refused = isinstance(error, AuthorizationError)
             return Failure(flow.partition, "unauthorized" if is_refused else "other", type(error).__name__)
         return None
+
+    def skip(self, damage: Failure) -> None:
+        """Continues after the damaged offsets that `failure` has just returned."""
+        flow = self._buffers.flows[NamedPartition.of(damage.partition)]
+        self._buffers.rewind(flow)
+        self._buffers.keep(flow, None, damage.offsets.stop)
 
     @property
     def missing(self) -> Collection[str]:

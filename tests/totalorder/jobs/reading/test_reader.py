@@ -165,7 +165,7 @@ def test_the_callers_time_does_not_count_for_the_timeout(brokers, reader):
     ("code", "kind", "text"),
     [
         (1, StateError, r"removed before they were stamped: orders\[0\], in offsets 1 to 2 .offset 1 is out of range"),
-        (2, StateError, r"Cannot read a record: orders\[0\], between offsets 1 and 2: the batch at .* is corrupt"),
+        (2, StateError, r"Cannot read a record: orders\[0\], offsets 1 to 1: the batch at .* is corrupt"),
         (29, Error, r"Not authorized to read orders\[0\]: .*Grant the job READ"),
         (76, Error, r"refused to return orders\[0\], offsets 1 to 2: UnsupportedCompressionType"),
     ],
