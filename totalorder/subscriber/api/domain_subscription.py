@@ -1,6 +1,7 @@
 """The source of a Subscriber of one domain."""
 
-from collections.abc import Iterable
+import math
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from totalorder.errors import BrokerUnavailable, Defect, Error, Fenced, HandlerFailed, SettingsError
@@ -23,6 +24,7 @@ from totalorder.subscriber.session.session import Session
 from totalorder.subscriber.standby.election import Candidate
 from totalorder.subscriber.standby.turn import Turn, check_standby
 from totalorder.subscriber.start import check_start
+from totalorder.subscriber.sync.call import SyncCall
 from totalorder.subscriber.sync.subscribing import SubscriptionTracker
 from totalorder.subscriber.validation import check_lease, check_name, checked_choice
 
@@ -32,6 +34,7 @@ _LIVE = (LiveEvent, LiveBatch)
 class DomainSubscriptionSource(DomainSource, SubscriptionSource):
     """A subscription at a domain's sequencer, delivered by its stamps, or with `live` before they arrive."""
 
+    session: Session
     _delivery: Session | LiveSubscription
     _live: LiveSubscription | None = None
     _turn: Turn | None = None
@@ -85,10 +88,19 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
             self.take_at_once = self._delivery.at_once  # type: ignore[method-assign]
             self.session.start(choice)
             self._warn_of_unseen()
+            if self._turn is not None:
+                self._turn.respond(self._sync_for_standbys)
         except BaseException:
             self._end_turn()
             self._close_sessions(save=False, failure=None)
             raise
+
+    def _sync_for_standbys(self, wake: Callable[[], object]) -> SyncCall:
+        return SyncCall(self, self._guard, self._check_failure, math.inf, wake, needs_acks=True)
+
+    def _check_failure(self) -> None:
+        if (failure := self._guard.failure) is not None:
+            raise Error(failure.what, remedy=failure.remedy)  # raising it again would extend its traceback each time
 
     def _end_turn(self) -> None:
         turn, self._turn = self._turn, None

@@ -4,6 +4,9 @@ The processes elect the active one through records on the id's partition of `<do
 format and the rules, without a clock or I/O. `turn` waits until this process is elected, and then writes its heartbeats
 from a thread.
 
+A standby's `sync` goes from its `forwarder` to the active process's `responder` (docs/adr/0062). `messages` has their
+format, and `channel` carries them on the same partition.
+
 The election only decides when a process subscribes. If two believe that they are active, the later grant fences the
 other process, as it does without standbys.
 """

@@ -11,6 +11,7 @@ from totalorder.errors import BrokerUnavailable, Error, SequencerUnavailable, Se
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.subscriber.options import Options
+from totalorder.subscriber.standby.channel import Receiver, Sender
 from totalorder.subscriber.standby.election import (
     HEARTBEAT_S,
     Candidate,
@@ -21,6 +22,8 @@ from totalorder.subscriber.standby.election import (
     encode_notice,
     key_of,
 )
+from totalorder.subscriber.standby.forwarder import is_database, start_forwarding
+from totalorder.subscriber.standby.responder import OpenCall, Responder
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _POLL_S = 0.2
@@ -69,7 +72,9 @@ class Turn:
         self._transport, self._me, self._is_working = transport, me, is_working
         self._who, self._key = f"subscriber {options.id!r} of domain {options.domain!r}", key_of(options.id)
         self._id, self._topic = options.id, DomainTopics(domain=options.domain).positions
+        self._options = options
         self._election = Election(me)
+        self._responder: Responder | None = None
         self._ending = threading.Event()
         self._thread = threading.Thread(target=self._keep, name=f"totalorder-standby-{options.id}", daemon=True)
 
@@ -83,6 +88,7 @@ class Turn:
         """
         try:
             self._partition = self._find_partition(start_timeout_s)
+            start_forwarding(self._options, self._partition, self._me.digest)
             self._transport.read(self._partition, self._transport.beginning_offsets([self._partition])[self._partition])
             self._contend()
             self._transport.stop(self._partition)
@@ -91,9 +97,17 @@ class Turn:
             raise
         self._thread.start()
 
+    def respond(self, open_call: OpenCall) -> None:
+        """Serves the standbys' `sync` until the turn ends, if they can share this process's database."""
+        options, partition = self._options, self._partition
+        if is_database(options.positions):
+            self._responder = Responder(Receiver(options, partition), Sender(options, partition), self._me, open_call)
+
     def end(self) -> None:
         """Lets a standby take over at once. Call this after the last position is saved."""
         self._ending.set()
+        if self._responder is not None:
+            self._responder.close()
         self._thread.join(3 * _SEND_S)
 
     def _find_partition(self, timeout_s: float) -> Partition:

@@ -3,11 +3,12 @@
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from typing import Protocol
 
 from totalorder.errors import Error, SubscriptionEnded
-from totalorder.subscriber.api.call_guard import CallGuard, Misused
-from totalorder.subscriber.api.source import SubscriptionSource
-from totalorder.subscriber.sync.tracker import CHECK_S
+from totalorder.subscriber.event import Event, Lost, event_label
+from totalorder.subscriber.sync.subscribing import SubscriptionTracker
+from totalorder.subscriber.sync.tracker import CHECK_S, Reason
 from totalorder.subscriber.validation import check_seconds
 
 _IDLE_S = 1.0
@@ -15,6 +16,28 @@ _NOT_POLLED = (
     "Nothing has polled this subscriber lately: a handler is slow, or no other thread or task receives its events. "
     "With one thread, use catch_up()"
 )
+_STUCK = "That handler is slow, blocked or being retried. Check the log for its errors, and the database for locks"
+
+
+class _Source(Protocol):
+    """The part of a SubscriptionSource that a call uses."""
+
+    is_paused: bool
+    oldest_unfinished: Callable[[], Event | Lost | None]
+
+    @property
+    def tracker(self) -> SubscriptionTracker: ...
+
+
+class _Guard(Protocol):
+    """The part of a CallGuard that a call uses."""
+
+    @property
+    def is_handling(self) -> bool: ...
+    @property
+    def is_last_thread(self) -> bool: ...
+    def check_process(self) -> None: ...
+    def borrow(self, step: Callable[[], None]) -> None: ...
 
 
 class SyncCall:
@@ -25,8 +48,8 @@ class SyncCall:
 
     def __init__(
         self,
-        source: SubscriptionSource,
-        guard: CallGuard,
+        source: _Source,
+        guard: _Guard,
         check: Callable[[], None],
         timeout_s: float,
         wake: Callable[[], object],
@@ -36,14 +59,16 @@ class SyncCall:
         check_seconds("timeout_s", timeout_s)
         self._name = "sync()" if needs_acks else "catch_up()"
         if guard.is_handling:
-            raise Misused(
+            raise Error(
                 f"{self._name} was called from a handler or callback, so it would wait for itself",
                 remedy="Call it from another thread or task. A handler already sees all earlier events of its keys",
             )
         guard.check_process()
         check()
         self._source, self._guard, self._check, self._timeout_s = source, guard, check, timeout_s
-        self._tracker, self._deadline = source.tracker, time.monotonic() + timeout_s
+        self._tracker = source.tracker
+        self._began_at = self._unfinished_since = time.monotonic()
+        self._unfinished: Event | Lost | None = None
         self._request = self._tracker.open(wake, needs_acks=needs_acks)
 
     def close(self) -> None:
@@ -70,20 +95,36 @@ class SyncCall:
         if self._source.is_paused:
             raise Error(f"{self._name} cannot finish: the subscriber is paused", remedy="Call resume() first")
         if not request.is_done:
+            self._note_unfinished()
             # The application may not poll again soon. Only its own thread may use its store.
             self._guard.borrow(lambda: self._tracker.observe(reads_store=may_block and self._guard.is_last_thread))
         if request.is_done:
             self._tracker.note_caught_up()
         return request.is_done
 
+    def _note_unfinished(self) -> None:
+        if (event := self._source.oldest_unfinished()) is not self._unfinished:
+            self._unfinished = event
+            self._unfinished_since = time.monotonic()
+
+    def reason(self) -> Reason:
+        """Return what the call waits for. It names a handler only if that has held up delivery for a while."""
+        now = time.monotonic()
+        waited_s = now - self._began_at
+        is_stuck = now - self._unfinished_since >= min(_IDLE_S, waited_s / 2)
+        if self._unfinished is not None and is_stuck and self._request.rest is not None:
+            return Reason(f"the handler of {event_label(self._unfinished)}", _STUCK)
+
+        is_idle = now - self._tracker.polled_at > min(_IDLE_S, self._timeout_s)
+        return self._tracker.reason(self._request, _NOT_POLLED if is_idle else "")
+
     def pause_s(self) -> float:
         """Return how long to wait for `wake` before the next `is_done`. Raises SyncTimeout."""
-        if (left_s := self._deadline - (now := time.monotonic())) <= 0:
-            is_idle = now - self._tracker.polled_at > min(_IDLE_S, self._timeout_s)
-            raise self._tracker.timed_out(self._request, self._name, self._timeout_s, _NOT_POLLED if is_idle else "")
+        if (left_s := self._began_at + self._timeout_s - time.monotonic()) <= 0:
+            raise self.reason().timed_out(self._name, self._timeout_s)
         return min(left_s, CHECK_S)
 
     def polled(self, since: float) -> None:
         """Note a poll that began at this time. Raises SyncTimeout if polls have brought the end no closer for long."""
         if self._tracker.stalled_s(self._request, time.monotonic() - since) > self._timeout_s:
-            raise self._tracker.timed_out(self._request, self._name, self._timeout_s)
+            raise self._tracker.reason(self._request).timed_out(self._name, self._timeout_s)

@@ -75,4 +75,4 @@ class ReadingTracker(EndTracker):
         if request.is_done:
             self._advance()
         elif self.stalled_s(request, seconds, min(self._session.frontier_g, self._present)) > timeout_s:
-            raise self.timed_out(request, 'Reading until="end"', timeout_s)
+            raise self.reason(request).timed_out('Reading until="end"', timeout_s)

@@ -33,6 +33,17 @@ class Scope(NamedTuple):
     g: int
 
 
+class Reason(NamedTuple):
+    """What a call waits for, and what the user can do about it."""
+
+    what: str
+    remedy: str
+
+    def timed_out(self, call: str, timeout_s: float) -> SyncTimeout:
+        """Return the error for the call with this name."""
+        return SyncTimeout(f"{call} timed out after {timeout_s:g} s: it waited for {self.what}", remedy=self.remedy)
+
+
 @dataclass(eq=False, slots=True)
 class Request:
     """One caller's wait. `wake` is called, in any thread, when it is done or has failed."""
@@ -122,8 +133,8 @@ class EndTracker(Observer):
         request.progress = progress
         return request.stalled_s
 
-    def timed_out(self, request: Request, call: str, timeout_s: float, idle: str = "") -> SyncTimeout:
-        """Return an error that names what a request waits for. `idle` is the remedy if nobody polls."""
+    def reason(self, request: Request, idle: str = "") -> Reason:
+        """Return what a request waits for. `idle` is the remedy if nobody polls."""
         with self.lock:
             pending = self.horizon.rest(request.rest or {}, self.horizon.delivered)
             names = [
@@ -144,7 +155,7 @@ class EndTracker(Observer):
         else:
             what = "the application to acknowledge the events that it has received"
             remedy = idle or "Check for a slow handler, a missing ack() or a transaction that is not committed"
-        return SyncTimeout(f"{call} timed out after {timeout_s:g} s: it waited for {what}", remedy=remedy)
+        return Reason(what, remedy)
 
     def close(self) -> None:
         """End the thread. It closes its connections after its current request."""

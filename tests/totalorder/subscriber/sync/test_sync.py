@@ -302,3 +302,24 @@ def test_readiness_waits_for_the_backlog(shop):
         assert not subscriber.caught_up
         release.set()
         wait_until(lambda: subscriber.caught_up, "it has caught up")
+
+
+@pytest.mark.parametrize("concurrency", [None, 2])
+def test_a_timeout_names_the_event_whose_handler_is_stuck(shop, concurrency):
+    entered, release = threading.Event(), threading.Event()
+
+    def handle(_):
+        entered.set()
+        release.wait(60)
+
+    with running(subscriber := shop.subscriber(), handle, concurrency=concurrency):
+        try:
+            shop.write(b"stuck")
+            assert entered.wait(30)
+            shop.write(b"later")
+            named = f"the handler of {shop.topic}#1 ({shop.topic}[0]@0"
+            wait_until(lambda: named in timeout_of(subscriber), "the timeout names the event", bound_s=15)
+            assert "totalorder sequence" not in timeout_of(subscriber)
+        finally:
+            release.set()
+        subscriber.sync()
