@@ -52,8 +52,8 @@ def measure(trial: Trial, topics: Sequence[str], given: Mapping[str, Any], url: 
 
         engine = create_engine(url.replace("postgresql:", "postgresql+psycopg:"), pool_size=17)
         settings["positions"] = SqlAlchemyPositions(engine)
-    elif trial.kind == "empty" and trial.concurrency is None:
-        settings["save_interval_s"] = 1.0
+    elif trial.concurrency is None:
+        settings["save_interval_s"] = 1.0  # A concurrent run does not save every acknowledgement either.
     gc.freeze()  # Excludes imported objects from collections, as the other benchmarks' receivers do.
     if trial.kind == "asyncio":
         subscriber = AsyncSubscriber(topics, **settings)
