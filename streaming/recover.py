@@ -34,10 +34,12 @@ from totalorder.kafka.log.reader import Ranges
 from totalorder.sequencer.recovery import ControlLog, Keys, Recovery, StampsLog, Verdicts, require_all
 from totalorder.sequencer.snapshot import Snapshot, SnapshotMark, cut_of
 from totalorder.sequencer.state import EngineConfig
+from totalorder.sequencer.wire.control import skips_in
 from totalorder.sequencer.wire.cuts import Cut
+from totalorder.sequencer.wire.damage import Damage, damage_in
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.directory import QUERY, RECORD
-from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION, FIXED, DomainRecord
+from totalorder.streaming.checkpoint.domain_record import CONTROL, FIRST_INCARNATION, FIXED, DomainRecord
 from totalorder.streaming.driver import claims, log_reader, preflight
 from totalorder.streaming.recovery import checkpoint_writer
 from totalorder.streaming.recovery.last_batch import AGAIN, LastBatch, LastBatchRepair, write
@@ -267,6 +269,7 @@ class _Recovery:
             # Add partitions only after completing the last batch: a later recovery would complete it in all of them.
             self._topics.grow(settings.own_topics.stamps, self._wanted.stamps_partitions, check=check)
         if not check:
+            record = replace(record, damaged=self._unanswered_damage(begin.ends[CONTROL][0]))
             checkpoint_writer.write(self._store, self._wanted, made, last, record, begin)
         return self._report(made, last, record, snapshot)
 
@@ -401,6 +404,12 @@ class _Recovery:
             )
 
     # --- finishing ----------------------------------------------------------------------------------------------------
+
+    def _unanswered_damage(self, control_offset: int) -> tuple[Damage, ...]:
+        """Returns the ranges that a repair has reported, and that the job has yet to skip."""
+        values = (value for _, value in log_reader.requests(self._settings, control_offset))
+        skips = skips_in(values, self._keys.present if self._keys else None)
+        return tuple(sorted({damage for skip in skips if (damage := damage_in(skip)) is not None}))
 
     def _require_quiet(self, ranges: Ranges) -> None:
         if log_reader.ends_of(log_reader.written_ranges(self._settings)) != log_reader.ends_of(ranges):

@@ -27,6 +27,7 @@ from totalorder.jobs.spark.watchdog import Status, Watchdog, ask
 from totalorder.jobs.spark.worker_errors import error_from, explained, failure_message, text_of
 from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
 from totalorder.jobs.storage.files import files_of
+from totalorder.jobs.topics.stop_note import write_note
 from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.retry import BrokerMonitor, retry_until
 from totalorder.local.spark_versions import check_session
@@ -147,6 +148,7 @@ class Sequencer:
             # Translate the error before stopping the JVM, which has to supply the cause.
             failure = self._explained(error) if isinstance(error, Exception) else error
             self._release()
+            write_note(self.settings, failure)
             self._done.set()
             if not self._stopping.is_set() or not isinstance(failure, Error) or failure is self._watchdog.verdict:
                 raise failure from (error.__cause__ if failure is error else error)
@@ -293,6 +295,8 @@ class Sequencer:
         finally:
             try:
                 self._release()
+                if self._failure is not None:
+                    write_note(self.settings, self._failure)
             finally:
                 self._failure = self._failure or self._watchdog.verdict  # The shutdown itself may have stalled.
                 self._done.set()

@@ -2,6 +2,8 @@
 
 It samples the partitions of the log's newest key record, so it needs no settings of the job and no checkpoint. Any
 number of standbys may run, because the log decides the order whoever writes to it.
+
+It leaves out a truncated partition until the job samples it again, because a repair abandons every sampled offset.
 """
 
 import random
@@ -15,10 +17,14 @@ import structlog
 from totalorder.errors import BrokerUnavailable, Error, EventsLost, StateError
 from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
 from totalorder.kafka.log.shared import SharedLog, Stopped
+from totalorder.sequencer.wire.damage import repair_command
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import Layout
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.streaming.source.sampling.policy import Truncated
 from totalorder.streaming.source.sampling.sampler import IDLE_LOOK_MS, SAMPLE_MS, OffsetSampler
 from totalorder.streaming.source.sampling.slice_writer import SliceWriter
+from totalorder.streaming.source.sampling.truncation_watch import TruncationWatch
 
 READY = "sampler ready"
 _TIMEOUT_S = 10.0
@@ -52,6 +58,9 @@ class StandbySampler:
         self._stopping = Event()
         self._has_connected = False
         self._watched: Layout | None = None
+        self._watch = TruncationWatch(bootstrap_servers, kafka, {})
+        self._left_out: dict[Source, int | None] = {}
+        """The log's end offset of each truncated partition."""
         self.writer: SliceWriter | None = None
         self.sampler: OffsetSampler | None = None
         self.on_connected: list[Callable[[SliceWriter], None]] = []
@@ -86,6 +95,7 @@ class StandbySampler:
             check_s = time.monotonic() + _CHECK_S
             while not self._stopping.wait(_POLL_S):
                 writer.raise_failure()
+                self._follow_truncations(writer)
                 self._sample_if_active(writer)
                 if time.monotonic() >= check_s:
                     check_s = time.monotonic() + _CHECK_S
@@ -120,6 +130,22 @@ class StandbySampler:
         self._log.info(READY, topic=self._topic)
         return writer
 
+    def _follow_truncations(self, writer: SliceWriter) -> None:
+        truncated = self._watch.truncated
+        self._watch.poll(writer.layout.sources if writer.layout else ())
+        ends = writer.ends() if truncated else {}
+        for source in list(truncated):
+            if source not in self._left_out:
+                self._stop_sampling()
+                self._left_out[source] = ends.get(source)
+                remedy = f"to accept the loss of events, run {repair_command(source.topic, source.partition)}"
+                self._log.error(
+                    "partition truncated", **source._asdict(), truncated_at=truncated[source], remedy=remedy
+                )
+            elif ends.get(source) != self._left_out[source]:
+                self._stop_sampling()
+                del truncated[source], self._left_out[source]
+
     def _sample_if_active(self, writer: SliceWriter) -> None:
         layout = writer.layout
         if layout is None or not writer.is_active:
@@ -138,9 +164,11 @@ class StandbySampler:
             self.sampler.start()
         if layout is not self._watched:
             self._watched = layout
-            self.sampler.watch(layout.sources)
+            self.sampler.watch(self._watch.intact(layout.sources), marks=self._watch.marks())
         failure: Error | None = self.sampler.failure
-        if failure is not None:
+        if isinstance(failure, Truncated):
+            self._watch.truncated |= failure.first_lost
+        elif failure is not None:
             raise failure
 
     def _stop_sampling(self) -> bool:
@@ -151,5 +179,6 @@ class StandbySampler:
 
     def _close(self, writer: SliceWriter) -> None:
         self._stop_sampling()
+        self._watch.close()
         writer.stop()
         self.writer = None

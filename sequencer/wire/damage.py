@@ -12,6 +12,12 @@ from totalorder.sequencer.wire.limits import MAX_COUNT, MAX_PARTITION_NUMBER
 from totalorder.sequencer.wire.stamps import Source
 
 Cause = Literal["truncated", "corrupt"]
+RESTORED = (
+    "Kafka was restored from a backup, or lost records of the domain's own topics. Rebuild the checkpoint by running "
+    "`totalorder recover` with an empty directory, first with --check. If that fails, start a new domain "
+    "(docs/operations/recovery.md)"
+)
+"""The remedy for damage to the domain's own topics, which no repair covers."""
 _SENDER = "repair"
 _NONCE = re.compile(r"(truncated|corrupt):([0-9]{1,10}):([0-9]{1,19}):([0-9]{1,19})")
 

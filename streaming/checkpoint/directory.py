@@ -34,6 +34,7 @@ class CheckpointFacts:
         next_offsets: The offsets at which the batch after `committed` starts.
         planned_offsets: The offsets at which the batch `planned` ends.
         planned_ms: The time of the batch `planned`, which its stamps also carry.
+        committed_cut: The number of the cut of the batch `committed`, or 0.
     """
 
     record: DomainRecord | None
@@ -42,6 +43,7 @@ class CheckpointFacts:
     next_offsets: Mapping[Source, int]
     planned_offsets: Mapping[Source, int]
     planned_ms: int
+    committed_cut: int = 0
 
 
 def read_checkpoint(store: FileStore, where: str) -> CheckpointFacts:
@@ -59,6 +61,7 @@ def read_checkpoint(store: FileStore, where: str) -> CheckpointFacts:
         next_offsets=next_offsets,
         planned_offsets=planned_offsets,
         planned_ms=planned_ms,
+        committed_cut=planned_end(store, record, committed, where).cut if record and committed >= 0 else 0,
     )
 
 

@@ -9,6 +9,7 @@ from typing import Any, Literal, Self, get_args
 from totalorder.config import Settings
 from totalorder.errors import StateError, UpgradeNeeded
 from totalorder.sequencer.state import EngineConfig
+from totalorder.sequencer.wire.damage import Cause, Damage
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.streaming.checkpoint.offset_log import BatchEnd
 
@@ -19,7 +20,7 @@ FIRST_INCARNATION = 1
 CONTROL = 0
 """The number of the control topic. Event topics are numbered from 1."""
 _FIELDS = {"version", "identity", "incarnation", "fixed", "own_ids", "topics", "orders", "claim"}
-_OPTIONAL_FIELDS = {"recovered", "lost", "operator"}
+_OPTIONAL_FIELDS = {"recovered", "lost", "operator", "damaged"}
 FIXED = ("domain", "stamps_partitions", "shards", "min_subscriptions", "topic_by", "keyframe_every")
 """The settings that cannot change for the life of a checkpoint."""
 TopicState = Literal["read", "gone", "retired"]
@@ -103,6 +104,7 @@ class DomainRecord:
         claim: The offset of this checkpoint's claim on the control topic, or None until it is known.
         recovered: The starting point, if the checkpoint took over an existing domain.
         operator: Spark's stateful operator, which cannot change after the first batch.
+        damaged: The offset ranges that a repair has accepted as lost before batches had passed them.
     """
 
     identity: str
@@ -114,6 +116,7 @@ class DomainRecord:
     claim: int | None = None
     recovered: RecoveryPoint | None = None
     operator: Operator = "transformWithState"
+    damaged: tuple[Damage, ...] = ()
 
     @classmethod
     def begin(cls, settings: Settings, *, topics: Iterable[EventTopic], own_ids: Mapping[str, str]) -> Self:
@@ -231,6 +234,8 @@ class DomainRecord:
         ]
         if lost:
             content["lost"] = lost
+        if self.damaged:
+            content["damaged"] = [[*each.source, each.begin, each.end, each.cause] for each in self.damaged]
         if self.recovered:
             content["recovered"] = self.recovered.encode()
         if self.operator != DomainRecord.operator:
@@ -256,6 +261,7 @@ class DomainRecord:
                     claim=None if content.get("claim") is None else int(content["claim"]),
                     recovered=RecoveryPoint.decode(content["recovered"], where) if "recovered" in content else None,
                     operator=content.get("operator", cls.operator),
+                    damaged=tuple(_damage(*each) for each in content.get("damaged", ())),
                 )
                 if record.operator not in get_args(Operator):
                     raise ValueError(f"unknown operator {record.operator!r}")
@@ -304,3 +310,9 @@ def _topic(name: str, topic_id: str, starts: Iterable[tuple[int, int]], state: T
         starts={int(part): int(offset) for part, offset in starts},
         state=state,
     )
+
+
+def _damage(topic: str, topic_id: str, partition: int, begin: int, end: int, cause: Cause) -> Damage:
+    if cause not in get_args(Cause) or not 0 <= begin < end:
+        raise ValueError(f"invalid damaged range {begin} to {end} for topic {topic}")
+    return Damage(Source(str(topic), str(topic_id), int(partition)), int(begin), int(end), cause)

@@ -18,6 +18,7 @@ from totalorder.sequencer.recovery import StampsLog, Verdicts
 from totalorder.sequencer.snapshot import Snapshot, SnapshotAssembler, SnapshotMark, decode_mark
 from totalorder.sequencer.wire.control import Answer, Grant, answer_key, decode_answer
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler
+from totalorder.sequencer.wire.damage import Damage, damage_in
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.streaming.checkpoint.directory import CheckpointFacts
@@ -30,6 +31,8 @@ _MAX_SNAPSHOTS = 4
 writes to the state topic or the sequencer has no permission to delete from it."""
 _AHEAD, _AHEAD_BYTES = 256, 64_000_000
 """A stamps partition is paused when this many of its batches, or bytes, are waiting for another partition."""
+_LAST_CUTS = 8
+"""The last records of the cuts topic can be stale duplicates."""
 _NEWEST_CUTS = 512
 """This many records at the end of the cuts topic include a key cut, even if many of them are duplicates."""
 
@@ -43,7 +46,24 @@ def preflight_facts(settings: Settings, topics: Mapping[str, TopicFacts], checkp
     written = read_written(settings, {name: len(topic.latest) for name, topic in topics.items()})
     if has_control and record is not None:
         successor = claims.successor(settings, record, checkpoint.next_offsets.get(control_of(settings, record), 0))
-    return Facts(topics=topics, checkpoint=checkpoint, written=written, claim=claim, successor=successor)
+    cut = _last_cut_number(settings) if checkpoint.committed_cut and settings.own_topics.cuts in topics else None
+    return Facts(topics=topics, checkpoint=checkpoint, written=written, claim=claim, successor=successor, last_cut=cut)
+
+
+def _last_cut_number(settings: Settings) -> int | None:
+    """Returns the number of the newest cut, 0 if none was ever written, or None if all have expired."""
+    with LogReader.of(settings) as reader:
+        ((at, (begin, end)),) = reader.held({settings.own_topics.cuts: 1}).items()
+        records = reader.records({at: (max(begin, end - _LAST_CUTS), end)}, trimmed=True)
+        numbers = [headers_of(record).get("cut", b"") for record in records]
+    return max((int(number) for number in numbers if number.isdigit()), default=None if end else 0)
+
+
+def recorded_damage(settings: Settings) -> list[Damage]:
+    """Returns the damaged ranges that the grants topic records."""
+    with LogReader.of(settings) as reader:
+        ranges = reader.held({settings.own_topics.grants: 1})
+    return [damage for answer, _ in _answers(settings, ranges) if (damage := damage_in(answer)) is not None]
 
 
 def written_ranges(settings: Settings) -> Ranges:

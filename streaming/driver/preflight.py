@@ -18,6 +18,7 @@ from totalorder.jobs.topics.own_topics import (
     own_topics as own_topics,
     replaceable,
 )
+from totalorder.sequencer.wire.damage import RESTORED, repair_command
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.directory import CheckpointFacts
 from totalorder.streaming.checkpoint.domain_record import ACCEPT_LOSS, FIXED, DomainRecord, EventTopic
@@ -40,6 +41,7 @@ class Facts:
         claim: The first claim on the control topic. It is not read if the checkpoint is known to own the domain.
         successor: The claim of a checkpoint that took over the domain.
         there: The names of all topics, for suggestions. It is filled only if a configured topic is missing.
+        last_cut: The number of the newest cut in Kafka, if it is known.
     """
 
     topics: Mapping[str, TopicFacts]
@@ -48,6 +50,7 @@ class Facts:
     claim: FirstClaim | None
     successor: FirstClaim | None = None
     there: Collection[str] = ()
+    last_cut: int | None = None
 
 
 def check(settings: Settings, facts: Facts) -> None:
@@ -65,6 +68,17 @@ def check_own(settings: Settings, topics: Mapping[str, TopicFacts]) -> None:
     if settings.own_topics.stamps in topics and settings.own_topics.cuts not in topics:
         missing.append(f"Domain has stamps but no cuts. {RUN_UPGRADE}")
     refuse([*missing, *own_problems(settings, topics)])
+
+
+def check_repairable(settings: Settings, facts: Facts, record: DomainRecord) -> None:
+    """Raises PreflightFailed if the checkpoint has a problem that no repair of event partitions would solve."""
+    refuse([*_other_owner(settings, facts, record)] or [*_recorded_topics(settings, facts, record)])
+    refuse([*_restored(settings, facts, record)])
+
+
+def check_current(settings: Settings, facts: Facts, record: DomainRecord) -> None:
+    """Raises PreflightFailed if the checkpoint is older than the job's output."""
+    refuse([*_checkpoint_covers_output(settings, facts, record)])
 
 
 def missing_own(settings: Settings, facts: Facts) -> tuple[NewTopic, ...]:
@@ -94,18 +108,6 @@ def validate_selected(settings: Settings, facts: Facts) -> tuple[tuple[str, ...]
 def deleted(record: DomainRecord, present: Mapping[str, str]) -> tuple[EventTopic, ...]:
     """Returns the active event topics that were deleted or recreated. `present` maps topic names to ids."""
     return tuple(topic for topic in record.read_topics if present.get(topic.name) != topic.topic_id)
-
-
-def first_topics(settings: Settings, facts: Facts) -> tuple[EventTopic, ...]:
-    """Returns the topics of a new domain, with `starting_offsets` resolved to an offset for each partition."""
-    names, _ = validate_selected(settings, facts)
-    return tuple(_first(name, facts.topics[name], settings.starting_offsets) for name in names)
-
-
-def _first(name: str, topic: TopicFacts, starting_offsets: str) -> EventTopic:
-    offsets = topic.earliest if starting_offsets == "earliest" else topic.latest
-    starts = {partition: offset for partition, offset in offsets.items() if offset}
-    return EventTopic(name=name, topic_id=topic.topic_id, starts=starts)
 
 
 def compaction_risk(topic: TopicFacts) -> str | None:
@@ -165,19 +167,36 @@ def _later_start(settings: Settings, facts: Facts, record: DomainRecord) -> Iter
             yield f"Fixed setting changed: {name} is {new!r}, but the checkpoint has {old!r}. Set it back, or {other}"
     if record.fixed["domain"] != settings.domain:
         return  # The topics belong to another domain, so further checks would report misleading problems.
+    if problems := [*_other_owner(settings, facts, record)] or [*_restored(settings, facts, record)]:
+        yield from problems
+        return  # The stamps are from another history, so comparing them with this checkpoint is pointless.
+    yield from _recorded_topics(settings, facts, record)
+    yield from _offsets(settings, facts, record)
+    yield from _checkpoint_covers_output(settings, facts, record)
+
+
+def _other_owner(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
     if facts.claim is not None and facts.claim.owner != record.identity:
         yield is_anothers(settings, facts.claim)
-        return  # The other checkpoint wrote the stamps, so comparing them with this one is pointless.
-    if facts.successor is not None:
+    elif facts.successor is not None:
         yield (
             f"Domain was taken over: the checkpoint with identity {facts.successor.owner} claimed {settings.domain} at "
             f"offset {facts.successor.offset} of {settings.own_topics.control}. Run the job with that checkpoint. If "
             f"it is lost too, {_RECOVER}"
         )
+
+
+def _restored(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
+    """Checks that Kafka has the cut or the stamps of the last finished batch. A batch runs only after its cut."""
+    is_same = all(name in facts.topics and facts.topics[name].topic_id == id_ for name, id_ in record.own_ids.items())
+    if facts.last_cut is None or not is_same:
         return
-    yield from _recorded_topics(settings, facts, record)
-    yield from _offsets(settings, facts, record)
-    yield from _checkpoint_covers_output(settings, facts, record)
+    newest = max([facts.last_cut, *(tail.cut for tail in facts.written.tails.values())])
+    if newest < facts.checkpoint.committed_cut:
+        yield (
+            f"Kafka is older than the checkpoint: domain {settings.domain} ends at cut {newest}, but "
+            f"{settings.checkpoint_dir} has finished cut {facts.checkpoint.committed_cut}. {RESTORED}"
+        )
 
 
 def _recorded_topics(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator[str]:
@@ -216,10 +235,15 @@ def _offsets(settings: Settings, facts: Facts, record: DomainRecord) -> Iterator
                     f"Records were removed before they were stamped: {name}[{partition}], offsets {needed} to "
                     f"{earliest - 1}. Increase the retention, and {_remedy(settings, name)}"
                 )
-            if topic.latest[partition] < needed:
+            command = repair_command(name, partition)
+            highest = max(needed, topic.latest[partition])
+            if unpadded := [each for each in record.damaged if each.source == source and each.end > highest]:
+                yield f"Repair is not finished: {unpadded[0]}. Run {command} again"
+            elif topic.latest[partition] < needed:
+                remedy = RESTORED if name == settings.own_topics.control else f"To accept the loss, run {command}"
                 yield (
                     f"Partition was truncated: {name}[{partition}] ends at offset {topic.latest[partition]}, but the "
-                    f"job has already read up to {needed}. Restore the topic, or start a new domain"
+                    f"job has already read up to {needed}. {remedy}"
                 )
 
 

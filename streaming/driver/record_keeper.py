@@ -14,6 +14,7 @@ from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.streaming.checkpoint.directory import QUERY, RECORD, CheckpointFacts, read_checkpoint
 from totalorder.streaming.checkpoint.domain_record import DomainRecord, changed
 from totalorder.streaming.driver import preflight
+from totalorder.streaming.driver.retention_race import RetentionRace
 
 _MAX_NAMES = 20
 
@@ -49,6 +50,7 @@ class RecordKeeper:
         self._on_change = on_change
         self._refused: set[str] = set()
         self._compacted: set[str] = set()
+        self._retention = RetentionRace()
 
     def check_topics(self) -> None:
         """Records deleted topics, logs newly compacted ones, and validates and admits new ones."""
@@ -119,7 +121,7 @@ class RecordKeeper:
         """
         if self._settings.on_data_loss == "fail":
             return record
-        lost = preflight.losses(record, found, checkpoint.next_offsets)
+        lost = self._retention.widen(preflight.losses(record, found, checkpoint.next_offsets), found)
         if preflight.must_replan(self._settings, record, lost, checkpoint, written):
             self.store.remove(f"{QUERY}/offsets/{checkpoint.planned}")
         for source, (begin, end) in sorted(lost.items()):

@@ -13,6 +13,7 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver import claims, log_reader, preflight
 from totalorder.streaming.driver.preflight import Facts
 from totalorder.streaming.driver.record_keeper import RecordKeeper
+from totalorder.streaming.driver.start_offsets import first_topics
 from totalorder.streaming.query.operators import choose_operator
 
 
@@ -94,7 +95,7 @@ class Startup:
         settings = self._settings
         known = settings.own_topics.own() - settings.own_topics.replaceable()
         ids = {name: topic.topic_id for name, topic in facts.topics.items() if name in known}
-        record = DomainRecord.begin(settings, topics=preflight.first_topics(settings, facts), own_ids=ids)
+        record = DomainRecord.begin(settings, topics=first_topics(settings, facts.topics), own_ids=ids)
         try:
             claimed = self._claimed(record, facts)
         except PreflightFailed:

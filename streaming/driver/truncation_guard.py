@@ -17,7 +17,7 @@ from totalorder.jobs.storage.files import FileStore
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
-from totalorder.streaming.source.sampling.policy import Mark
+from totalorder.streaming.source.sampling.policy import Mark, OffsetSample, Truncated
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
 
 FILE = "log-ends.json"
@@ -32,7 +32,7 @@ class TruncationGuard:
 
     def __init__(self, settings: Settings, store: FileStore) -> None:
         self._settings, self._store = settings, store
-        self._saved = _read(store)
+        self._saved = read_marks(store)
         self._saved_s = -math.inf
         self._sources: list[Source] = []
         servers, kafka = settings.bootstrap_servers, settings.kafka
@@ -50,13 +50,13 @@ class TruncationGuard:
         self._sampler.start()
         until_s = time.monotonic() + self._settings.broker_timeout_s
         while self._saved.keys() & set(self._sources) and time.monotonic() < until_s:
-            sample = self._sampler.newest()
+            sample = self._newest_sample()
             if (sample is not None and not sample.silent) or stopping.wait(_POLL_S):
                 break
 
     def check(self) -> None:
         """Raises StateError if records were lost. Sends no request."""
-        self._sampler.newest()
+        self._newest_sample()
 
     def follow(self, record: DomainRecord) -> None:
         """Takes up new topics and partitions, and saves the offsets if that is due. Can raise BrokerUnavailable."""
@@ -69,6 +69,12 @@ class TruncationGuard:
         self._sampler.stop()
         self._metadata.close()
         self._save()
+
+    def _newest_sample(self) -> OffsetSample | None:
+        try:
+            return self._sampler.newest()
+        except Truncated as error:
+            raise error.explained(self._settings.own_topics.own()) from None
 
     def _watch(self, record: DomainRecord) -> None:
         own = self._settings.own_topics
@@ -87,15 +93,16 @@ class TruncationGuard:
         marks = self._saved | self._sampler.marks()
         marks = {source: marks[source] for source in self._sources if source in marks}
         if marks and marks != self._saved:
-            self._store.write(FILE, _encoded(marks))
+            write_marks(self._store, marks)
             self._saved, self._saved_s = marks, time.monotonic()
 
 
-def _encoded(marks: Mapping[Source, Mark]) -> str:
-    return json.dumps({"format": _FORMAT, "ends": [[*source, *mark] for source, mark in marks.items()]})
+def write_marks(store: FileStore, marks: Mapping[Source, Mark]) -> None:
+    """Replaces the saved offsets."""
+    store.write(FILE, json.dumps({"format": _FORMAT, "ends": [[*source, *mark] for source, mark in marks.items()]}))
 
 
-def _read(store: FileStore) -> dict[Source, Mark]:
+def read_marks(store: FileStore) -> dict[Source, Mark]:
     """Returns the saved offsets. The job can run without them, so an unreadable file is logged and replaced."""
     try:
         if (text := store.read(FILE)) is None:

@@ -126,10 +126,17 @@ class LastBatchRepair:
 
     def _outcomes(self, cuts: Sequence[Cut], time_ms: int, *, again: bool) -> Iterator[tuple[Cut, State, Effects]]:
         made, last_first = self._made, reversed(cuts)
+        unreadable: StateError | None = None
         for cut in sorted(last_first, key=lambda cut: int(cut.ends.sum())):
-            batch = self._batch(cut, time_ms, made.basis(again=again))
+            try:
+                batch = self._batch(cut, time_ms, made.basis(again=again))
+            except StateError as error:  # The job replaces a cut whose records are lost or damaged.
+                unreadable = error
+                continue
             after, effects = made.run(batch, again=again) if batch is not None else (made.state, Effects())
             yield cut, after, effects
+        if unreadable is not None:
+            raise unreadable
 
     def _batch(self, cut: Cut, time_ms: int, state: State) -> Batch | None:
         """Rereads the records of a cut, or returns None if it has none.

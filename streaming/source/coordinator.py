@@ -10,7 +10,8 @@ and how much of it was lost.
 
 If retention removes records before they are read, reading fails, and the driver adds the loss to the domain record. The
 coordinator then plans a batch that only skips those offsets and reads the control topic, where it has reported the
-loss. As a result, the loss has the same position in the total order as it has in the partition.
+loss. As a result, the loss has the same position in the total order as it has in the partition. Offsets that a repair
+has accepted as damaged are skipped in the same way, once batches have read the intact records before them.
 """
 
 import math
@@ -24,6 +25,7 @@ import numpy as np
 
 from totalorder.control_keys import read_signatures
 from totalorder.errors import BrokerUnavailable, LimitExceeded, StateError
+from totalorder.jobs.reading import task
 from totalorder.jobs.reading.chunk import Chunk, Ints
 from totalorder.jobs.reading.ranges import Range, ReadPlan
 from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
@@ -31,6 +33,7 @@ from totalorder.kafka.connection.protocol import TopicMetadata
 from totalorder.kafka.log.writer import LogWriter
 from totalorder.sequencer.wire.control import Retire, Skip, encode_request
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
+from totalorder.sequencer.wire.damage import Damage, skip_of
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import RETIRE
 from totalorder.sequencer.wire.slices.records import Layout
@@ -48,6 +51,7 @@ from totalorder.streaming.checkpoint.offset_log import (
     places_of,
     slices_of,
 )
+from totalorder.streaming.source.damage import NO_BARRIER, prefix_ends, slices_before, split_request
 from totalorder.streaming.source.planner import PlannedBatch, end_at, plan
 from totalorder.streaming.source.prefetch import MAX_EVENTS, Prefetcher
 from totalorder.streaming.source.settings import SourceSettings
@@ -77,6 +81,8 @@ class SourceCoordinator:
         """The inactive topics that have been handled. Deleted ones were reported on the control topic."""
         self._reported_losses: dict[tuple[int, int], tuple[tuple[int, int], int]] = {}
         """For each partition, the lost range reported on the control topic and the offset after that report."""
+        self._split_end = 0
+        """The control offset after the newest `split_request`."""
         self._take_record()
         self._metadata = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
         cuts = DomainTopics(domain=settings.domain).cuts
@@ -109,6 +115,11 @@ class SourceCoordinator:
             for number, topic in self._read.items()
             for partition, bounds in topic.lost.items()
         }
+        numbers = {topic.topic_id: number for number, topic in self._read.items()}
+        self._damaged: dict[tuple[int, int], list[Damage]] = {}
+        for damage in sorted(self._record.damaged):
+            if damage.source.topic_id in numbers:
+                self._damaged.setdefault((numbers[damage.source.topic_id], damage.source.partition), []).append(damage)
 
     # --- offsets ------------------------------------------------------------------------------------------------------
 
@@ -159,6 +170,8 @@ class SourceCoordinator:
         waiting = self._awaited(begin, limit, wait_s)
         if not len(waiting.sizes):
             return begin
+        if (barriers := self._barriers(begin, waiting)) is not None:
+            waiting = slices_before(waiting, barriers)
         known = set(self._gone)
         self._planned = plan(
             begin,
@@ -176,6 +189,8 @@ class SourceCoordinator:
         if not self._feed.is_written(self._sources, waiting.begins, end.flat):
             time.sleep(min(wait_s, _AGAIN_S))
             return begin
+        if barriers is not None and (end.flat > barriers).any():
+            return self._end_at_barrier(begin, waiting, end.flat, barriers)
         record = self._encoded(begin, end)
         if len(record.value) > _MAX_CUT_BYTES and len(end.looks.places) > _SHORTENED_FROM:
             # The next record of the encoder is a key cut, because it does not continue this one.
@@ -189,12 +204,52 @@ class SourceCoordinator:
 
     def _open_losses(self, begin: BatchEnd) -> dict[tuple[int, int], tuple[int, int]]:
         """Returns the lost offset ranges that no batch has skipped yet, by partition."""
+        damaged = [
+            (place, (damage.begin, damage.end))
+            for place, ranges in self._damaged.items()
+            for damage in ranges
+            if damage.begin <= self._reached(place, begin)
+        ]
+        # A partition's highest range counts, because the control topic may already report all of them.
         return {
             (number, partition): bounds
-            for (number, partition), bounds in self._lost.items()
+            for (number, partition), bounds in sorted([*self._lost.items(), *damaged], key=lambda loss: loss[1][1])
             if self._reached((number, partition), begin) < bounds[1]
             if number not in self._gone and partition < self._shape.get(number, 0)
         }
+
+    def _barriers(self, begin: BatchEnd, waiting: PendingSlices) -> Ints | None:
+        """Returns the next damaged offset of each partition, or None if no damage lies ahead."""
+        ahead = {
+            place: damage.begin
+            for place, ranges in self._damaged.items()
+            for damage in reversed(ranges)
+            if damage.begin > self._reached(place, begin)
+        }
+        return np.array([ahead.get(place, NO_BARRIER) for place in waiting.sources], np.int64) if ahead else None
+
+    def _end_at_barrier(self, begin: BatchEnd, waiting: PendingSlices, planned: Ints, barriers: Ints) -> BatchEnd:
+        """Shortens a batch of one slice so that it ends where damage starts. This reads its intact records.
+
+        Returns `begin` while an open transaction on the control topic hides the batch's request.
+        """
+        if self._split_end <= waiting.begins[CONTROL]:
+            self._split_end = self._write_request(split_request(self._sources[CONTROL]))
+        (control,) = self._metadata.ends([(self._topics[CONTROL].name, 0)]).tolist()
+        if control < self._split_end:
+            time.sleep(_AGAIN_S)
+            return begin
+
+        intact = end_at(begin, waiting, np.minimum(planned, barriers), SampleColumns())
+        (wanted,) = divide(self._read_plan(begin, intact), 1)
+        passed = {self._sources[index]: int(barriers[index]) for index in np.flatnonzero(planned > barriers)}
+        found = prefix_ends(task.read_sorted(wanted), passed)
+        ends = np.maximum(waiting.begins, [found.get(source, 0) for source in self._sources])
+        ends[CONTROL] = control
+
+        end = end_at(begin, waiting, ends, SampleColumns())
+        self._publish(begin, end)
+        return end
 
     def _reached(self, source: tuple[int, int], begin: BatchEnd) -> int:
         """Returns the offset that batches have reached in a partition, or its start offset."""
@@ -233,6 +288,9 @@ class SourceCoordinator:
                 begin=first,
                 end=lost_end,
             )
+            for damage in self._damaged.get(source, ()):
+                if (damage.begin, damage.end) == bounds:
+                    request = skip_of(damage)
             self._reported_losses[source] = bounds, self._write_request(request)
         return self._reported_losses[source][1]
 
@@ -411,18 +469,25 @@ class SourceCoordinator:
         """Returns the prefetched chunks of the plan, or None if it was not prefetched. Raises any read error."""
         return self._prefetcher.chunks(wanted)
 
-    def _plans(self, begin: BatchEnd, end: BatchEnd) -> list[ReadPlan]:
+    def _read_plan(self, begin: BatchEnd, end: BatchEnd) -> ReadPlan:
         spans = [span for span in slices_of(begin, end, self._starts) if span.number in self._read]
         ranges = [wanted for span in spans if (wanted := self._range(span)) is not None]
         order, by_slice = end.topic_order_in(self._record.orders), end.times is not None
-        events = sum(wanted.end - wanted.begin for wanted in ranges)
+        return self._settings.plan(cut=end.cut, topic_order=order, ranges=ranges, by_slice=by_slice)
+
+    def _plans(self, begin: BatchEnd, end: BatchEnd) -> list[ReadPlan]:
+        whole = self._read_plan(begin, end)
+        events = sum(wanted.end - wanted.begin for wanted in whole.ranges)
         cores = self._mailbox.cores() if events > MAX_EVENTS else 0
         tasks = count_tasks(events, configured=self._settings.reading_tasks, cores=cores)
-        return divide(self._settings.plan(cut=end.cut, topic_order=order, ranges=ranges, by_slice=by_slice), tasks)
+        return divide(whole, tasks)
 
     def _range(self, span: Span) -> Range | None:
         """Returns the part of a partition's range to read, leaving out lost offsets and everything before them."""
         _, lost_end = self._lost.get((span.number, span.partition), (0, 0))
+        for damage in self._damaged.get((span.number, span.partition), ()):
+            if damage.begin <= span.begin:
+                lost_end = max(lost_end, damage.end)
         if span.end <= lost_end:
             return None
         topic = self._topics[span.number]

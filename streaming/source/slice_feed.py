@@ -13,11 +13,13 @@ import structlog
 from totalorder.errors import EventsLost, StateError
 from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
 from totalorder.kafka.log.shared import LogRecord, SharedLog
+from totalorder.sequencer.wire.damage import repair_command
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import find_key
 from totalorder.sequencer.wire.slices.records import Ints, Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.interval import SampleStatistics
+from totalorder.streaming.source.sampling.policy import OffsetSample, Truncated
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
 from totalorder.streaming.source.sampling.slice_writer import NEW_LOG, SliceWriter, log_truncated
 from totalorder.streaming.source.settings import SourceSettings
@@ -34,6 +36,7 @@ class SliceFeed:
     def __init__(self, settings: SourceSettings, metadata: MetadataClient) -> None:
         self._metadata = metadata
         self.topic = DomainTopics(domain=settings.domain).slices
+        self._own_topics = DomainTopics(domain=settings.domain).own()
         self._topic_id: str | None = None
         connection = settings.bootstrap_servers, settings.kafka, self.topic
         timeout_s = settings.broker_timeout_s
@@ -89,8 +92,14 @@ class SliceFeed:
 
     def raise_failure(self) -> None:
         """Raises the error of the sampler or the writer, if one has failed."""
-        self._sampler.newest()
+        self._newest_sample()
         self.writer.raise_failure()
+
+    def _newest_sample(self) -> OffsetSample | None:
+        try:
+            return self._sampler.newest()
+        except Truncated as error:
+            raise error.explained(self._own_topics) from None
 
     def seen(self, topic_id: str) -> dict[int, int]:
         """Returns the highest end offset that the log has for each partition of a topic."""
@@ -171,7 +180,7 @@ class SliceFeed:
         Raises StateError if they have not for `BEYOND_S`.
         """
         doubted = np.flatnonzero(ends > begins)
-        sample = self._sampler.newest()
+        sample = self._newest_sample()
         if sample is not None and sample.sources == sources:
             doubted = doubted[ends[doubted] > sample.ends[doubted]]
         asked = [sources[index] for index in doubted.tolist()]
@@ -187,7 +196,8 @@ class SliceFeed:
         raise StateError(
             f"Slice ends beyond its partition: {self.topic} has {source.topic}[{source.partition}] up to offset "
             f"{self.writer.ends().get(source, end)}, but the partition ends at {end}",
-            remedy="Either Kafka lost records, or another program wrote to the slice log: revoke its access. Then stop "
+            remedy=f"If Kafka lost records, accept the loss with {repair_command(source.topic, source.partition)}. "
+            "If another program wrote to the slice log, revoke its access. Then stop "
             f"the live subscribers and delete the topic {self.topic}. {NEW_LOG}",
         )
 

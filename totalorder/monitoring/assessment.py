@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from totalorder.monitoring.observation import Backlog, Brokers, Observation, OpenTransaction, Subscription
+from totalorder.monitoring.observation import Backlog, Brokers, DamageSign, Observation, OpenTransaction, Subscription
 
 VERSION = 1
 """The version of the JSON form of `DomainStatus`. Later releases may add keys without changing it."""
@@ -18,6 +18,7 @@ SILENCE_S = 10.0
 """A job counts as down after this long without a heartbeat, or after five heartbeat intervals if that is longer."""
 _IDLE_SAVE_S = 60.0
 """How often a subscriber that receives no events saves its offsets."""
+_MAX_DAMAGED = 10
 _LARGE_BATCH = 20_000
 """A smaller batch spends its time on Spark's fixed costs, which shards do not divide."""
 
@@ -122,6 +123,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
     is_behind = _is_behind(now.backlog, before.backlog if before else None, now, max_lag_s)
     problems = (
         *_broker_problems(now),
+        *_damage_problems(now),
         *_job_problems(job, _lag_remedy(now, before), is_behind=is_behind),
         *_transaction_problems(transactions),
         *_loss_problems(job, subscriptions),
@@ -255,6 +257,15 @@ def _broker_problems(now: Observation) -> Iterator[Problem]:
             what=f"A broker is down or unreachable: {now.outage}",
             remedy="Check the brokers, the network and --bootstrap-servers",
         )
+
+
+def _damage_problems(now: Observation) -> Iterator[Problem]:
+    """Reports each partition once. Its name ends with the first bracket, in the job's note as in the other signs."""
+    signs: dict[str, DamageSign] = {}
+    for sign in now.damage:
+        signs.setdefault(sign.what.partition("]")[0], sign)
+    for what, remedy in list(signs.values())[:_MAX_DAMAGED]:
+        yield Problem(kind="events_lost", what=what, remedy=remedy)
 
 
 def _lag_remedy(now: Observation, before: Observation | None) -> str:

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from totalorder.kafka.topic_ids import NamedPartition
 
@@ -100,6 +101,13 @@ class Subscription:
     backlog: Backlog | None = None
 
 
+class DamageSign(NamedTuple):
+    """Evidence that Kafka has truncated or corrupted records, and what to do about it."""
+
+    what: str
+    remedy: str
+
+
 @dataclass(frozen=True, kw_only=True)
 class Observation:
     """A domain at `time_ms`. If Kafka stopped responding, `outage` has the error, and the other facts are incomplete.
@@ -118,6 +126,7 @@ class Observation:
     """The partition count of each event topic."""
     transactions: tuple[OpenTransaction, ...] = ()
     subscriptions: tuple[Subscription, ...] = ()
+    damage: tuple[DamageSign, ...] = ()
     control_records: int | None = None
     cut_events: int = 0
     """The number of offsets in the newest cut."""

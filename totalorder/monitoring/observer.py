@@ -18,9 +18,11 @@ from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, TopicInfo, 
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.monitoring.assessment import MAX_LAG_S, SILENCE_S, DomainStatus, assess
 from totalorder.monitoring.backlog import backlogs, not_before, plausible
+from totalorder.monitoring.damage import CorruptionScan, lost_histories, stop_note, truncations
 from totalorder.monitoring.observation import (
     Backlog,
     Brokers,
+    DamageSign,
     Frontier,
     Heartbeat,
     Observation,
@@ -55,7 +57,7 @@ class DomainObserver:
     Args:
         probe: The connection to Kafka, which `close` closes.
         domain: The domain's name.
-        subscriptions: Whether to include the subscriptions, which needs permission to read their positions.
+        subscriptions: Whether to include the subscriptions and signs of damage. It needs permission to read positions.
         max_lag_s: See `assess`.
         wall_clock: The time in seconds since the Unix epoch.
     """
@@ -77,6 +79,7 @@ class DomainObserver:
         self._own: dict[str, TopicInfo] = {}
         self._starts: Offsets = {}
         self._lag = SubscriptionLag(probe)
+        self._corruption = CorruptionScan(probe)
         self._newest_slice = 0, time.monotonic()
         """The timestamp of the slice log's newest record, and the monotonic time at which it was first seen."""
         self._open_since: dict[tuple[NamedPartition, int], int] = {}
@@ -156,6 +159,23 @@ class DomainObserver:
         facts["transactions"] = self._transactions(ends, highs)
         if self._with_subscriptions:
             facts["subscriptions"] = self._subscriptions(topics, stamped, ends)
+            now = Observation(domain=names.domain, **facts)
+            facts["damage"] = tuple(self._damage(now, topics, stamped or {}, highs))
+
+    def _damage(
+        self, now: Observation, topics: Mapping[str, TopicInfo], stamped: Offsets, highs: Offsets
+    ) -> Iterator[DamageSign]:
+        probe, beat = self._probe, now.heartbeat
+        job_ms = max(beat.job[1] if beat and beat.job else 0, now.frontier.time_ms if now.frontier else 0)
+        if now.time_ms - job_ms > 2 * (beat.interval_ms if beat else 0):
+            yield from stop_note(probe, self._names.state, job_ms)
+
+        if short := [at for at, offset in stamped.items() if highs[at] < offset]:
+            yield from truncations(stamped, probe.ends(short, committed=False), topics)
+        positions = {each.id: saved for each, saved in self._table.subscriptions() if saved and not each.is_expired}
+        yield from lost_histories(positions, probe.ends(self._own[self._names.stamps].online, committed=False))
+        readers = [now.backlog, *(each.backlog for each in now.subscriptions)]
+        yield from self._corruption.run(filter(None, readers), topics, self._table.damaged)
 
     # --- the domain's own topics --------------------------------------------------------------------------------------
 

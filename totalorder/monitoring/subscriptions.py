@@ -6,6 +6,7 @@ from contextlib import suppress
 from totalorder.errors import WireError
 from totalorder.monitoring.observation import Subscription
 from totalorder.sequencer.wire.control import Ended, Grant, Link, Renewed, Retired, Skipped, decode_answer
+from totalorder.sequencer.wire.damage import Damage, damage_in
 from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved
 from totalorder.sequencer.wire.stamps import KafkaTopic
 
@@ -16,11 +17,13 @@ class SubscriptionTable:
     Attributes:
         retired: The Kafka topics that the job no longer stamps.
         skipped: The position of the last loss that the job has recorded in each Kafka topic.
+        damaged: The ranges that repairs have accepted as lost.
     """
 
     def __init__(self) -> None:
         self.retired: set[KafkaTopic] = set()
         self.skipped: dict[KafkaTopic, int] = {}
+        self.damaged: set[Damage] = set()
         self._links: dict[str, tuple[Link, int]] = {}
         self._renewals: dict[str, Renewed] = {}
         self._saves: dict[bytes, tuple[bytes, int]] = {}
@@ -39,6 +42,8 @@ class SubscriptionTable:
         elif isinstance(answer, Skipped):
             topic = KafkaTopic(answer.topic, answer.topic_id)
             self.skipped[topic] = max(answer.g, self.skipped.get(topic, 0))
+            if (damage := damage_in(answer)) is not None:
+                self.damaged.add(damage)
 
     def add_position(self, key: bytes | None, value: bytes | None, time_ms: int) -> None:
         """Adds a record of the positions topic. Only the last one of each key is ever decoded."""

@@ -8,7 +8,7 @@ An end offset from a new leader epoch counts only after that leader has confirme
 to the previous end offset (KIP-320). Otherwise a log that was truncated and refilled would look as if it had grown.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ import numpy.typing as npt
 from totalorder.errors import StateError
 from totalorder.kafka.connection.metadata import require_transient
 from totalorder.kafka.connection.protocol import Address, Cluster, EpochEnd, Offsets
+from totalorder.sequencer.wire.damage import RESTORED, repair_command
 from totalorder.sequencer.wire.stamps import Source
 
 Ints = npt.NDArray[np.int64]
@@ -54,6 +55,17 @@ class Mark(NamedTuple):
 
     end: int
     epoch: int
+
+
+class Truncated(StateError):
+    """Partitions have lost records. `first_lost` has the first lost offset of each, or None if no epoch shows it."""
+
+    first_lost: Mapping[Source, int | None]
+
+    def explained(self, own_topics: Collection[str]) -> StateError:
+        """Returns the error to report. If one of the domain's own topics is affected, a repair does not help."""
+        is_own = any(source.topic in own_topics for source in self.first_lost)
+        return StateError(self.what, remedy=RESTORED if is_own else self.remedy)
 
 
 class Doubt(NamedTuple):
@@ -286,7 +298,7 @@ class Ends:
     def confirm(self, gone: Sequence[int], asked_s: float) -> None:
         """Applies metadata requested at `asked_s`, in which all partitions except `gone` have the expected topic id.
 
-        Raises StateError if a partition had lost records before that and the topic was not recreated.
+        Raises Truncated if a partition had lost records before that and the topic was not recreated.
         """
         self._gone[:] = False
         self._gone[list(gone)] = True
@@ -297,9 +309,11 @@ class Ends:
             how = f"now ends before offset {end}, which it had already reached"
             if index in self._diverged:
                 how = f"lost offsets {self._diverged[index]} to {end - 1} in a leader election"
-            raise StateError(
+            error = Truncated(
                 f"Partition was truncated: {topic}[{partition}] {how}, and the topic still has id {topic_id}",
                 remedy="Kafka lost records, because an out-of-sync replica became leader "
-                "(unclean.leader.election.enable) or a broker lost its disk. New records will reuse offsets that may "
-                "already be stamped, so start a new domain",
+                "(unclean.leader.election.enable) or a broker lost its disk. To accept the loss, run "
+                f"{repair_command(topic, partition)}",
             )
+            error.first_lost = {self.sources[at]: self._diverged.get(at) for at in fallen.tolist()}
+            raise error

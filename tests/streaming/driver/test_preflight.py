@@ -16,6 +16,7 @@ from totalorder.streaming.checkpoint.offset_log import BatchEnd
 from totalorder.streaming.driver import preflight
 from totalorder.streaming.driver.claims import FirstClaim
 from totalorder.streaming.driver.preflight import Facts
+from totalorder.streaming.driver.start_offsets import first_topics
 
 SAFE = {"cleanup.policy": "delete"}
 NEW = CheckpointFacts(record=None, planned=-1, committed=-1, next_offsets={}, planned_offsets={}, planned_ms=0)
@@ -119,7 +120,7 @@ def test_stamps_kept_for_ever_are_never_outlived_by_compaction() -> None:
 @pytest.mark.parametrize("starting", ["earliest", "latest"])
 def test_starting_offsets_are_resolved_in_the_domain_record(starting: str) -> None:
     given = settings(starting_offsets=starting)
-    first = preflight.first_topics(given, Facts(topics=events(), checkpoint=NEW, written=NOTHING, claim=None))
+    first = first_topics(given, events())
     record = DomainRecord.begin(given, topics=first, own_ids={})
     assert record.starts == ({} if starting == "earliest" else dict.fromkeys(SOURCES[:3], 10))
     assert record.topic_ids == {"a": "id-a", "b": "id-b"}
@@ -137,7 +138,7 @@ def test_compacted_topics_are_admitted_and_stay_admitted(policy: str) -> None:
     given, compacted = settings(), topic("id-b", latest=10, cleanup_policy=policy)
     facts = Facts(topics={**events(), "b": compacted}, checkpoint=NEW, written=NOTHING, claim=None)
     preflight.check(given, facts)
-    assert [first.name for first in preflight.first_topics(given, facts)] == ["a", "b"]
+    assert [first.name for first in first_topics(given, facts.topics)] == ["a", "b"]
     preflight.check(given, replace(facts, topics={**own(given), **facts.topics}, checkpoint=begun(given)))
     assert not list(preflight.validate_new("b", compacted))
 

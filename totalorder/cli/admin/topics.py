@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from totalorder.cli.admin import retire
+from totalorder.cli.admin import repair, retire
 from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings
 from totalorder.errors import Error, SettingsError
 
@@ -33,7 +33,8 @@ def register(app: typer.Typer) -> None:
     group = typer.Typer(rich_markup_mode=None)
     group.callback(invoke_without_command=True)(run)
     retire.register(group)
-    app.add_typer(group, name="topics", help="List or create Kafka topics, or retire one from a domain.")
+    repair.register(group)
+    app.add_typer(group, name="topics", help="List or create Kafka topics, or repair or retire one in a domain.")
 
 
 def run(

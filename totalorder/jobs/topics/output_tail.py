@@ -29,6 +29,7 @@ class Tail:
     time_ms: int
     digest: str
     g: int | None = field(default=None, compare=False)
+    cut: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,7 +121,7 @@ def _written(parts: Sequence[StampedBatch], answers: Iterable[bytes]) -> OutputT
     answered = [decode_answer(value) for value in answers]
     return OutputTail(
         tails={
-            partition: Tail(batch=part.batch, time_ms=part.time_ms, digest=part.digest, g=part.g)
+            partition: Tail(batch=part.batch, time_ms=part.time_ms, digest=part.digest, g=part.g, cut=part.cut)
             for partition, part in newest.items()
         },
         next_offsets=next_offsets,

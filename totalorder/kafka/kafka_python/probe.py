@@ -1,7 +1,7 @@
 """The few Kafka requests that monitoring makes. It writes nothing and joins no consumer group."""
 
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -10,7 +10,8 @@ from typing import Any
 from kafka import KafkaAdminClient, TopicPartition
 from kafka.errors import KafkaError, TopicAuthorizationFailedError
 
-from totalorder.errors import BrokerUnavailable, SettingsError
+from totalorder.errors import BrokerUnavailable, Error, EventsLost, SettingsError
+from totalorder.kafka.decoding.damage import CorruptBatch
 from totalorder.kafka.errors import raise_for_code
 from totalorder.kafka.kafka_python import admin, clients
 from totalorder.kafka.log.errors import ReadDenied
@@ -24,6 +25,7 @@ Span = tuple[NamedPartition, int, int]
 """A partition, a first offset and an exclusive end offset."""
 TIMEOUT_S = 10.0
 _UNKNOWN_TOPIC, _NO_LEADER = 3, 5
+_BRIEF_S = 2.0
 _FETCH_BYTES = 128 << 10
 
 
@@ -151,7 +153,7 @@ class KafkaProbe:
     def first_times(self, spans: Iterable[Span], *, committed: bool = True) -> dict[Span, int | None]:
         """Returns the timestamp of the first record in each span, or None if it has only markers and aborted records.
 
-        Spans that cannot be read within the timeout are left out. Earlier spans of a partition are read first.
+        Spans that are corrupt or unread at the timeout are left out. Earlier spans of a partition are read first.
         """
         queues: defaultdict[NamedPartition, list[Span]] = defaultdict(list)
         for span in dict.fromkeys(spans):
@@ -159,9 +161,31 @@ class KafkaProbe:
         found: dict[Span, int | None] = {}
         deadline = time.monotonic() + self._timeout_s
         while (turn := [queue.pop(0) for queue in queues.values() if queue]) and time.monotonic() < deadline:
-            times = self._reader(committed=committed).first_times({span[0]: span[1:] for span in turn}, deadline)
+            times = self._first_times({span[0]: span[1:] for span in turn}, deadline, committed=committed)
             found |= {span: times[span[0]] for span in turn if span[0] in times}
         return found
+
+    def _first_times(self, ranges: Ranges, deadline: float, *, committed: bool) -> dict[NamedPartition, int | None]:
+        while True:
+            try:
+                return self._reader(committed=committed).first_times(ranges, deadline)
+            except Error as error:
+                if not isinstance(batch := error.__cause__, CorruptBatch):
+                    raise
+                ranges = {at: bounds for at, bounds in ranges.items() if at != (batch.topic, batch.partition)}
+
+    def first_corrupt(self, span: Span) -> range:
+        """Returns the offsets of the first corrupt batch that a brief read of the span finds, or an empty range."""
+        deadline = time.monotonic() + _BRIEF_S
+        reader = self._reader(committed=True)
+        try:
+            with suppress(EventsLost, BrokerUnavailable):
+                deque(reader.records({span[0]: span[1:]}, is_ahead=lambda _: time.monotonic() >= deadline), maxlen=0)
+        except Error as error:
+            if not isinstance(error.__cause__, CorruptBatch):
+                raise
+            return error.__cause__.offsets
+        return range(0)
 
     def transaction(self, at: NamedPartition, offset: int) -> tuple[int | None, str | None, int | None]:
         """Returns the producer id, transactional id and start time of the transaction that starts at an offset.
