@@ -12,6 +12,7 @@ from totalorder.export.integrity import NEW_TOPIC
 from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import check_sources, is_live, parse_any_position
 from totalorder.export.topic import OrderedTopic
+from totalorder.kafka.losses import NeedsRepair
 from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.subscriber import LivePosition, Position, Subscriber, parse_position
 from totalorder.subscriber.api.selection import Selection
@@ -147,7 +148,7 @@ class EventFeed:
                     if store.current is not None:
                         store.current.close()
         except EventsLost as error:
-            if store.start != SAVED:
+            if store.start != SAVED or isinstance(error, NeedsRepair):
                 raise
             remedy = "To write a loss marker and continue, add `--on-lost skip`"
             if settings.on_lost == "skip":

@@ -52,7 +52,7 @@ IDENTIFY_S = 2.0
 """How often to check that the topics read by id still exist, while they return no records."""
 _POLICY = "cleanup.policy"
 _RETRY_S = 0.2
-_UNREADABLE = (CorruptRecordError, UnsupportedCodecError)
+UNREADABLE = (CorruptRecordError, UnsupportedCodecError)
 
 
 class TopicDescription(NamedTuple):
@@ -346,7 +346,7 @@ class KafkaTransport(ABC):
         if isinstance(error, CorruptBatch) and not error.is_header_name:
             damaged = Partition(error.topic, error.partition, self._by_id.id_of(error.topic))
             return losses.corrupt(damaged, error.offsets, error.args[0])
-        if isinstance(error, _UNREADABLE):
+        if isinstance(error, UNREADABLE):
             read = {at: offset for reader in self._readers for at, offset in reader.next.items()}
             return losses.unreadable(self._named(met_at or read), error)
         return kafka_clients.explained(self._servers, error)

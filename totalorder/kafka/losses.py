@@ -22,6 +22,10 @@ class CorruptRecords(EventsLost):
     offsets: range
 
 
+class NeedsRepair(EventsLost):
+    """An event partition seems truncated, and no repair is recorded. Positions stay valid, so do not discard them."""
+
+
 def corrupt(at: Partition, offsets: range, reason: str) -> CorruptRecords:
     """Returns the error for a corrupt batch."""
     error = CorruptRecords(
@@ -33,7 +37,7 @@ def corrupt(at: Partition, offsets: range, reason: str) -> CorruptRecords:
 
 def corruption_remedy(source: Source) -> str:
     """Returns the remedy for a corrupt batch of an event partition."""
-    return f"{_OTHER_REPLICA}. Otherwise, `{repair_command(source.topic, source.partition)}` accepts the loss"
+    return f"{_OTHER_REPLICA}. Otherwise, {repair_command(source.topic, source.partition)} accepts the loss"
 
 
 def removed(positions: Offsets, begins: Offsets) -> EventsLost | None:

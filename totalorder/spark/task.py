@@ -45,7 +45,8 @@ def read_range(options: SourceOptions, start: Position, end: Position) -> Iterat
                 lost = batch.lost[0]
                 raise EventsLost(
                     f"Events deleted: Kafka no longer has g {lost.g}, in {lost.kafka_topic}[{lost.partition}]",
-                    remedy="Increase the topic's retention. To continue without such events, set failOnDataLoss=false",
+                    remedy="Increase the topic's retention, unless its log was truncated or corrupted. To continue "
+                    "without such events, set failOnDataLoss=false",
                 )
             losses += len(batch.lost)
             if columns_of(batch):  # The JVM holds an Arrow batch as a whole, and poll_batch limits its bytes.

@@ -6,6 +6,7 @@ process is a greenlet that yields before and after each transport call, so other
 rest. sim/checker.py checks the result.
 """
 
+import math
 import random
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -34,6 +35,7 @@ from totalorder.sequencer.wire import stamps_codec
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.slices import log as slice_log
 from totalorder.subscriber.delivery import budget
+from totalorder.subscriber.fetch import damage
 from totalorder.subscriber.positions import receipts
 from totalorder.subscriber.session import session, startup
 
@@ -240,6 +242,8 @@ class Simulation:
         self._patches.enter_context(
             patch.object(stamps_codec, "decode_part", lru_cache(maxsize=5_000)(stamps_codec.decode_part))
         )
+        # The request after a pause would change the schedules of the regression seeds. sim/damage.py covers it.
+        self._patches.enter_context(patch.object(damage, "PAUSE_S", math.inf))
         if self.has("tiny"):
             for module in (slice_author, slice_log):
                 self._patches.enter_context(patch.object(module, "KEY_EVERY", 4))

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from confluent_kafka import OFFSET_END, KafkaException, Message, TopicPartition
 from kafka.errors import CorruptRecordError, KafkaError
 
+from totalorder.kafka.base_transport import UNREADABLE
 from totalorder.kafka.librdkafka.errors import END_OF_PARTITION, OFFSET_MISSING, translated
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record, records_of
@@ -293,6 +294,8 @@ class LibrdkafkaConsumer:
             flow = self._flows[at]
             flow.failure, flow.missed = translated(error), missed
             self._failed.add(at)
+            if isinstance(flow.failure, UNREADABLE):  # librdkafka would continue after the batch.
+                self._stop(at, flow)
 
     def failed(self) -> FailedPartition | None:
         """Returns a failed partition whose buffered records have all been returned, if there is one."""

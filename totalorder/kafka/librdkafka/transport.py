@@ -23,6 +23,7 @@ from kafka.errors import (
 )
 
 from totalorder.errors import Error, SettingsError
+from totalorder.kafka import losses
 from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.base_transport import (
     IDENTIFY_S,
@@ -30,6 +31,7 @@ from totalorder.kafka.base_transport import (
     PROMPT_BYTES,
     PROMPT_S,
     SLICE_S,
+    UNREADABLE,
     KafkaTransport,
     TopicDescription,
     is_lively,
@@ -38,6 +40,7 @@ from totalorder.kafka.errors import ANSWER_S, is_outage
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.librdkafka.config import consumer_settings
 from totalorder.kafka.librdkafka.consumer import Doubts, FailedPartition, LibrdkafkaConsumer
+from totalorder.kafka.librdkafka.corruption import corruption_at
 from totalorder.kafka.librdkafka.errors import ClientErrors
 from totalorder.kafka.librdkafka.reconnecting import Departures
 from totalorder.kafka.librdkafka.topic_lookup import Descriptions, TopicLookup
@@ -130,6 +133,7 @@ class LibrdkafkaTransport(KafkaTransport):
             others=self._others,
         )
         self._id_request: _IdRequest | None = None
+        self._kafka = kafka or {}
         self._has_backlog = False
         self._request_at = self._received_at = self._try_again_at = 0.0
         self._closed = False
@@ -233,11 +237,19 @@ class LibrdkafkaTransport(KafkaTransport):
             return
         if self._with_retries(lambda: self._is_there(failed)):
             return
+        if isinstance(error, UNREADABLE):
+            self._raise_corruption(failed)
         if isinstance(error, OffsetOutOfRangeError):
             error = OffsetOutOfRangeError({failed.at: failed.offset})
         explained = self._explained(error, {failed.at: failed.offset})
         if explained is not None:
             raise explained from error
+
+    def _raise_corruption(self, failed: FailedPartition) -> None:
+        (partition,) = self._named({failed.at: failed.offset})
+        unread = range(failed.offset, self.end_offsets([partition])[partition])
+        if (found := corruption_at(self._servers, self._kafka, partition, unread)) is not None:
+            raise losses.corrupt(partition, found.offsets, found.reason) from failed.error
 
     def _is_there(self, failed: FailedPartition) -> bool:
         """Returns whether the log has the offset that was reported missing, and has had it all along.

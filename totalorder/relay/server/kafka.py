@@ -6,7 +6,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Literal
 
-from totalorder.errors import SettingsError
+from totalorder.errors import Error, SettingsError
+from totalorder.kafka.losses import NeedsRepair
 from totalorder.relay.core.errors import DomainRecreated
 from totalorder.relay.core.spans import WHOLE_DOMAIN, Entry, EventEntry, LiveSpan, LossEntry
 from totalorder.relay.live.chunks import LiveChunker
@@ -45,8 +46,11 @@ class KafkaFeed:
     async def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk, None]:
         """See Feed."""
         async with self._reading(trees, start, on_lost="skip") as reader, aclosing(_chunks(reader)) as chunks:
-            async for chunk in chunks:
-                yield chunk
+            try:
+                async for chunk in chunks:
+                    yield chunk
+            except NeedsRepair as error:  # EventsLost would mean that the clients' positions have expired.
+                raise Error(error.what, remedy=error.remedy) from error
 
     async def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan, None]:
         """See Feed. A loss is an error here, because its notice may come after events that follow it."""

@@ -78,10 +78,14 @@ class Budget:
         for state, count in zip(states, np.bincount(owners[kept], minlength=len(states)).tolist(), strict=True):
             if count < state.records.count:
                 state.rewind(count)
-                self._effects.append(ReadEvents(source=state.source, offset=state.received_to))
-                state.paused = state.deferred = False  # as after any ReadEvents
-                self._set(state, paused=count >= self.max_buffered, deferred=False)
+                self.read_again(state)
             state.records.compact()
+
+    def read_again(self, state: EventPartition) -> None:
+        """Fetch a partition that was rewound."""
+        self._effects.append(ReadEvents(source=state.source, offset=state.received_to))
+        state.paused = state.deferred = False  # as after any ReadEvents
+        self._set(state, paused=state.records.count >= self.max_buffered, deferred=False)
 
 
 def _ranks(state: EventPartition) -> Ints:

@@ -6,6 +6,7 @@ from typing import Any, Literal, NamedTuple
 
 from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.transport import Record
+from totalorder.sequencer.wire.damage import Cause
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.rows import Rows
@@ -113,7 +114,8 @@ class DeliverLost(NamedTuple):
     For a stamped event that Kafka has deleted, `n` is its topic sequence number. For records that were never stamped,
     `n` is 0, and `topic` is None if they could belong to any pub/sub topic. For lost stamps, `passed_over` is set.
     `found` is the offset at which reading resumed, or GONE if the Kafka topic was deleted. `is_early` means
-    that the stamped event precedes the grant of its topic.
+    that the stamped event precedes the grant of its topic. `cause` is set if the records were damaged. The notice of a
+    truncation starts with `reused` offsets that had stamps.
     """
 
     topic: str | None
@@ -127,6 +129,8 @@ class DeliverLost(NamedTuple):
     found: int
     passed_over: PassedOver | None = None
     is_early: bool = False
+    cause: Cause | None = None
+    reused: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,6 +1,6 @@
 """The buffered events of a partition, and how stamped rows of many partitions are matched with them."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple
@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.kafka.block import RecordBlock, RecordQueue
+from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.pending import PendingOffsets
 from totalorder.subscriber.delivery.rows import BySource, Rows
@@ -21,8 +22,8 @@ NOT_YET, LOST, HERE, COMPACTED, LIVE = range(5)
 """The status of a stamped event.
 
 NOT_YET: it, or an earlier event, has not arrived, or it is missing for a reason that is not known yet. LOST: Kafka has
-deleted it. HERE: it is the next event of its partition once all earlier ones are delivered. COMPACTED: log compaction
-has removed it. LIVE: the application has received it live, so its record is not needed.
+deleted or damaged it. HERE: it is the next event of its partition once all earlier ones are delivered. COMPACTED: log
+compaction has removed it. LIVE: the application has received it live, so its record is not needed.
 """
 _NONE_HELD: Ints = np.zeros((2, 0), np.int64)
 
@@ -68,6 +69,20 @@ class EventPartition:
     """The number of records of other topics that have arrived, or -inf once one of the subscription's has."""
     live_to: int = 0
     """The events below this offset were delivered live."""
+    damage: Sequence[Damage] = ()
+    """The ranges whose records must not be used. Their stamped events are lost."""
+
+    def is_damaged(self, offsets: Ints) -> Bools:
+        """Return which offsets lie in a damaged range."""
+        found = np.zeros(len(offsets), np.bool_)
+        for damage in self.damage:
+            found |= (damage.begin <= offsets) & (offsets < damage.end)
+        return found
+
+    @property
+    def has_damage(self) -> bool:
+        """Whether delivery has yet to pass a damaged range."""
+        return any(damage.end > self.delivered_to for damage in self.damage)
 
     def skip_live(self, end: int) -> None:
         """Record that the events below this offset were delivered live, and discard their records."""
@@ -96,6 +111,8 @@ class EventPartition:
             return None
         if offset < max(self.compacted_to, self.live_to) or any(begin <= offset < end for begin, end in self.lost):
             return None
+        if offset < self.received_to and any(damage.begin <= offset < damage.end for damage in self.damage):
+            return None
         return MissingEvent(self.source, offset, self.received_to)
 
     def hold(self, held: Ints, records: RecordBlock) -> None:
@@ -114,7 +131,11 @@ class EventPartition:
 
     def rewind(self, count: int) -> None:
         """Keep the first `count` buffered events, and forget all that has arrived or was reported after them."""
-        self.received_to = end = self.held.item(0, count)
+        self.rewind_to(self.held.item(0, count))
+
+    def rewind_to(self, end: int) -> None:
+        """Forget all that has arrived or was reported from offset `end` on."""
+        self.received_to, count = end, int(self.held[0].searchsorted(end))
         self.lost = [(begin, min(until, end)) for begin, until in self.lost if begin < end]
         self.compacted_to = min(self.compacted_to, end)
         kept, self.held = self.records.take(count), self.held[:, :count].copy()
@@ -163,6 +184,8 @@ class EventPartition:
         found = np.where(offsets < self.compacted_to, COMPACTED, NOT_YET)
         for begin, end in self.lost:
             found[(begin <= offsets) & (offsets < end)] = LOST
+        if self.damage:
+            found[self.is_damaged(offsets) & (offsets < self.received_to)] = LOST
         return found
 
 
@@ -188,7 +211,7 @@ def statuses(rows: Rows, state_of: Callable[[int], EventPartition]) -> npt.NDArr
             if start == end:
                 continue
         rest.append(span := (number, start, end))
-        if state.ready_batch or state.lost or state.compacted_to:
+        if state.ready_batch or state.lost or state.compacted_to or (state.damage and state.has_damage):
             irregular.append(span)
         elif count := min(state.records.count, end - start):
             held[start : start + count] = state.held[0, :count]

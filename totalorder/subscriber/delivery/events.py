@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -9,10 +10,12 @@ import numpy.typing as npt
 
 from totalorder.errors import Contradiction
 from totalorder.kafka.block import RecordBlock
+from totalorder.kafka.losses import NeedsRepair
 from totalorder.sequencer.wire.control import Skipped
+from totalorder.sequencer.wire.damage import Cause, Damage, damage_in, repair_command, reported_ranges
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery.budget import Budget
-from totalorder.subscriber.delivery.effects import Effect, ReadEvents, StopEvents
+from totalorder.subscriber.delivery.effects import DeliverLost, Effect, ReadEvents, StopEvents
 from totalorder.subscriber.delivery.event_partition import (
     GONE,
     Bools,
@@ -37,6 +40,10 @@ _OFFSET_TOPIC_G = [4, 0, 2]
 """Row indexes into Rows.table."""
 NONE: Ints = np.zeros((3, 0), dtype=np.int64)
 """An empty table of offsets, topic ids and g."""
+
+
+class RecordReplaced(Contradiction, NeedsRepair):
+    """The record at a stamped offset is not the one that was stamped, as after the truncation of its log."""
 
 
 class EventBlock(NamedTuple):
@@ -76,6 +83,7 @@ class EventBuffers:
         self.repeated = 0
         """The number of duplicate records dropped."""
         self._live_to: dict[Source, int] = {}
+        self._damage: dict[Source, tuple[Damage, ...]] = {}
 
     def number(self, source: Source) -> int:
         """Return an event partition's number, assigning one if it is new."""
@@ -95,7 +103,9 @@ class EventBuffers:
 
     def _open(self, source: Source, offset: int) -> EventPartition:
         number = self.number(source)
-        state = EventPartition(source, offset, offset, self.pending_offsets[number])
+        state = EventPartition(
+            source, offset, offset, self.pending_offsets[number], damage=self._damage.get(source, ())
+        )
         self.read[source] = self._by_number[number] = state
         return self._read(state)
 
@@ -133,7 +143,11 @@ class EventBuffers:
                 return False
             records, topics = records[repeated:], topics and topics[repeated:]
         state.received_to = records.end_offset
-        self._hold(state, records, topics)
+        if state.damage and any(damage.end > records.first_offset for damage in state.damage):
+            is_intact = ~state.is_damaged(records.offsets)
+            records, topics = records.only(is_intact), topics and list(compress(topics, is_intact))
+        if len(records):
+            self._hold(state, records, topics)
         return True
 
     def _hold(self, state: EventPartition, records: RecordBlock, topics: Sequence[str | None] | None, /) -> None:
@@ -156,6 +170,31 @@ class EventBuffers:
             return False
         state.lose(state.received_to, offset)
         return True
+
+    def note_damage(self, damage: Damage) -> None:
+        """Discard the records of a damaged range, now and whenever they arrive."""
+        known = self._damage.get(damage.source, ())
+        if damage in known:
+            return
+        self._damage[damage.source] = known = (*known, damage)
+        if (state := self.read.get(damage.source)) is None:
+            return
+
+        state.damage = known
+        state.keep(~state.is_damaged(state.held[0]))
+        self._budget.resume(state)
+        # A truncated log may have had records after the range, if the job never saw them.
+        self.refetch(damage.source, damage.begin)
+
+    def refetch(self, source: Source, begin: int = 0) -> None:
+        """Discard a partition's undelivered records from offset `begin` on, and fetch them again."""
+        if (state := self.read.get(source)) is not None and state.received_to != GONE:
+            state.rewind_to(min(state.received_to, max(begin, state.read_from, state.delivered_to, state.live_to)))
+            self._budget.read_again(state)
+
+    def cause_of(self, source: Source, offset: int) -> Cause | None:
+        """Return how the record at an offset was damaged, if it was."""
+        return next((each.cause for each in self._damage.get(source, ()) if each.begin <= offset < each.end), None)
 
     def missing(self, row: Rows) -> MissingEvent | None:
         """Call EventPartition.missing for the first pending row."""
@@ -181,11 +220,12 @@ class EventBuffers:
         return self.state(number).found_after(offset)
 
     def _check_values(self, rows: Rows, here: Bools, records: RecordBlock) -> None:
-        """Raise Contradiction if the checksum of a released record differs from its stamp's."""
+        """Raise RecordReplaced if the checksum of a released record differs from its stamp's."""
         if len(wrong := np.flatnonzero(records.crcs != rows.crc[here])):
             number, offset, stamped = rows.table[3:6, here][:, wrong[0]].tolist()
             at, crc = record_label(self.sources[number], offset), records.crcs.item(wrong[0])
-            raise self._contradicts(f"{at} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}")
+            error = self._contradicts(f"{at} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}")
+            raise RecordReplaced(error.what, remedy=f"{error.remedy}. {truncation_remedy(self.sources[number])}")
 
 
 class SubscriptionBuffers(EventBuffers):
@@ -301,6 +341,12 @@ class SubscriptionBuffers(EventBuffers):
             self._unstamped.pop(state.source, None)
             self.check_first(state)
         return states
+
+    def refetch(self, source: Source, begin: int = 0) -> None:
+        """See EventBuffers."""
+        super().refetch(source, begin)
+        if self._unstamped.pop(source, None) is not None:
+            self.check_first(self.read[source])
 
     def _wants_all(self, held: Ints, state: EventPartition) -> bool:
         """Check cheaply that events of a single topic are all `_wanted`."""
@@ -524,6 +570,22 @@ class SubscriptionBuffers(EventBuffers):
 def by_source(rows: Rows) -> dict[int, Ints]:
     """Return the offsets, topic ids and g of rows, grouped by event partition number."""
     return {number: rows.table[_OFFSET_TOPIC_G][:, at] for number, at in groups(rows.source)} if len(rows) else {}
+
+
+def truncation_remedy(source: Source) -> str:
+    """Return the remedy for a truncation that the grants topic has not recorded."""
+    return (
+        f"If the job has stopped at a truncated log, run {repair_command(source.topic, source.partition)}, and "
+        'start the job. on_lost="skip" (--on-lost skip) then continues from the same position, and reports the loss'
+    )
+
+
+def with_damage(loss: DeliverLost, notice: Skipped) -> DeliverLost:
+    """Add the cause and the reused offsets to the loss of unstamped records, if a repair has recorded it."""
+    if (damage := damage_in(notice)) is None:
+        return loss
+    begin, _ = reported_ranges(notice)[loss.source.partition]
+    return loss._replace(begin=begin, reused=loss.begin - begin, cause=damage.cause)
 
 
 def ranges(answer: Skipped) -> list[tuple[Source, int, int]]:

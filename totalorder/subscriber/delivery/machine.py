@@ -13,6 +13,7 @@ from totalorder.errors import Contradiction, Fenced
 from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.arrays import differences
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Retired, Skipped
+from totalorder.sequencer.wire.damage import Damage, damage_in
 from totalorder.sequencer.wire.invariants import due
 from totalorder.sequencer.wire.position import Progress, StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
@@ -31,7 +32,7 @@ from totalorder.subscriber.delivery.effects import (
     Tag,
 )
 from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, MissingEvent, record_label, runs
-from totalorder.subscriber.delivery.events import EventBlock, SubscriptionBuffers, ranges
+from totalorder.subscriber.delivery.events import EventBlock, SubscriptionBuffers, ranges, with_damage
 from totalorder.subscriber.delivery.order import Found, Line, Order, Pool
 from totalorder.subscriber.delivery.rows import Rows, groups
 from totalorder.subscriber.delivery.stamp_gap import DeliveryProgress, Hole, StampsAfterGap, skip_gap
@@ -133,6 +134,8 @@ class DeliveryMachine:
     def answer(self, answer: Answer) -> list[Effect]:
         """Process the next grants record. Raises Fenced if another process has taken over the id."""
         self._answers_g = max(self._answers_g, answer.g)
+        if not self._over and (damage := damage_in(answer)) is not None:
+            self._events.note_damage(damage)
         if self._former is not None:
             self._former.answer(answer)
         if isinstance(answer, Retired | Skipped):
@@ -187,6 +190,19 @@ class DeliveryMachine:
         """
         if not self._over and self._events.note_deleted(source, offset):
             self._advance()
+        return self._flush()
+
+    def note_damage(self, damage: Damage) -> list[Effect]:
+        """Process a range of an event partition that cannot be read. Its stamped events are lost."""
+        if not self._over:
+            self._events.note_damage(damage)
+            self._advance()
+        return self._flush()
+
+    def note_truncated(self, source: Source) -> list[Effect]:
+        """Process the truncation of an event partition at an unknown offset. Its buffered records are discarded."""
+        if not self._over:
+            self._events.refetch(source)
         return self._flush()
 
     def removed(self, source: Source, end: int, *, is_compacted: bool) -> list[Effect]:
@@ -743,6 +759,7 @@ class DeliveryMachine:
             sequence=sequence,
             found=found,
             is_early=topic in self._sets.early,
+            cause=self._events.cause_of(self._events.sources[source], offset),
         )
 
     def _tag(self, g: int) -> Tag | None:
@@ -777,19 +794,18 @@ class DeliveryMachine:
         self._notices.popleft()
         self._g = max(self._g, notice.g)
         for sequence, (source, begin, end) in enumerate(ranges(notice), self._acked.count(notice)):
-            self._effects.append(
-                DeliverLost(
-                    topic=source.topic if self._sets.topic_by == "topic" else None,
-                    source=source,
-                    begin=begin,
-                    end=end,
-                    n=0,
-                    g=notice.g,
-                    tag=self._tag(notice.g),
-                    sequence=sequence,
-                    found=end,
-                )
+            loss = DeliverLost(
+                topic=source.topic if self._sets.topic_by == "topic" else None,
+                source=source,
+                begin=begin,
+                end=end,
+                n=0,
+                g=notice.g,
+                tag=self._tag(notice.g),
+                sequence=sequence,
+                found=end,
             )
+            self._effects.append(with_damage(loss, notice))
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 

@@ -1,5 +1,6 @@
 """Carries out a machine's read effects on a Transport, and decodes the fetched records for the machine."""
 
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import groupby
@@ -8,8 +9,11 @@ from typing import Protocol
 from totalorder.errors import BrokerUnavailable, EventsLost
 from totalorder.kafka.block import Fetched, blocks_of, poll_blocks
 from totalorder.kafka.compacted import read_compacted_to_end
+from totalorder.kafka.live import truncated_by
+from totalorder.kafka.losses import CorruptRecords, NeedsRepair
 from totalorder.kafka.transport import Partition, Record, Transport, headers_of
 from totalorder.sequencer.wire.control import Answer, decode_answer
+from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
@@ -25,7 +29,8 @@ from totalorder.subscriber.delivery.effects import (
     StopStamps,
 )
 from totalorder.subscriber.delivery.event_partition import GONE, MissingEvent
-from totalorder.subscriber.delivery.events import EventBlock
+from totalorder.subscriber.delivery.events import EventBlock, truncation_remedy
+from totalorder.subscriber.fetch.damage import DamagedPartitions, GrantsCatchUp, Suspension
 from totalorder.subscriber.fetch.removed_records import RemovedRecords
 from totalorder.subscriber.fetch.shared import FetchedEvents, SharedReader
 from totalorder.subscriber.fetch.stamps_scanner import first_offset
@@ -58,6 +63,14 @@ class FetchListener(Protocol):
         """Process the deletion of an event partition's records below `offset`, or of its topic if that is `GONE`."""
         ...
 
+    def take_damage(self, damage: Damage, /) -> None:
+        """Process a corrupt batch of an event partition."""
+        ...
+
+    def take_truncated(self, source: Source, /) -> None:
+        """Process the truncation of an event partition at an unknown offset."""
+        ...
+
     def missing_event(self) -> MissingEvent | None:
         """Return the stamped event that the machine needs next, if it has not arrived."""
         ...
@@ -75,10 +88,18 @@ class DomainFetcher:
     """Reads a domain's stamps and events as a machine directs. Other code may read from the same Transport.
 
     The events of a Kafka topic that `reads` refuses are never fetched, so the machine reports the first as missing.
+    For `repair_wait_s`, see DamagedPartitions.
     """
 
     def __init__(
-        self, transport: Transport, domain: str, fed: FetchListener, reads: Callable[[str], bool] = lambda _: True
+        self,
+        transport: Transport,
+        domain: str,
+        fed: FetchListener,
+        reads: Callable[[str], bool] = lambda _: True,
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        repair_wait_s: float = 0.0,
     ) -> None:
         self.event_partitions: dict[Source, bool] = {}
         """The event partitions being read, and whether the machine has paused each."""
@@ -98,7 +119,9 @@ class DomainFetcher:
         self._assemblers: dict[int, StampsAssembler] = {}
         self._moved: set[Partition] = set()
         """Partitions that were repositioned since the last poll. Their remaining records from it are stale."""
-        self._holding = False
+        self._holding = self._awaits_grants = False
+        self._damaged = DamagedPartitions(clock, repair_wait_s)
+        self._catch_up = GrantsCatchUp(transport, Partition(self._names.grants, 0), clock)
         self._removed = RemovedRecords(transport, self.position)
         self._events: Transport | SharedReader = transport
         """Reads the event partitions."""
@@ -118,8 +141,13 @@ class DomainFetcher:
         self._events.skip(ends)
 
     def position(self, partition: Partition) -> int:
-        """Return the next offset to read from an event partition, past any trailing gap."""
-        return self._events.position(partition)
+        """Return the next offset to read from an event partition, past any trailing gap, or GONE if it is suspended."""
+        return GONE if partition.source in self._damaged.suspended else self._events.position(partition)
+
+    @property
+    def may_lack_repairs(self) -> bool:
+        """Whether events must wait until `pump` has read the grants. See GrantsCatchUp."""
+        return self._catch_up.is_due
 
     @property
     def stamps(self) -> list[Partition]:
@@ -130,8 +158,12 @@ class DomainFetcher:
 
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
+        self._await_grants()
+        if self._skip_accepted():
+            timeout_s = 0.0
         self._moved.clear()
         fetched = self._poll(timeout_s)
+        self._catch_up.polled()
         gone = [at for at in self._events.vanished() if self.event_partitions.pop(at.source, None) is not None]
         self._give_blocks(fetched)
         count = sum(len(block) for _, block in fetched)
@@ -147,6 +179,10 @@ class DomainFetcher:
     def _explain_missing(self) -> None:
         """Give the machine the reason for each next event that the consumer has passed without returning it."""
         while (missing := self._fed.missing_event()) is not None:
+            if missing.source in self._damaged.suspended:
+                if not self._damaged.may_retry(missing.source):
+                    return
+                self._end_suspension(missing.source)
             end: int | None = missing.received_to
             if missing.offset >= missing.received_to:
                 end = self._removed.passed_to(missing) if missing.source in self.event_partitions else None
@@ -181,6 +217,8 @@ class DomainFetcher:
             events = self._events
             return events.poll(timeout_s) if isinstance(events, SharedReader) else poll_blocks(events, timeout_s)
         except EventsLost as error:
+            if self._handle_damage(error):
+                return []
             if not error.gone or error.gone.keys() - self.event_partitions.keys() - {self._cuts.source}:
                 raise
             for partition, offset in error.gone.items():
@@ -188,8 +226,7 @@ class DomainFetcher:
                 if source == self._cuts.source:
                     self._transport.read(self._cuts, offset)
                 elif source in self.event_partitions:  # an earlier loss may have completed a change that drops it
-                    self._events.read(Partition.of(source), offset)
-                    self._let_flow(source)
+                    self._seek(source, offset)
                     self._fed.take_deleted(source, offset)
             return []
 
@@ -227,7 +264,10 @@ class DomainFetcher:
             self._fed.take_gap(is_open=True)
         self._next_answer = record.offset + 1
         if record.value is not None:
-            self._fed.take_answer(decode_answer(record.value))
+            answer = decode_answer(record.value)
+            for source in self._damaged.released_by(answer):
+                self._end_suspension(source)
+            self._fed.take_answer(answer)
 
     def _give_stamps(self, record: Record) -> None:
         assembler = self._assemblers.get(record.partition)
@@ -237,6 +277,64 @@ class DomainFetcher:
         if batch is not None:
             self.need(batch.next_offsets)
             self._fed.take_stamps(batch, range(assembler.began_at, record.offset + 1))
+
+    # --- damaged partitions -------------------------------------------------------------------------------------------
+
+    def _await_grants(self) -> None:
+        must_wait = bool(self._assemblers or self.event_partitions) and self._catch_up.must_wait()
+        if must_wait != self._awaits_grants:
+            self._awaits_grants = must_wait
+            for source in self.event_partitions:
+                self._let_flow(source)
+
+    def _skip_accepted(self) -> bool:
+        """Move partitions out of damaged ranges, which a broker may not serve at all. Returns whether any moved."""
+        has_moved = False
+        for source, begin, end, _ in self._damaged.accepted:
+            if source in self.event_partitions and begin <= self.position(Partition.of(source)) < end:
+                self._seek(source, end)
+                self._fed.take_deleted(source, end)
+                has_moved = True
+        return has_moved
+
+    def _handle_damage(self, error: EventsLost) -> bool:
+        """Handle a poll's error if it means that event partitions are corrupt or truncated. Otherwise return False."""
+        if isinstance(error, CorruptRecords) and error.source in self.event_partitions:
+            self._handle_corruption(error.source, error.offsets)
+            return True
+
+        partitions = truncated_by(error)
+        truncated = [source for source in self.event_partitions if (source.topic, source.partition) in partitions]
+        for source in truncated:
+            advised = NeedsRepair(error.what, remedy=truncation_remedy(source))
+            self._damaged.tolerate(advised)
+            self._suspend(source, advised)
+            self._fed.take_truncated(source)
+        return bool(truncated)
+
+    def _handle_corruption(self, source: Source, offsets: range) -> None:
+        missing = self._fed.missing_event()
+        if missing is None or missing.source != source:
+            self._suspend(source)
+            return
+
+        self._fed.take_damage(Damage(source, offsets.start, offsets.stop, "corrupt"))
+        if source in self.event_partitions:
+            self._seek(source, offsets.stop)
+            self._fed.take_deleted(source, offsets.stop)
+
+    def _suspend(self, source: Source, truncation: EventsLost | None = None) -> None:
+        partition, former = Partition.of(source), self._damaged.suspended.get(source)
+        offset = self._events.position(partition) if former is None else former.offset
+        self._damaged.suspended[source] = Suspension(offset, truncation)
+        self._events.stop(partition)
+
+    def _end_suspension(self, source: Source) -> None:
+        self._seek(source, self._damaged.suspended.pop(source).offset)
+
+    def _seek(self, source: Source, offset: int) -> None:
+        self._events.read(Partition.of(source), offset)
+        self._let_flow(source)
 
     # --- read effects -------------------------------------------------------------------------------------------------
 
@@ -265,10 +363,13 @@ class DomainFetcher:
     def _apply_to_events(self, effect: ReadEvents | StopEvents | PauseEvents | ResumeEvents) -> None:
         source, partition = effect.source, Partition.of(effect.source)
         if isinstance(effect, StopEvents):
+            self._damaged.suspended.pop(source, None)
             if self.event_partitions.pop(source, None) is not None:
                 self._events.stop(partition)
             return
-        if isinstance(effect, ReadEvents) and self._reads(source.topic):
+        if isinstance(effect, ReadEvents) and source in self._damaged.suspended:
+            self._damaged.suspended[source].offset = effect.offset
+        elif isinstance(effect, ReadEvents) and self._reads(source.topic):
             self._events.read(partition, effect.offset)
             self._moved.add(partition)
         elif source not in self.event_partitions:
@@ -291,7 +392,9 @@ class DomainFetcher:
                 self._let_flow(source)
 
     def _let_flow(self, source: Source) -> None:
-        if self._holding or self.event_partitions[source]:
+        if source in self._damaged.suspended:
+            return
+        if self._holding or self._awaits_grants or self.event_partitions[source]:
             self._events.pause(Partition.of(source))
         else:
             self._events.resume(Partition.of(source))

@@ -18,6 +18,9 @@ READER_SKIP_REMEDY = (
 
 def not_skipped(loss: DeliverLost, loss_remedy: str) -> EventsLost:
     """Return the error for a loss. `loss_remedy` explains how to continue without the events."""
+    if loss.cause is not None:
+        return _damaged(loss)
+
     source, remedy = loss.source, "Increase the retention of the topic"
     what = (
         f"Events lost: {record_label(source, loss.begin)} to {loss.end - 1} were removed from Kafka before they were "
@@ -31,6 +34,20 @@ def not_skipped(loss: DeliverLost, loss_remedy: str) -> EventsLost:
         stamped = f"{record_label(source, loss.begin)} of topic {loss.topic!r} is stamped (g {loss.g}, n {loss.n})"
         what = f"Event lost: {stamped}, but Kafka no longer has it: {why}"
     return EventsLost(what, remedy=f"{remedy}. {loss_remedy}")
+
+
+def _damaged(loss: DeliverLost) -> EventsLost:
+    where = record_label(loss.source, loss.begin) + (f" to {loss.end - 1}" if loss.end > loss.begin + 1 else "")
+    remedy = (
+        'on_lost="skip" (--on-lost skip) continues from the same position with every intact event, and reports each '
+        "loss in order, unless min_subscriptions = 2"
+    )
+    if loss.cause == "truncated":
+        return EventsLost(f"Events lost: {where} (g {loss.g}): the log was truncated", remedy=remedy)
+    return EventsLost(
+        f"Events lost: {where} (g {loss.g}): the record batch is corrupt",
+        remedy=f"Until the loss is accepted, another replica may serve an intact copy. Otherwise, {remedy}",
+    )
 
 
 def without_order(lost: EventsLost, topics: tuple[str, ...], after_g: int) -> EventsLost:

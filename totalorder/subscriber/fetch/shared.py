@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from operator import attrgetter
 
+from totalorder.errors import EventsLost
 from totalorder.kafka.block import Fetched, RecordBlock, poll_blocks
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.stamps import Source
@@ -53,6 +54,8 @@ class FetchedEvents:
         self._unsorted_bytes = 0
         self.awaited: set[Source] = set()
         """The partitions that lack stamped offsets. Those may be a gap, so the live side reports them with `reach`."""
+        self.truncations: dict[Source, EventsLost] = {}
+        """The errors of partitions whose logs may no longer hold the records that the stamped session has taken."""
 
     # --- the live side ------------------------------------------------------------------------------------------------
 
@@ -236,6 +239,10 @@ class SharedReader:
     def poll(self, timeout_s: float) -> Fetched:
         """See Transport. It also returns the records of the other partitions that `transport` reads."""
         self._note_vanished()
+        while self._fetched.truncations:
+            source, error = self._fetched.truncations.popitem()
+            if Partition.of(source) in self._cursors:
+                raise error
         self._fetched.awaited.clear()
         ready = [cursor for at, cursor in self._cursors.items() if not cursor.is_paused and self._route(at, cursor)]
         if (now := self._fetched.clock()) < self._ahead_at:

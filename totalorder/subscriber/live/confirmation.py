@@ -125,7 +125,7 @@ class Confirmation:
                 is_retired = self._checkpoints.is_retired(head.source)
                 removed[head.source] = GONE if is_retired else self._feed.removed_below(head.source)
             where = record_label(head.source, head.offset)
-            if head.offset >= removed[head.source]:
+            if head.offset >= removed[head.source] and not self._feed.is_damaged(head.source, head.offset):
                 raise self.mismatch(f"{where} was delivered live, but {instead}")
             if is_first:
                 LOG.warning(

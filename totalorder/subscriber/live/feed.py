@@ -7,8 +7,10 @@ from totalorder.errors import Error, EventsLost
 from totalorder.kafka.block import Fetched, RecordBlock, poll_blocks
 from totalorder.kafka.compacted import unread_yet
 from totalorder.kafka.live import truncated_by
+from totalorder.kafka.losses import CorruptRecords
 from totalorder.kafka.scan import read_range
 from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import find_key
 from totalorder.sequencer.wire.slices.records import KeyRecord
@@ -40,6 +42,7 @@ class LiveFeed:
         self._open_at = 0.0
         self._invalid = 0
         self._warned = ""
+        self._damage: set[Damage] = set()
         self.fetched = FetchedEvents(self._clock, machine.buffers.max_buffered)
         """The fetched events, for the stamped session."""
         self.restarts = 0
@@ -186,15 +189,7 @@ class LiveFeed:
         try:
             return poll_blocks(self._transport, timeout_s)
         except EventsLost as lost:
-            if any(self.fetched.is_used(source) for source in self._truncated(lost)):
-                raise  # the stamped session has records that the log no longer holds, and cannot find that out
-            if not lost.gone or any(source.topic == self._names.slices for source in lost.gone):
-                self._lose(lost.what)
-            else:
-                if not all(self._machine.has_stamped(source, offset - 1) for source, offset in lost.gone.items()):
-                    self._warn(f"Kafka deleted records before they were fetched: {lost.what}")
-                for source, offset in lost.gone.items():
-                    self._machine.note_deleted(CONTROL if source.topic == self._names.control else source, offset)
+            self._handle_loss(lost)
         except Error as error:
             if not _is_denied(error):
                 raise
@@ -204,6 +199,22 @@ class LiveFeed:
             self._reads_control = False
             self._machine.without_control()
         return []
+
+    def _handle_loss(self, lost: EventsLost) -> None:
+        if used := list(filter(self.fetched.is_used, self._truncated(lost))):
+            for source in used:  # Only a repair shows which offsets can be trusted again.
+                self.fetched.truncations[source] = lost
+                self._machine.note_deleted(source, GONE)
+        elif isinstance(lost, CorruptRecords) and self._machine.buffers.get(lost.source) is not None:
+            self._warn(lost.what)
+            self._machine.note_deleted(lost.source, lost.offsets.stop)
+        elif not lost.gone or any(source.topic == self._names.slices for source in lost.gone):
+            self._lose(lost.what)
+        else:
+            if not all(self._machine.has_stamped(source, offset - 1) for source, offset in lost.gone.items()):
+                self._warn(f"Kafka deleted records before they were fetched: {lost.what}")
+            for source, offset in lost.gone.items():
+                self._machine.note_deleted(CONTROL if source.topic == self._names.control else source, offset)
 
     def _truncated(self, lost: EventsLost) -> list[Source]:
         partitions = truncated_by(lost)
@@ -251,6 +262,17 @@ class LiveFeed:
             _LOG.warning("ignored offset %d of %s, as the job does: %s", offset, self._names.slices, error.what)
 
     # --- missing records ----------------------------------------------------------------------------------------------
+
+    def note_damage(self, damage: Damage) -> None:
+        """Discard what was fetched from a repaired partition, and read it only after the damage."""
+        if damage not in self._damage:
+            self._damage.add(damage)
+            self._machine.note_damage(damage.source, damage.end)
+            self._apply_reads()
+
+    def is_damaged(self, source: Source, offset: int) -> bool:
+        """Return whether a repair has accepted the loss of this offset."""
+        return any(each.source == source and each.begin <= offset < each.end for each in self._damage)
 
     def removed_below(self, source: Source) -> int:
         """Return the offset below which Kafka may have removed records from a partition by now."""

@@ -10,6 +10,7 @@ from totalorder.errors import SettingsError
 from totalorder.kafka.block import Ints
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Answer
+from totalorder.sequencer.wire.damage import damage_in
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
@@ -140,6 +141,8 @@ class LiveSession(Observer, ABC, Generic[S]):
     def take_answer(self, answer: Answer, /) -> None:
         """See Observer."""
         self._checkpoints.answer(answer)
+        if (damage := damage_in(answer)) is not None:
+            self._live_feed.note_damage(damage)
 
     def take_stamps(self, batch: StampedBatch, /) -> None:
         """See Observer."""
@@ -227,7 +230,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         if not self._live_feed.is_open:
             self._confirm()
             self._open()
-        if self._state(now) is State.CLOSED:
+        if self._state(now) is State.CLOSED or self._stamped.may_lack_repairs:
             return self._read_stamps(timeout_s)
         if self._is_tolerant:
             timeout_s = min(timeout_s, self._limit_wait(now))

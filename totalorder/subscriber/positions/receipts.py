@@ -50,7 +50,7 @@ class _Span(NamedTuple):
         if isinstance(item, DeliverCompacted):
             columns, first = item.rows.table[:5, start:end], item.first + start
             return cls(columns, item.names, item.sources, generation, first, 0, True, delivered_ms, compacted=True)
-        columns = np.array([[0], [item.n], [item.g], [0], [item.begin]], dtype=np.int64)
+        columns = np.array([[0], [item.n], [item.g], [0], [item.begin + item.reused]], dtype=np.int64)
         names, through = {0: item.topic or item.source.topic}, item.g if item.tag else 0
         return cls(columns, names, [item.source], generation, item.sequence, through, True, delivered_ms)
 

@@ -8,6 +8,7 @@ import numpy as np
 from totalorder.errors import Contradiction
 from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.control import Answer, Grant, Retired, Skipped
+from totalorder.sequencer.wire.damage import Damage, damage_in
 from totalorder.sequencer.wire.invariants import due
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import StampsMark
@@ -15,7 +16,7 @@ from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 from totalorder.subscriber.delivery.budget import pieces
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost, Effect
 from totalorder.subscriber.delivery.event_partition import HERE, LOST, MissingEvent, runs
-from totalorder.subscriber.delivery.events import EventBlock, ranges
+from totalorder.subscriber.delivery.events import EventBlock, ranges, with_damage
 from totalorder.subscriber.delivery.order import Found, Line
 from totalorder.subscriber.delivery.rows import Rows
 from totalorder.subscriber.delivery.waits import Wait
@@ -102,6 +103,8 @@ class ReaderMachine:
     def answer(self, answer: Answer) -> list[Effect]:
         """Process the next grants record, starting from the oldest."""
         self._answers_g = max(self._answers_g, answer.g)
+        if (damage := damage_in(answer)) is not None:
+            self._events.note_damage(damage)
         if isinstance(answer, Grant):
             self._topic_by = answer.topic_by
         elif isinstance(answer, Retired):
@@ -154,6 +157,17 @@ class ReaderMachine:
         """Process the deletion of an event partition's records below `offset`, or of its topic if that is `GONE`."""
         if self._events.note_deleted(source, offset):
             self._deliver_what_may_go()
+        return self._flush()
+
+    def note_damage(self, damage: Damage) -> list[Effect]:
+        """See DeliveryMachine.note_damage."""
+        self._events.note_damage(damage)
+        self._deliver_what_may_go()
+        return self._flush()
+
+    def note_truncated(self, source: Source) -> list[Effect]:
+        """See DeliveryMachine.note_truncated."""
+        self._events.refetch(source)
         return self._flush()
 
     def removed(self, source: Source, end: int, *, is_compacted: bool) -> list[Effect]:
@@ -338,29 +352,22 @@ class ReaderMachine:
     def _lose_event(self, row: Rows, found: int) -> None:
         topic, n, g, number, offset, _, _ = row.table[:, 0].tolist()
         source = self._events.sources[number]
-        self._lose(self._batches.names[topic], source, (offset, offset + 1), n, g, found)
+        loss = self._next_loss(self._batches.names[topic], source, (offset, offset + 1), n, g, found)
+        self._effects.append(loss._replace(cause=self._events.cause_of(source, offset)))
 
-    def _lose(self, topic: str | None, source: Source, offsets: tuple[int, int], n: int, g: int, found: int) -> None:
+    def _next_loss(
+        self, topic: str | None, source: Source, offsets: tuple[int, int], n: int, g: int, found: int
+    ) -> DeliverLost:
         self.delivered += 1
         begin, end = offsets
-        self._effects.append(
-            DeliverLost(
-                topic=topic,
-                source=source,
-                begin=begin,
-                end=end,
-                n=n,
-                g=g,
-                tag=None,
-                sequence=self.delivered,
-                found=found,
-            )
+        return DeliverLost(
+            topic=topic, source=source, begin=begin, end=end, n=n, g=g, tag=None, sequence=self.delivered, found=found
         )
 
     def _report_loss(self, notice: Skipped) -> None:
         for source, begin, end in ranges(notice):
             topic = source.topic if self._topic_by == "topic" else None
-            self._lose(topic, source, (begin, end), 0, notice.g, end)
+            self._effects.append(with_damage(self._next_loss(topic, source, (begin, end), 0, notice.g, end), notice))
         self.g = max(self.g, notice.g)
 
     def _contradicts(self, what: str) -> Contradiction:

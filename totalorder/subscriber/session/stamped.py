@@ -2,11 +2,15 @@
 
 from abc import abstractmethod
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
-from totalorder.kafka.transport import Partition, Transport
+from totalorder.errors import Contradiction, Error, EventsLost, HistoryLost, Rejected, WireError
+from totalorder.kafka.compacted import unread_yet
+from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.stamps import Source
+from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effect
@@ -14,28 +18,36 @@ from totalorder.subscriber.delivery.event_partition import MissingEvent
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.fetch.fetcher import DomainFetcher, FetchListener
+from totalorder.subscriber.fetch.history import HistoryCheck, without_positions
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
 from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.monitoring.topic_checks import UnstampedPartitions
 from totalorder.subscriber.options import Options
+from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.machine import ReaderMachine
 from totalorder.subscriber.session.observer import Observer
+from totalorder.subscriber.witness import Witness, Witnesses
 
 M = TypeVar("M", DeliveryMachine, ReaderMachine)
+_EXPLAIN_S = 10.0
 
 
 class StampedSession(FetchListener, Generic[M]):
     """Feeds a machine with stamps and events, and queues what it orders. `loss_remedy` is the remedy for a loss."""
 
     _machine: M
+    _origin: Position
 
     def __init__(self, transport: Transport, options: Options, *, loss_remedy: str) -> None:
         self._transport, self._options = transport, options
         self._clock, self._wall_clock = options.clock, options.wall_clock
         self._names = DomainTopics(domain=options.domain)
         self._grants = Partition(self._names.grants, 0)
-        self._fetcher = DomainFetcher(transport, options.domain, self, options.reads)
+        repair_wait_s = options.outage_timeout_s if options.on_lost == "skip" else 0.0
+        self._fetcher = DomainFetcher(
+            transport, options.domain, self, options.reads, clock=options.clock, repair_wait_s=repair_wait_s
+        )
         self._unread = UnstampedPartitions(transport)
         self.ready = ReadyQueue(skips_lost=options.on_lost == "skip", loss_remedy=loss_remedy)
         self.observer = self.watcher = Observer()
@@ -45,6 +57,8 @@ class StampedSession(FetchListener, Generic[M]):
         )
         self.delivered_g = 0
         """The greatest g delivered to the application. A Reader's starts at its start position."""
+        self.witnesses = Witnesses()
+        self._last_batch = self._incarnation = 0
 
     @abstractmethod
     def pump(self, timeout_s: float) -> int: ...
@@ -111,6 +125,60 @@ class StampedSession(FetchListener, Generic[M]):
             self._fetcher.skip(ends)
             self._apply(self._machine.delivered_live(ends))
         return len(self.ready) > ready
+
+    def _note_batch(self, batch: StampedBatch) -> None:
+        """Keep a batch that the machine has taken as a witness, unless the machine may have ignored it as stale."""
+        newest = self.witnesses.newest
+        is_in_order = batch.batch > self._last_batch or (newest is not None and batch.g < newest.g)
+        if batch.g and is_in_order and batch.incarnation >= self._incarnation:
+            self._last_batch, self._incarnation = max(self._last_batch, batch.batch), batch.incarnation
+            self.witnesses.add(Witness(batch.g, batch.time_ms))
+
+    def explain(self, error: BaseException) -> HistoryLost | None:
+        """Return the cause of a fatal error, if it is that Kafka has lost stamps which this session has read.
+
+        A restore shows as a truncated log or as any contradiction. The session cannot read afterwards.
+        """
+        origin, witness = self._origin, self.witnesses.newest
+        if witness is None or not isinstance(error, Contradiction | EventsLost | Rejected | WireError):
+            return None
+        deadline = self._clock() + _EXPLAIN_S
+
+        def polled(_: list[Record], received: bool) -> None:
+            if not received and self._clock() >= deadline:
+                raise unread_yet(self._names.stamps, _EXPLAIN_S, "outage_timeout_s")
+
+        with suppress(Error):  # the original error stands
+            if self._transport.topic_id(self._names.stamps) != origin.log:
+                return None
+            self._stop_reading()
+            check = HistoryCheck(self._transport, origin.domain, polled)
+            try:
+                check.require(origin.at(self._resume_g()), "this process has reached", witness)
+            except HistoryLost as lost:
+                return without_positions(lost) if self.ready.origin is None else lost
+        return None
+
+    def _stop_reading(self) -> None:
+        self._fetcher.stop()
+        self._transport.stop(self._grants)
+
+    def _resume_g(self) -> int:
+        """Return the g after which a successor of this session would start."""
+        return self.delivered_g
+
+    @property
+    def may_lack_repairs(self) -> bool:
+        """See DomainFetcher."""
+        return self._fetcher.may_lack_repairs
+
+    def take_damage(self, damage: Damage, /) -> None:
+        """See FetchListener."""
+        self._apply(self._machine.note_damage(damage))
+
+    def take_truncated(self, source: Source, /) -> None:
+        """See FetchListener."""
+        self._apply(self._machine.note_truncated(source))
 
     def missing_event(self) -> MissingEvent | None:
         """See FetchListener."""

@@ -37,6 +37,8 @@ class Buffers:
         """At least the bytes in all buffers. Discarded records are subtracted only when this gets large."""
         self._buffers: dict[Source, PartitionBuffer] = {}
         self._deleted: set[Source] = set()
+        self._intact_from: dict[Source, int] = {}
+        """The end of each partition's last damaged range. Only the stamps can deliver earlier events."""
         self._reads: list[Read] = []
 
     def __iter__(self) -> Iterator[Source]:
@@ -72,6 +74,7 @@ class Buffers:
                 self._seek(source, offset)
 
     def _seek(self, source: Source, offset: int) -> None:
+        offset = max(offset, self._intact_from.get(source, 0))
         self._buffers[source] = PartitionBuffer(offset)
         self._reads.append(ReadEvents(source=source, offset=offset))
 
@@ -144,6 +147,13 @@ class Buffers:
         buffer.start, buffer.position = offset, max(buffer.position, offset)
         if buffer.is_paused and buffer.records.count <= self.max_buffered // 2 and not self.is_full:
             self.resume(source)
+
+    def note_damage(self, source: Source, end: int) -> None:
+        """Read a partition again, from offset `end` at the earliest, even if `note_deleted` has stopped it."""
+        self._intact_from[source] = max(end, self._intact_from.get(source, 0))
+        self._deleted.discard(source)
+        if source in self._buffers:
+            self._seek(source, self._buffers[source].start)
 
     def note_deleted(self, source: Source, offset: int) -> None:
         """Note that Kafka has deleted a partition's records below `offset`, or its topic if that is `GONE`."""

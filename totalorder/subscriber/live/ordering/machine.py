@@ -299,6 +299,12 @@ class LiveMachine:
         self.buffers.note_deleted(source, offset)
         self._advance()
 
+    def note_damage(self, source: Source, end: int) -> None:
+        """See Buffers.note_damage."""
+        self.buffers.note_damage(source, end)
+        self._is_reading = False
+        self._advance()
+
     def set_compacted(self, source: Source, *, is_compacted: bool) -> None:
         """Note whether a partition's topic is compacted."""
         self._is_compacted[source.kafka_topic] = is_compacted
