@@ -67,7 +67,10 @@ _ROW_BYTES = 160
 _ENTRY_BYTES = 16
 _TAKEN_BYTES = 32
 BEGIN_OTHER_TABLES = "Nothing was skipped. Keep these tables, and start new ones under another root"
-_TWO_WRITERS = "Two sequencers write to this domain, or a checkpoint was replaced. Stop one and start a new domain"
+_TWO_WRITERS = (
+    "If Kafka was restored from a backup, run the job with a new root (--tables). Otherwise two sequencers write to "
+    "this domain, or a checkpoint was replaced: stop one and start a new domain"
+)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -19,26 +19,39 @@ from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
-from totalorder.errors import Contradiction, Error, SettingsError, StateError
+from totalorder.errors import BrokerUnavailable, Contradiction, Error, EventsLost, SettingsError, StateError
 from totalorder.jobs.spark.process_io import configure_logging, end_process, listen
 from totalorder.jobs.spark.session import StartStopped, is_hosted, is_local, prepare, quietly
 from totalorder.jobs.spark.stall_detector import StallDetector
 from totalorder.jobs.spark.supplied import isolated
 from totalorder.jobs.spark.watchdog import Status, Watchdog, ask
-from totalorder.jobs.spark.worker_errors import error_from, explained, is_no_room, is_refused_for_now, log_trace
+from totalorder.jobs.spark.worker_errors import (
+    error_from,
+    explained,
+    failure_message,
+    is_no_room,
+    is_refused_for_now,
+    log_trace,
+    text_of,
+)
 from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
+from totalorder.jobs.storage.files import files_of
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.jobs.topics.output_tail import read_written
 from totalorder.jobs.topics.topic_admin import TopicAdmin
+from totalorder.kafka.log.reader import LogReader
 from totalorder.kafka.retry import OUTAGE_S, RetryDeadline, retry_until
 from totalorder.local.spark_versions import check_session
 from totalorder.sinks import delta_api, source, tables
 from totalorder.sinks.audit import retention
 from totalorder.sinks.audit.continuous import ContinuousAudit
 from totalorder.sinks.audit.evidence import Evidence
+from totalorder.sinks.audit.progress import ProgressFiles
 from totalorder.sinks.bulk.executors import Executors
+from totalorder.sinks.damage import AcceptedDamage
 from totalorder.sinks.decode import LogRecord
 from totalorder.sinks.events import EventLog
+from totalorder.sinks.history import HistoryGuard, check_floor
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
 from totalorder.sinks.session import QUICK, end_session, start_delta_session
 from totalorder.sinks.settings import LineageSettings
@@ -115,6 +128,7 @@ class Lineage:
         self._writing = threading.Lock()
         self._failure: Error | None = None
         self._backlog: CatchUpProgress | None = None
+        self._damage = AcceptedDamage(settings.domain)
         self._ended = False
         self._restart: Callable[[], None] | None = None
         self._refusals = RetryDeadline(_REFUSALS_S, apart_s=_REFUSALS_S)
@@ -144,7 +158,7 @@ class Lineage:
         Raises:
             PreflightFailed: One of the domain's topics is missing.
             BrokerUnavailable: No broker responded in time.
-            StateError: The tables are in use, or do not match the domain or this release.
+            StateError: The tables are in use, or do not match the domain, its history in Kafka or this release.
             EventsLost: Kafka has deleted records that the tables still need.
         """
         self._watchdog.start()
@@ -194,13 +208,16 @@ class Lineage:
         opened = LineageTables(spark, settings.root, settings.domain, is_stopping=self._stopping.is_set)
         self._tables = opened
         opened.open()
-        log, executors = EventLog(spark, settings, facts), Executors(spark, settings, opened, facts)
-        self._writer = LineageWriter(settings.domain, opened, log.filled, executors)
+        log = EventLog(settings, facts, self._damage)
+        self._writer = LineageWriter(settings.domain, opened, log.filled, Executors(spark, settings, opened, log))
+        self._history = HistoryGuard(settings.domain, opened, self._writer.marks)
+        check_floor(ProgressFiles(files_of(settings.root, lambda: spark)), self._writer.marks)
 
     def _begin_query(self, spark: SparkSession, topics: TopicAdmin, facts: Mapping[str, TopicFacts]) -> None:
         settings = self.settings
         facts = self._retried(lambda: topics.facts(facts))  # refresh after the slow start-up
         begin = source.starts(settings.domain, self._writer.marks, facts)
+        self._retried(self._check_kafka)
         self._backlog = CatchUpProgress(begin, facts)
         trigger: dict[str, Any] = {"processingTime": f"{settings.interval_s} seconds"}
         if self._until_caught_up:
@@ -210,6 +227,12 @@ class Lineage:
             return
         self._query = query.start()
         self._log.info(READY, tables=settings.root, begins=begin, left=self._backlog.total)
+
+    def _check_kafka(self) -> None:
+        """Checks that Kafka was not restored, and reads which damage has been accepted."""
+        with LogReader.of(self.settings.of_sequencer()) as log:
+            self._history.check(log)
+            self._damage.refresh(log)
 
     def _retried(self, ask: Callable[[], T]) -> T:
         return retry_until(ask, OUTAGE_S, self._stopping)
@@ -246,6 +269,10 @@ class Lineage:
         """Handles the end of the query. Starts it again after a refused login, and raises any other error."""
         try:
             self._raise_failure()
+        except EventsLost:  # Spark reports offsets that went back in the same way as deleted records.
+            with contextlib.suppress(BrokerUnavailable):
+                self._check_kafka()
+            raise
         except Error as error:
             is_transient = is_refused_for_now(error.what, has_worked=self.batch_s is not None)
             if not (is_transient and self._refusals.tolerates(time.monotonic())) or self._stopping.wait(
@@ -340,7 +367,7 @@ class Lineage:
             raise self._failure
         try:
             failure = self._query.exception() if self._query is not None else None
-            text = str(failure) if failure is not None else ""
+            text = failure_message(failure) if failure is not None else ""
         except (Py4JError, OSError) as error:
             raise self._to_error(error) from error
         if text:
@@ -382,15 +409,19 @@ class Lineage:
                 return
             except Exception as error:
                 # Spark would report a raised error with pages of trace. Storing it stops all writes and ends `wait`.
-                self._failure = self._to_error(error)
+                failure = self._to_error(error)
+                if type(failure) is Error and isinstance(error, PySparkException | Py4JError):  # an unknown cause
+                    log_trace(self._log, text_of(error))
+                self._failure = failure
 
     def _write_records(self, batch: DataFrame, number: int) -> None:
         begun = time.monotonic()
         backlog, written, records = self._backlog, RowCounts(), 0
         assert backlog is not None
         with while_long(lambda: self._log.info("writing", number=number, left=backlog.left, **vars(written))):
-            for topic, found in source.records(batch.sparkSession, self.settings, batch):
+            for topic, found in source.records(batch.sparkSession, self.settings, batch, self._before_writing):
                 self._write_topic(topic, found, written)
+                self._history.advance(topic, found)
                 backlog.advance({topic: found})
                 records += len(found)
         self.written.add(written)
@@ -398,6 +429,14 @@ class Lineage:
         self.batch_s = time.monotonic() - begun
         took_ms = round(self.batch_s * 1000)
         self._log.info("batch", number=number, records=records, left=backlog.left, **vars(written), took_ms=took_ms)
+
+    def _before_writing(self) -> None:
+        try:
+            self._retried(self._check_kafka)
+        except BrokerUnavailable:
+            if self._stopping.is_set():
+                raise Stopped from None
+            raise
 
     def _write_topic(self, topic: str, records: Sequence[LogRecord], written: RowCounts) -> None:
         own = self.settings.of_sequencer().own_topics

@@ -1,7 +1,7 @@
 """Reads Kafka for the lineage job: its four internal topics as a stream, and any topic by offset range."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -13,18 +13,23 @@ from pyspark.sql import (
     functions as F,  # noqa: N812
 )
 
-from totalorder.errors import RUN_UPGRADE, EventsLost, PreflightFailed, StateError
+from totalorder.errors import RUN_UPGRADE, EventsLost, PreflightFailed
 from totalorder.jobs.spark.kafka_timeouts import java_timeouts
 from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.config import spark_options
+from totalorder.kafka.losses import CorruptRecords
 from totalorder.kafka.retry import OUTAGE_S
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking
+from totalorder.sinks.damage import unrepaired
 from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
+from totalorder.sinks.history import restored
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.writer import Marks
 
@@ -52,33 +57,27 @@ def check_present(domain: str, facts: Mapping[str, TopicFacts]) -> None:
 def starts(domain: str, marks: Marks, facts: Mapping[str, TopicFacts]) -> Offsets:
     """Returns the start offset for each partition of the four topics.
 
-    Raises StateError if a topic was recreated, and EventsLost if receipts were deleted before they were read. Missing
+    Raises StateError if a topic ends too early, and EventsLost if receipts were deleted before they were read. Missing
     stamps and cuts are detected later from their numbers, except at the start of a partition created by a split, which
     is checked here.
     """
     own = DomainTopics(domain=domain)
-    held: Offsets = {
-        own.cuts: {0: marks.cuts_end},
-        own.stamps: {partition: end.next_offset for partition, end in marks.chains.items()},
-        own.grants: {0: marks.grants_offset},
-        own.receipts: dict(marks.receipts_offsets),
-    }
-    begin = {topic: _starts(topic, offsets, facts[topic], own) for topic, offsets in held.items()}
+    held = marks.ends(own)
+    for at, end in held.items():
+        if end > (latest := facts[at.topic].latest.get(at.partition, 0)):
+            raise restored(at, end, f"it ends at {latest}")
+
+    topics = (own.cuts, own.stamps, own.grants, own.receipts)
+    begin = {topic: _starts(topic, held, facts[topic], own) for topic in topics}
     _check_split(own.stamps, marks, facts[own.stamps])
     # Reread from the last key cut, because the following cuts cannot be decoded without it.
     return begin | {own.cuts: {0: max(marks.cuts_offset, facts[own.cuts].earliest[0])}}
 
 
-def _starts(topic: str, held: Mapping[int, int], facts: TopicFacts, own: DomainTopics) -> dict[int, int]:
+def _starts(topic: str, held: Mapping[NamedPartition, int], facts: TopicFacts, own: DomainTopics) -> dict[int, int]:
     found = {}
     for partition, earliest in facts.earliest.items():
-        mark = held.get(partition, 0)
-        if mark > facts.latest[partition]:
-            raise StateError(
-                f"Topic was recreated: the tables cover {topic}[{partition}] up to offset {mark}, but it ends at "
-                f"{facts.latest[partition]}",
-                remedy="This is now a different domain. Give it its own root (--tables)",
-            )
+        mark = held.get(NamedPartition(topic, partition), 0)
         if topic == own.receipts and 0 < mark < earliest:
             raise EventsLost(
                 f"Receipts are missing: Kafka has deleted {topic}[{partition}] from offset {mark} to {earliest}",
@@ -145,18 +144,25 @@ def _client(settings: LineageSettings) -> dict[str, str]:
     }
 
 
-def records(spark: SparkSession, settings: LineageSettings, batch: DataFrame) -> Iterator[tuple[str, list[LogRecord]]]:
+def records(
+    spark: SparkSession, settings: LineageSettings, batch: DataFrame, check: Callable[[], None]
+) -> Iterator[tuple[str, list[LogRecord]]]:
     """Yields a micro-batch's records by topic, in log order, in lists that fit in memory.
 
     Small records are collected in the first pass. Large ones are fetched from Kafka again, one list at a time, which
-    raises EventsLost if one has been deleted in the meantime.
+    raises EventsLost if one has been deleted in the meantime. `check` is called after each read from Kafka.
     """
     found = _first_pass(batch, chunking.AT_ONCE_BYTES // settings.batch_records)
+    check()
     own = settings.of_sequencer().own_topics
     for topic in (own.cuts, own.stamps, own.grants, own.receipts):
         rows = found.filter(pc.equal(found.column("topic"), topic)).sort_by([(name, "ascending") for name in _IN_TOPIC])
         for start, end in chunking.runs(rows.column("bytes").to_numpy(), chunking.AT_ONCE_BYTES):
-            yield topic, _log_records(spark, settings, topic, rows.slice(start, end - start).to_pylist())
+            part = rows.slice(start, end - start)
+            read = _log_records(spark, settings, topic, part.to_pylist())
+            if part.column("content").null_count:
+                check()
+            yield topic, read
 
 
 def _first_pass(batch: DataFrame, max_bytes: int) -> pa.Table:
@@ -222,17 +228,24 @@ def read_range(
     )
 
 
+class _EventTransport(BuiltinTransport):
+    """Accepts header names that are not UTF-8, as the sequencer does."""
+
+    def _pacing(self, _kafka: Mapping[str, str], /) -> dict[str, Any]:
+        return {"checks_names": False}
+
+
 def read_blocks(
     settings: LineageSettings, ranges: Mapping[Source, tuple[int, int]]
 ) -> Iterator[tuple[Source, RecordBlock]]:
     """Like `read_range`, but reads on the driver, by topic id, and holds a bounded number of bytes.
 
     Spark's Kafka source holds 500 decompressed records of each partition, whatever their size. Raises EventsLost for a
-    record that this client cannot decode, and for a truncated log.
+    corrupt batch, and for a truncated log.
     """
     of_job = settings.of_sequencer()
     ends = {Partition.of(source): end for source, (_, end) in ranges.items()}
-    with closing(BuiltinTransport(of_job.bootstrap_servers, of_job.kafka, connect_timeout_s=OUTAGE_S)) as transport:
+    with closing(_EventTransport(of_job.bootstrap_servers, of_job.kafka, connect_timeout_s=OUTAGE_S)) as transport:
         for at in ends:
             transport.read(at, ranges[at.source][0])
         while ends:
@@ -240,6 +253,8 @@ def read_blocks(
                 for at, block in transport.poll_blocks(_POLL_S):
                     if count := block.count_below(ends[at]):
                         yield at.source, block[:count]
+            except CorruptRecords as error:
+                raise unrepaired(Damage(error.source, error.offsets.start, error.offsets.stop, "corrupt")) from error
             except EventsLost as error:
                 if not error.gone:
                     raise

@@ -14,7 +14,9 @@ import pyarrow.compute as pc
 import structlog
 
 from totalorder.errors import EventsLost, WireError
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.sequencer.wire.control import Answer, decode_answer
+from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sinks import chunking, decode
 from totalorder.sinks.bulk import plan
@@ -57,6 +59,13 @@ class Marks:
     """The offset at which to resume the cuts topic, or 0. It is a key cut, so some cuts are read again."""
     cuts_end: int
     """The offset after the last record that has a row in `cuts`, or 0."""
+
+    def ends(self, own: DomainTopics) -> dict[NamedPartition, int]:
+        """Returns the offset after the last record that has a row, for each partition that has one."""
+        ends = {NamedPartition(own.stamps, partition): end.next_offset for partition, end in self.chains.items()}
+        ends |= {NamedPartition(own.cuts, 0): self.cuts_end, NamedPartition(own.grants, 0): self.grants_offset}
+        ends |= {NamedPartition(own.receipts, partition): end for partition, end in self.receipts_offsets.items()}
+        return {at: end for at, end in ends.items() if end}
 
 
 class Tables(Protocol):

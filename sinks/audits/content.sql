@@ -2,8 +2,14 @@
 -- proves: The value of every event that the lineage job could still read has the checksum recorded in its stamp.
 -- how: crc32, computed by the sequencer, is compared with read_crc32, which the lineage job computed from Kafka.
 -- limits: Events that Kafka deleted or compacted before the lineage job read them have no second checksum and are not
---   checked.
+--   checked. Neither are those of an accepted truncation, whose offsets now hold other records. losses.sql lists it.
+-- subject: events
 SELECT topic, n, g, kafka_topic, topic_id, partition, offset, crc32, read_crc32
 FROM events
-WHERE read_crc32 <> crc32
+WHERE read_crc32 <> crc32 AND NOT EXISTS (
+  SELECT 1 FROM damaged
+  WHERE cause = 'truncated' AND damaged.kafka_topic = events.kafka_topic AND damaged.topic_id = events.topic_id
+    AND damaged.partition = events.partition AND events.offset >= begin_offset AND events.offset < end_offset
+    AND events.g < accepted_g
+)
 ORDER BY g

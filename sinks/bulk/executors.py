@@ -2,23 +2,25 @@
 
 import pickle
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import structlog
 from pyspark.sql import SparkSession
 
+from totalorder.errors import Contradiction
 from totalorder.jobs.reading import task as reading
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
 from totalorder.jobs.spark.session import quietly
-from totalorder.jobs.topics.facts import TopicFacts
 from totalorder.sinks.bulk import plan, rows
-from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, Ranges, ReceiptsPlan
+from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, ReceiptsPlan
+from totalorder.sinks.damage import replaced
 from totalorder.sinks.delta_api import DELTA_ERRORS
-from totalorder.sinks.events import still_there
+from totalorder.sinks.events import EventLog
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables
@@ -29,20 +31,14 @@ _RAISED = re.compile(r"^[\w.]+: .+$", re.MULTILINE)
 
 
 class Executors:
-    """The writer's `Bulk`. `facts` fetches the broker's metadata for those of the given topics that exist."""
+    """The writer's `Bulk`."""
 
-    def __init__(
-        self,
-        spark: SparkSession,
-        settings: LineageSettings,
-        tables: LineageTables,
-        facts: Callable[[Iterable[str]], Mapping[str, TopicFacts]],
-    ) -> None:
-        self._spark, self._settings, self._tables, self._facts = spark, settings, tables, facts
+    def __init__(self, spark: SparkSession, settings: LineageSettings, tables: LineageTables, log: EventLog) -> None:
+        self._spark, self._settings, self._tables, self._log = spark, settings, tables, log
 
     def append_events(self, plans: Sequence[BatchPlan]) -> int | None:
-        """See `Bulk`. The driver handles payloads and deleted records, which the sequencer's reader does not."""
-        if self._settings.payload or not self._is_all_there(plan.ranges_of(plans)):
+        """See `Bulk`. The driver handles payloads, and deleted or damaged records."""
+        if self._settings.payload or not self._log.has_all(plan.ranges_of(plans)):
             return None
         of_job, context = self._settings.of_sequencer(), self._spark.sparkContext
         reader = ReadPlan(
@@ -64,10 +60,6 @@ class Executors:
         """See `Bulk`."""
         tasks = plan.deliveries_tasks(plans, self._spark.sparkContext.defaultParallelism)
         return self._append("deliveries", tasks, partial(rows.delivery_rows, self._settings.domain))
-
-    def _is_all_there(self, ranges: Ranges) -> bool:
-        facts = self._facts({source.topic for source in ranges})
-        return all(asked in still_there(source, asked, facts) for source, asked in ranges.items())
 
     def _append(self, name: str, tasks: Sequence[T], expand: Callable[[T], Iterable[pa.Table]]) -> bool:
         """Commits the rows of all tasks at once, or returns False if Spark fails, as on executors without totalorder.
@@ -103,5 +95,7 @@ def _events(domain: str, reader: ReadPlan, unread: Any, task: EventsTask) -> Ite
     )
     records = reading.read(replace(reader, ranges=ranges))
     for table in rows.event_rows(domain, task, records):
+        if pc.any(replaced(table)).as_py():  # The driver takes over, and logs the offsets.
+            raise Contradiction("Events do not match their stamps")
         unread.add(table.column("read_crc32").null_count)
         yield table

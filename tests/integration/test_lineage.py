@@ -23,13 +23,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 import pytest
-from builders.lineage_log import PARTITIONS, Anew, CrashedHere, DomainWorld, MemoryTables, busy_world, run_once
+from builders.lineage_log import Anew, CrashedHere, DomainWorld, MemoryTables, busy_world, run_once
 from builders.odd_headers import NotUtf8
 from chispa import assert_df_equality
 from deltalake import DeltaTable as OutsideTable
+from harness.lineage_kafka import KafkaWorld, assert_complete, created_topics, stored, unread_events
 from harness.spark_process import SequencerProcess
 from harness.spark_shared import settings_for
-from kafka import KafkaAdminClient, KafkaProducer, TopicPartition
+from kafka import KafkaAdminClient, TopicPartition
 from models.reference import Change
 from pyspark.sql import (
     DataFrame,
@@ -54,8 +55,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking, source
 from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.sinks.bulk import plan
-from totalorder.sinks.bulk.executors import Executors
-from totalorder.sinks.decode import SCHEMAS
+from totalorder.sinks.damage import AcceptedDamage
 from totalorder.sinks.dedup import unseen
 from totalorder.sinks.events import EventLog
 from totalorder.sinks.runner import Lineage, maintain
@@ -73,64 +73,6 @@ OF_WORLD: dict[str, Any] = {
 }  # fmt: skip
 
 
-class KafkaWorld:
-    """A `DomainWorld` whose log is in Kafka too: `push` sends what is new in it."""
-
-    def __init__(self, world: DomainWorld, servers: str, tables: Path, producer: KafkaProducer) -> None:
-        self.world = world
-        self.settings = LineageSettings(
-            tables=str(tables), domain=world.domain, bootstrap_servers=servers, interval_s=0
-        )
-        self.times_ms: Iterator[int | None] = repeat(None)
-        """The timestamps of the next events to be sent."""
-        self._producer = producer
-        self._names = DomainTopics(domain=world.domain)
-        self._sent: dict[str, int] = {}
-
-    def push(self) -> None:
-        """Sends the events and records that are not in Kafka yet."""
-        for topic, values in self.world.events.items():
-            for value in values[self._new(topic, len(values)) :]:
-                self._producer.send(topic, value=value, partition=0, timestamp_ms=next(self.times_ms))
-        for kind, records in self.world.logs.items():
-            for record in records[self._new(kind, len(records)) :]:
-                headers = list(record.headers.items())
-                topic = getattr(self._names, kind)
-                self._producer.send(topic, key=b"k", value=record.value, headers=headers, partition=record.partition)
-        self._producer.flush(30)
-
-    def _new(self, name: str, size: int) -> int:
-        sent, self._sent[name] = self._sent.get(name, 0), size
-        return sent
-
-    def make_anew(self, topic: str, admin: KafkaAdminClient) -> str:
-        """Delete and recreate a topic in Kafka, and return its new id. The caller must update the `DomainWorld`."""
-        name = self.world.topics[topic]
-        admin.delete_topics([name])
-        wait_until(lambda: not id_of(admin, name), f"{name} is deleted")
-        self._sent.pop(name, None)
-        admin.create_topics({name: {"num_partitions": 1}})
-        wait_until(lambda: bool(id_of(admin, name)), f"{name} is recreated")
-        return id_of(admin, name)
-
-    def run(self, spark: SparkSession, **changed: Any) -> Lineage:
-        """One run of the job until it has caught up."""
-        settings = self.settings.model_copy(update=changed)
-        with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
-            lineage.wait()
-        return lineage
-
-    def frame(self, spark: SparkSession, name: str) -> DataFrame:
-        """A table's rows, in the order of their key."""
-        return spark.read.format("delta").load(f"{self.settings.tables}/{name}").orderBy(*TABLES[name].key)
-
-
-def id_of(admin: KafkaAdminClient, name: str) -> str:
-    """Return a topic's Kafka id, or an empty string if it does not exist."""
-    (found,) = admin.describe_topics([name])
-    return "" if found["error_code"] else str(found["topic_id"])
-
-
 MakeWorld = Callable[..., KafkaWorld]
 
 
@@ -142,41 +84,11 @@ def make_world(
 
         def make(build: Callable[..., DomainWorld] = busy_world, **settings: Any) -> KafkaWorld:
             domain = unique_name("lineage")
-            topics = {topic: f"{domain}-{topic}" for topic in "abc"}
-            own = DomainTopics(domain=domain)
-            wanted = {name: {"num_partitions": PARTITIONS} for name in (own.stamps, own.receipts)}
-            wanted |= {name: {"num_partitions": 1} for name in (own.cuts, own.grants, *topics.values())}
-            kafka_admin.create_topics(wanted)
-            kafka_admin.wait_for_topics(list(wanted))
-            described = kafka_admin.describe_topics([*topics.values()])
-            ids = {topic["name"]: str(topic["topic_id"]) for topic in described}
-            world = build(domain=domain, topics=topics, ids=ids, **settings)
+            world = build(**created_topics(kafka_admin, domain), **settings)
             # Directory names end up in SQL statements, so use one with special characters.
             return KafkaWorld(world, broker.bootstrap_servers, tmp_path / f"it's `{domain}` \"ü", producer)
 
         yield make
-
-
-def stored(root: str, name: str) -> list[dict[str, Any]]:
-    """Return a table's rows in the order of their key, without Spark."""
-    rows = OutsideTable(f"{root}/{name}").to_pyarrow_table()
-    return rows.sort_by([(key, "ascending") for key in TABLES[name].key]).to_pylist()
-
-
-def assert_complete(kafka: KafkaWorld) -> None:
-    """Check that the tables equal the in-memory tables of a fault-free run. Reading them without Spark is fast."""
-    expected = MemoryTables(kafka.world.domain)
-    run_once(kafka.world, expected)
-    for name, table in TABLES.items():
-        wanted = expected.rows(name)
-        found = OutsideTable(f"{kafka.settings.tables}/{name}").to_pyarrow_table()
-        assert found.column_names == wanted.column_names
-        told, written = (
-            rows.cast(SCHEMAS[name]).sort_by([(key, "ascending") for key in table.key]).drop_columns(table.arrival)
-            for rows in (wanted, found)
-        )
-        assert written.to_pylist() == told.to_pylist(), name
-        assert len(told) > 0
 
 
 def assert_complete_in_spark(kafka: KafkaWorld, spark: SparkSession) -> None:
@@ -310,9 +222,7 @@ def test_recreated_topic_is_recorded_as_a_new_topic(
     assert [row[:8] for row in lost.rows] == [("with its topic", None, name, old, 0, 3, 4, 2)]
 
 
-def test_records_of_a_topic_recreated_during_the_read_are_discarded(
-    make_world: MakeWorld, spark: SparkSession, kafka_admin: KafkaAdminClient
-) -> None:
+def test_records_of_a_topic_recreated_during_the_read_are_discarded(make_world: MakeWorld) -> None:
     """The topic may be recreated before the record metadata is read, or between that and the values."""
     kafka = make_world()
     kafka.push()
@@ -322,26 +232,16 @@ def test_records_of_a_topic_recreated_during_the_read_are_discarded(
         facts = topics.facts(kafka.world.topics.values())
         other = facts | {name: replace(facts[name], topic_id="another")}
         for answers, has_checksum in (([facts, facts], True), ([facts, other], False), ([other, other], False)):
-            log = EventLog(spark, kafka.settings, partial(next_answer, iter(answers)))
+            log = EventLog(kafka.settings, partial(next_answer, iter(answers)), AcceptedDamage("d"))
             (filled,) = log.filled(events)
             rows = filled.to_pylist()
             assert {row["read_crc32"] is not None for row in rows if row["kafka_topic"] == name} == {has_checksum}
             assert {row["read_crc32"] is not None for row in rows if row["kafka_topic"] != name} == {True}
 
 
-def unread_events(kafka: KafkaWorld) -> pa.Table:
-    """Return the world's rows of `events`, without the columns that come from the event records."""
-    memory = MemoryTables(kafka.world.domain)
-    run_once(kafka.world, memory)
-    events = memory.rows("events")
-    for field in map(events.schema.field, ("read_crc32", "payload")):
-        events = events.set_column(events.schema.get_field_index(field.name), field, pa.nulls(len(events), field.type))
-    return events
-
-
 @pytest.mark.parametrize("payload", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_large_compressed_events_are_read_in_bounded_memory(make_world, payload):
-    """They are 180 MB. Spark's Kafka source would hold them all, so the log gets no session."""
+    """They are 180 MB. Spark's Kafka source would hold them all."""
     kafka = make_world(DomainWorld)
     values = [b"x" * 900_000, b"small"] * 200
     kafka.world.batch(Change("r", frozenset("a")), *(("a", value) for value in values))
@@ -349,7 +249,7 @@ def test_large_compressed_events_are_read_in_bounded_memory(make_world, payload)
         KafkaWorld(kafka.world, kafka.settings.bootstrap_servers, Path(), producer).push()
     events, sizes = unread_events(kafka), []
     with closing(TopicAdmin(kafka.settings.of_sequencer())) as topics:
-        log = EventLog(None, kafka.settings.model_copy(update={"payload": payload}), topics.facts)
+        log = EventLog(kafka.settings.model_copy(update={"payload": payload}), topics.facts, AcceptedDamage("d"))
         tracemalloc.start()
         try:
             for part in log.filled(events):
@@ -363,8 +263,8 @@ def test_large_compressed_events_are_read_in_bounded_memory(make_world, payload)
 
 
 @pytest.mark.parametrize("change", ["trimmed", "recreated", "odd header"])
-def test_events_that_the_driver_cannot_read_do_not_stop_the_job(make_world, spark, kafka_admin, change):
-    """The topic changes after the job has looked up its offsets. Only Spark reads a header name that is not UTF-8."""
+def test_deleted_events_and_odd_headers_do_not_stop_the_job(make_world, kafka_admin, change):
+    """The topic changes after the job has looked up its offsets. An odd header has a name that is not UTF-8."""
     kafka = make_world(DomainWorld)
     kafka.world.batch(Change("r", frozenset("a")), *(("a", b"%d" % number) for number in range(3)))
     name, servers = kafka.world.topics["a"], kafka.settings.bootstrap_servers
@@ -377,7 +277,7 @@ def test_events_that_the_driver_cannot_read_do_not_stop_the_job(make_world, spar
         kafka_admin.delete_records({TopicPartition(name, 0): 2})
     elif change == "recreated":
         kafka.make_anew("a", kafka_admin)
-    log = EventLog(spark, kafka.settings.model_copy(update={"payload": True}), lambda _: facts)
+    log = EventLog(kafka.settings.model_copy(update={"payload": True}), lambda _: facts, AcceptedDamage("d"))
     (filled,) = log.filled(unread_events(kafka))
     expected = {"trimmed": [None, None, b"2"], "recreated": [None] * 3, "odd header": [b"0", b"1", b"2"]}
     assert filled.column("payload").to_pylist() == expected[change]
@@ -839,7 +739,7 @@ def test_the_executors_write_the_same_rows_as_the_driver(
     kafka.push()
     if is_deleted:
         kafka_admin.delete_records({TopicPartition(kafka.world.topics["a"], 0): 1})
-        monkeypatch.setattr(Executors, "_is_all_there", lambda *_: True)
+        monkeypatch.setattr(EventLog, "has_all", lambda *_: True)
     expected = kafka.run(spark, tables=f"{kafka.settings.tables}-driver")
     monkeypatch.setattr(plan, "BULK_BYTES", 1)
     monkeypatch.setattr(LineageTables, "append", lambda *given: (on_driver.add(given[1]), append(*given)))

@@ -414,11 +414,21 @@ def lost_and_stamped(world: World) -> list[dict[str, Any]]:
     return [{"g": g, "offset": offset, "skipped_g": 7, "fault": fault} for (g, offset), fault in told]
 
 
+def other_content_around_a_truncation(world: World) -> list[dict[str, Any]]:
+    """Only g 3 is excused. The others are outside the range, in another partition, or stamped after the repair."""
+    world.find("subscriptions", g=7)["nonce"] = "truncated:3:2:10"
+    for g, partition, offset in ((3, 3, 2), (4, 3, 1), (5, 3, 10), (6, 2, 2), (8, 3, 3)):
+        row = world.find("events", g=g)
+        row.update(kafka_topic="a", topic_id="id-a", partition=partition, offset=offset, read_crc32=row["crc32"] + 1)
+    return [{"g": g} for g in (4, 5, 6, 8)]
+
+
 FAULTS_OF_LOSSES: list[tuple[str, Planted]] = [
     ("gaps", loss_is_not_told),
     ("duplicates", loss_is_told_again),
     ("published", loss_is_told_elsewhere),
     ("pairwise-order", loss_is_told_out_of_order),
     ("skipped", lost_and_stamped),
+    ("content", other_content_around_a_truncation),
 ]
 """The faults for `lossy_world()`."""

@@ -15,6 +15,7 @@ from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, EngineConfig, initial_state, step
 from totalorder.sequencer.wire.control import Retire, encode_answer, encode_request
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
+from totalorder.sequencer.wire.damage import Cause, Damage, skip_of
 from totalorder.sequencer.wire.limits import MAX_PART_BYTES
 from totalorder.sequencer.wire.receipts import Receipts, encode_receipts
 from totalorder.sequencer.wire.stamps import Source
@@ -82,14 +83,29 @@ class DomainWorld:
         """Publish the events, send the requests, and stamp them in one batch with two items per slice."""
         self._time_ms += 1000
         rows = [self._row(item, at)._replace(slice=at // 2) for at, item in enumerate(items)]
-        self.cuts.append(self._cut(rows))
+        return self._stamp(rows, self._cut(rows))
+
+    def repair(self, topic: str, begin: int, end: int, cause: Cause) -> Effects:
+        """Record accepted damage in a batch of its own, and fill the topic up to the damage's end."""
+        self._time_ms += 1000
+        source = self._source(self.topics[topic])
+        values = self.events.setdefault(source.topic, [])
+        values += [b"never stamped"] * (end - len(values))
+
+        self._controls += 1
+        request = encode_request(skip_of(Damage(source, begin, end, cause)))
+        rows = [self._control_row(request, self._time_ms)]
+        return self._stamp(rows, self._cut(rows, {source: end}))
+
+    def _stamp(self, rows: Sequence[Row], cut: Cut) -> Effects:
+        self.cuts.append(cut)
         self.send_cut(self._encoder.encode(self.cuts[-1]))
         self._state, effects = step(self._state, Batch.of(self._time_ms, rows, cut=len(self.cuts)), {})
         self.effects.append(effects)
         self.send(effects)
         return effects
 
-    def _cut(self, rows: Sequence[Row]) -> Cut:
+    def _cut(self, rows: Sequence[Row], skipped_to: Mapping[Source, int] = {}) -> Cut:
         former = self.cuts[-1].ends.tolist() if self.cuts else []
         begins = former + [0] * (len(self._sources) - len(former))
         places = [self._sources.index(Source(row.kafka_topic, row.topic_id, row.partition)) for row in rows]
@@ -100,7 +116,9 @@ class DomainWorld:
             cut=len(self.cuts) + 1,
             sources=self._sources,
             begins=begins,
-            ends=[begin + places.count(at) for at, begin in enumerate(begins)],
+            ends=[
+                max(begin + places.count(at), skipped_to.get(self._sources[at], 0)) for at, begin in enumerate(begins)
+            ],
             looks=looks[:-1],
         )
 
@@ -120,6 +138,9 @@ class DomainWorld:
             control = self._made_anew(self.topics[item.topic], item)
         else:
             control = self._requests.value(Change(item.id, frozenset(self.topics[topic] for topic in item.topics)))
+        return self._control_row(control, at)
+
+    def _control_row(self, control: bytes, at: int) -> Row:
         return Row(*self._control[::2], self._controls - 1, at, control=control, topic_id=self._control.topic_id)
 
     def _made_anew(self, name: str, anew: Anew) -> bytes:

@@ -58,6 +58,9 @@ _NO_MEMORY = re.compile(r"OutOfMemoryError|GC overhead limit")
 _NO_ROOM = re.compile(r"No space left on device|Disk quota exceeded")
 _UNWRITTEN = re.compile(r"CANNOT_WRITE_STATE_STORE")
 """Some of these failures do not state their cause."""
+_AWAITED = "Exception thrown in awaitResult"
+"""The whole message of the exception in which Spark wraps a failure of another thread."""
+_CAUSE = re.compile(r"^Caused by: (.+)", re.MULTILINE)
 _NO_ROOM_CODES = (errno.ENOSPC, errno.EDQUOT)
 _FULL_BYTES = 16 << 20
 
@@ -81,8 +84,11 @@ def failure_message(failure: BaseException) -> str:
     trace = getattr(getattr(failure, "_cause", None), "_stackTrace", "")
     if _SOURCE_ENDED.match(trace):
         return f"{_ENDED}\n{failure}"
-    no_room = _NO_ROOM.search(trace)
-    return f"{no_room[0]}\n{failure}" if no_room else str(failure)
+    if no_room := _NO_ROOM.search(trace):
+        return f"{no_room[0]}\n{failure}"
+    if _AWAITED in str(failure) and (causes := _CAUSE.findall(trace)):
+        return f"{causes[-1]}\n{failure}"
+    return str(failure)
 
 
 def is_refused_for_now(message: str, *, has_worked: bool) -> bool:
@@ -231,6 +237,8 @@ def has_message(error: BaseException) -> bool:
 
 def _first_line(message: str) -> str:
     lines = [line.strip() for line in message.splitlines() if line.strip()]
+    if any(_AWAITED in line for line in lines[:2]) and (causes := _CAUSE.findall(message)):
+        return str(causes[-1][:500])
     if len(lines) > 1 and lines[0].startswith("An error occurred while calling"):  # py4j puts the cause on line 2.
         return lines[1].removeprefix(": ")[:500]
     return lines[0][:500] if lines else "no reason given"

@@ -236,3 +236,20 @@ def test_a_wrong_password_is_transient_only_after_a_batch(cause):
     assert is_refused_for_now(text, has_worked=True)
     assert isinstance(error_from(text), SettingsError)
     assert not is_refused_for_now(SPARK.format("something else"), has_worked=True)
+
+
+AWAITED = """org.apache.spark.SparkException: Exception thrown in awaitResult:
+\tat org.apache.spark.util.ThreadUtils$.awaitResult(ThreadUtils.scala:359)
+Caused by: org.apache.spark.SparkException: Job aborted due to stage failure
+\tat org.apache.spark.rdd.RDD.iterator(RDD.scala:338)
+Caused by: org.apache.kafka.common.KafkaException: Record batch for partition t-0 at offset 4 is invalid
+"""
+
+
+def test_a_failure_of_an_awaited_result_names_its_cause() -> None:
+    of_query = Exception("[STREAM_FAILED] Query terminated with exception: Exception thrown in awaitResult:  SQLSTATE")
+    of_query._cause = SimpleNamespace(_stackTrace=AWAITED)
+    for message in (AWAITED, f"An error occurred while calling o1.getResult.\n: {AWAITED}", failure_message(of_query)):
+        assert error_from(message).what.endswith(
+            "KafkaException: Record batch for partition t-0 at offset 4 is invalid"
+        )
