@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
-from fault_injection.checker import logs_of, pairs, violations
+from fault_injection.checker import Place, logs_of, pairs, stored_twice, violations
 from fault_injection.cluster import librdkafka_settings, settings_file
 from fault_injection.faults import EVERY, FAULTS, OF_CLUSTERS, OF_DISKS, OF_LINEAGE
 from fault_injection.participants import (
@@ -65,6 +65,7 @@ class Report:
     deliveries: int = 0
     marked: int = 0
     pairs: int = 0
+    stored_twice: dict[int, list[Place]] = field(default_factory=dict)
     ends: dict[str, dict[int, int]] = field(default_factory=dict)
     audits: dict[str, str] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
@@ -194,9 +195,12 @@ class Storm:
         return "\n".join([*said, *(one.state() for one in self.subscribers.values())])
 
     def rage(self, count: int, names: list[str] | None = None) -> None:
-        """Inject `count` faults chosen by the seed. Everything must recover after each."""
+        """Inject `count` faults in a seeded order, every kind before any repeats. Everything must recover after each."""
+        kinds = sorted(names or self.faults)
+        pending: list[str] = []
         for _ in range(count):
-            name = self._random.choice(sorted(names or self.faults))
+            pending = pending or self._random.sample(kinds, len(kinds))
+            name = pending.pop()
             self.report.faults[name] += 1
             began = time.monotonic()
             EVERY[name](self)
@@ -255,6 +259,7 @@ class Storm:
         told = {name: one.events for name, one in self.subscribers.items()}
         report.violations = violations(logs, told, SUBSCRIBERS)
         report.events, report.pairs = len(logs), pairs(told)
+        report.stored_twice = stored_twice(logs)
         report.deliveries = sum(map(len, told.values()))
         report.marked = sum(event.marked for events in told.values() for event in events)
         report.ends = {"job": dict(self.job.ends)} | {n: dict(one.ends) for n, one in self.subscribers.items()}

@@ -1,7 +1,7 @@
 """The violations that the checker of `make torture` detects."""
 
 import pytest
-from fault_injection.checker import Delivered, Place, pairs, violations
+from fault_injection.checker import Delivered, Place, pairs, stored_twice, violations
 
 LOGS: dict[Place, int] = {("a", 0, 0): 1, ("a", 0, 1): 2, ("b", 0, 0): 3, ("b", 0, 1): 4}
 
@@ -47,6 +47,13 @@ def test_checker_accepts_correct_deliveries() -> None:
 )
 def test_checker_finds_each_violation(events: list[Delivered], words: str) -> None:
     assert words in found(events, GOOD)
+
+
+def test_a_value_that_kafka_holds_twice_is_reported_but_is_no_violation() -> None:
+    logs = LOGS | {("b", 0, 2): 4}
+    events = [*GOOD, Delivered(("b", 0, 2), 4, 4, marked=False)]
+    assert violations(logs, {"s": events}, {"s": {"a", "b"}}) == []
+    assert stored_twice(logs) == {4: [("b", 0, 1), ("b", 0, 2)]}
 
 
 def test_checker_finds_a_cycle_of_three_subscribers() -> None:

@@ -79,6 +79,14 @@ def pairs(told: Mapping[str, Sequence[Delivered]]) -> int:
     return sum(len(common) * (len(common) - 1) // 2 for one, other in combinations(sets, 2) if (common := one & other))
 
 
+def stored_twice(logs: Mapping[Place, int]) -> dict[int, list[Place]]:
+    """Return the values that Kafka itself holds at several offsets. Each copy is an event, and is not tagged."""
+    places: dict[int, list[Place]] = {}
+    for place, number in sorted(logs.items()):
+        places.setdefault(number, []).append(place)
+    return {number: found for number, found in places.items() if len(found) > 1}
+
+
 def _first_deliveries(events: Sequence[Delivered]) -> list[Place]:
     return list(dict.fromkeys(event.place for event in events))
 

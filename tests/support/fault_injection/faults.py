@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from torture import Storm
 
 _CLOCK_JUMP_MS = 3_600_000
+_FREEZE_S = 75
+"""Longer than the default timeouts of the job and of Kafka's clients."""
 _FULL = "Disk is full"
 Fault = Callable[["Storm"], None]
 
@@ -45,6 +47,11 @@ def _kill_subscriber(storm: "Storm") -> None:
 
 def _kill_subscribers(storm: "Storm") -> None:
     signalled([one.pid for one in storm.subscribers.values()], signal.SIGKILL)
+
+
+def _restart_subscribers(storm: "Storm") -> None:
+    for one in storm.subscribers.values():
+        one.restart()
 
 
 def _kill_broker(storm: "Storm") -> None:
@@ -110,6 +117,11 @@ def _stop_python(storm: "Storm") -> None:
 
 def _stop_broker(storm: "Storm") -> None:
     _stand(storm, storm.choose(_brokers(storm)))
+
+
+def _freeze_broker(storm: "Storm") -> None:
+    with stopped(storm.choose(_brokers(storm))):
+        storm.pass_time(_FREEZE_S)
 
 
 def _stop_subscriber(storm: "Storm") -> None:
@@ -196,6 +208,7 @@ FAULTS: dict[str, Fault] = {
     "kill the source": _kill_source,
     "kill a subscriber": _kill_subscriber,
     "kill all subscribers": _kill_subscribers,
+    "restart all subscribers": _restart_subscribers,
     "kill the broker": _kill_broker,
     "kill the broker amid a start of the job": _kill_broker_amid_a_start,
     "restart the broker": _restart_broker,
@@ -211,6 +224,7 @@ FAULTS: dict[str, Fault] = {
 }
 OF_CLUSTERS: dict[str, Fault] = {
     "kill all brokers": _kill_brokers,
+    "freeze a broker": _freeze_broker,
     "restart the brokers in turn": _rolling_restart,
     "elect the preferred leaders": lambda storm: cluster.elect_preferred(storm.cluster),
     "reassign all partitions": lambda storm: cluster.reassign(storm.cluster),

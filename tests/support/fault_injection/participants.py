@@ -46,7 +46,7 @@ class Publisher:
         self.number = 0
         """The number of the next event."""
         self.clock_off_ms = 0
-        self._producer = Producer({**connection, "message.timeout.ms": 0})
+        self._producer = Producer({**connection, "message.timeout.ms": 0, "enable.idempotence": True})
         self._random = random.Random(seed)
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)
@@ -152,11 +152,17 @@ class Subscriber:
         return self._process.pid
 
     def end(self) -> None:
-        """Stop it permanently, and gracefully if it is subscribed."""
+        """Stop it without a restart, and gracefully if it is subscribed."""
         self._is_over = True
         self._process.terminate()
         self.ends[self._process.wait(HEALED_S)] += 1
         self._take()
+
+    def restart(self) -> None:
+        """Stop it gracefully and start it again, as a deployment does."""
+        self.end()
+        self._is_over = False
+        self._process = self._start()
 
     def close(self) -> None:
         """Stop the process."""
