@@ -288,7 +288,9 @@ def current() -> dict[str, str]:
 
 
 def _is_relaxed(name: str, before: str, now: str | None) -> bool:
-    """Return whether the only change is that something which was required has become optional."""
+    """Return whether the only change is that a requirement has become optional, or a choice has become free text."""
+    if name.startswith("setting: "):
+        return re.sub(r'"enum": \[.*?\], ', "", before) == now
     if name.endswith((" requires", "()")):
         required, still = (set(re.findall(r"[\w-]+", text)) - {"requires", "nothing"} for text in (before, now or ""))
         return still <= required

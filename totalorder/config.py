@@ -9,6 +9,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from datetime import date
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar, get_args
@@ -26,6 +27,7 @@ from totalorder.config_file import CLIENT_TABLES, leaves, read_tables, too_deep
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.limits import MAX_SHARDS, MAX_STAMPS_PARTITIONS
 from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.starting_offsets import parse_starting_offsets
 from totalorder.user_input import expand_home, expand_locations
 
 ENV_PREFIX = "TOTALORDER_"
@@ -150,8 +152,10 @@ class Settings(BaseSettings):
     Other stamps hold only the entries that changed."""
     trigger_ms: int = Field(default=0, ge=0)
     """The interval between micro-batches. With 0, the next batch starts as soon as there is input."""
-    starting_offsets: Literal["earliest", "latest"] = "earliest"
-    """Where a new domain starts reading its event topics. After a restart, the job resumes from its checkpoint."""
+    starting_offsets: str = "earliest"
+    """Where a new domain starts reading its event topics: "earliest", "latest", a time with a zone such as
+    `2026-03-01T09:00Z`, or an offset for every partition such as `{"orders": {"0": 42, "1": -2}}`. As in Spark, -2 is
+    the earliest offset and -1 the latest. After a restart, the job resumes from its checkpoint."""
     unroutable: Literal["skip", "fail"] = "skip"
     """What to do with an event that has no valid pub/sub topic. "skip" logs and counts it, and "fail" stops the job."""
     on_topic_deleted: Literal["retire", "stop"] = "retire"
@@ -256,6 +260,17 @@ class Settings(BaseSettings):
                 "name in double quotes if the header or an existing domain has that name"
             )
         return f"header:{found['quoted']}" if found["quoted"] else value
+
+    @field_validator("starting_offsets", mode="before")
+    @classmethod
+    def _starting_offsets(cls, value: object) -> object:
+        """Converts TOML's times and tables to the text that a flag provides, and validates that."""
+        if isinstance(value, date):
+            value = value.isoformat()
+        elif isinstance(value, Mapping):
+            value = json.dumps(dict(value), default=str)
+        parse_starting_offsets(value if isinstance(value, str) else "")
+        return value
 
     @field_validator("topic_configs", mode="before")
     @classmethod

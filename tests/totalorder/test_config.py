@@ -116,7 +116,7 @@ def test_all_missing_settings_are_reported_together() -> None:
         ({"FAST_CHECKPOINT_FS": "x"}, {}, "", "TOTALORDER_FAST_CHECKPOINT_FS: must be true or false (given: 'x')"),
         ({"TOPIC_SETTINGS__REPLICAS": "1"}, {}, "", "TOTALORDER_TOPIC_SETTINGS__REPLICAS: there is no such setting"),
         ({}, {"topic_settings": {"replication_factor": 40_000}}, "", "--replication-factor: must be at most 32767"),
-        ({}, {"starting_offsets": "now"}, "", "--starting-offsets: must be 'earliest' or 'latest' (given: 'now')"),
+        ({}, {"unroutable": "now"}, "", "--unroutable: must be 'skip' or 'fail' (given: 'now')"),
         ({}, {}, "shards = 2.5", "shards in FILE: must be a whole number (given: 2.5)"),
         ({}, {}, "topic_settings = 1", "topic_settings in FILE: must be a table of names and values (given: 1)"),
         ({}, {"topics": None}, "topics = 1", "topics in FILE: must be a list of names (given: 1)"),

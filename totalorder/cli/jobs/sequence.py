@@ -39,7 +39,11 @@ def run(
     ] = None,
     starting_offsets: Annotated[
         str | None,
-        typer.Option("--starting-offsets", help='Where a new domain starts reading: "earliest" or "latest".'),
+        typer.Option(
+            "--starting-offsets",
+            help='Where a new domain starts reading: "earliest", "latest", a time such as 2026-03-01T09:00Z, or '
+            'offsets such as {"orders": {"0": 42}}.',
+        ),
     ] = None,
     unroutable: Annotated[
         str | None, typer.Option("--unroutable", help='For an event without a valid pub/sub topic: "skip" or "fail".')
