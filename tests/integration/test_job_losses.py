@@ -1,6 +1,8 @@
 """Retention overtakes the job, which either stops or records the loss at a position that all subscribers see."""
 
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 
@@ -200,6 +202,42 @@ def test_loss_while_the_job_runs_stops_it_by_default(
     with pytest.raises(StateError, match=r"were removed before they were stamped.*on_data_loss"):
         lose()
     assert told(settings) == []
+
+
+@pytest.mark.long
+def test_the_job_gets_ahead_of_retention_that_keeps_deleting(
+    log: Log, spark: SparkSession, domain: str, tmp_path: Path
+) -> None:
+    settings = settings_for(domain, log.servers, tmp_path, topics=(log.a, log.b), on_data_loss="record")
+    with Sequencer(settings, spark=spark):
+        subscribe(settings, log, "s", log.b)
+    log.publish(log.a, 3_000)
+    log.publish(log.b, 2)
+    log.remove(38)
+    done = threading.Event()
+
+    def keep_deleting() -> None:
+        for until in range(39, 3_000):
+            if done.wait(0.2):
+                return
+            log.remove(until)
+
+    def has_caught_up() -> bool:
+        sequencer.wait(0)
+        assert sum(line["event"] == "starting the query again" for line in logs) <= 6
+        return sequencer.processed.events > 2
+
+    with ThreadPoolExecutor() as pool, capture_logs() as logs:
+        deleting = pool.submit(keep_deleting)
+        try:
+            with Sequencer(settings, spark=spark) as sequencer:
+                wait_until(has_caught_up, "the job stamps events", bound_s=2 * BOUND_S)
+                until_stamped(sequencer, log)
+                assert received(settings, log, "s", log.b) == [(log.b, 0), (log.b, 1)]
+                assert deleting.running()
+        finally:
+            done.set()
+    judge(settings)
 
 
 def is_stamped(settings: Settings, log: Log) -> bool:
