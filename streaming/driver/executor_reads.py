@@ -14,6 +14,7 @@ from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
 from totalorder.errors import Error
+from totalorder.jobs.spark.cores import count_cores
 from totalorder.streaming.checkpoint.mailbox import READ, ROWS, SourceMailbox
 from totalorder.streaming.source.rows import decode_plan, read_share
 from totalorder.streaming.source.settings import SourceSettings
@@ -31,7 +32,7 @@ def serve(spark: SparkSession, source: SourceSettings) -> None:
         stack.callback(mailbox.give_cores, 0)
         while mailbox.folder.exists():
             if time.monotonic() >= counted_s + _CORES_EVERY_S:
-                cores, counted_s = spark.sparkContext.defaultParallelism, time.monotonic()
+                cores, counted_s = count_cores(spark.sparkContext), time.monotonic()
                 mailbox.give_cores(cores)
             if (request := mailbox.take(READ)) is not None:
                 mailbox.put(ROWS, (request[0], _read_all(spark.sparkContext, source, request[1])))

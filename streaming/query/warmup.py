@@ -8,6 +8,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 from pyspark.sql.types import IntegerType
 from pyspark.sql.udf import _wrap_function
 
+from totalorder.jobs.spark.cores import count_cores
 from totalorder.kafka.decoding.compiler import LOADER
 from totalorder.sequencer import kernel
 from totalorder.wait_notice import when_long
@@ -19,7 +20,7 @@ _STATE_WORKER = "pyspark.sql.streaming.transform_with_state_driver_worker"
 
 def warm(spark: SparkSession) -> None:
     """Makes the Python worker on every core compile or load the kernels, so that no batch has to wait for them."""
-    cores = spark.sparkContext.defaultParallelism
+    cores = count_cores(spark.sparkContext)
     word = STARTING if is_kept() else COMPILING
     with when_long(lambda: structlog.get_logger().info(word)):
         spark.sparkContext.range(0, cores, numSlices=cores).foreach(_load_kernels)

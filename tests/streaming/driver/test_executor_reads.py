@@ -15,7 +15,7 @@ from totalorder.streaming.source.settings import SourceSettings
 
 
 class Context:
-    defaultParallelism = 4  # noqa: N815
+    cores = 4
 
     def parallelize(self, items, _):
         return SimpleNamespace(map=lambda run: SimpleNamespace(collect=lambda: list(map(run, items))))
@@ -31,6 +31,7 @@ def read_share(plan, number, shares):
 @pytest.fixture
 def served(monkeypatch):
     monkeypatch.setattr(executor_reads, "decode_plan", lambda plan, _: plan)
+    monkeypatch.setattr(executor_reads, "count_cores", lambda context: context.cores)
     monkeypatch.setattr(executor_reads, "read_share", read_share)
     monkeypatch.setattr(executor_reads, "_CORES_EVERY_S", 0.01)
     mailbox, spark = SourceMailbox.make(), SimpleNamespace(sparkContext=Context())
@@ -52,8 +53,8 @@ def test_the_source_gets_all_rows_of_its_cut_or_none(served, failure):
 
 def test_the_source_follows_the_cores_and_does_not_wait_for_a_stopped_session(served, monkeypatch):
     mailbox = served
-    monkeypatch.setattr(Context, "defaultParallelism", 9)
+    monkeypatch.setattr(Context, "cores", 9)
     wait_until(lambda: mailbox.cores() == 9, "the new executors count")
-    monkeypatch.delattr(Context, "defaultParallelism")
+    monkeypatch.delattr(Context, "cores")
     wait_until(lambda: mailbox.cores() == 0, "the thread has ended")
     assert mailbox.read_on_executors(1, [b"a", b"b"]) == []

@@ -35,10 +35,10 @@ class SlowSpark:
 
     def __init__(self, logs: list[Any]) -> None:
         self._logs = logs
-        self.sparkContext, self.defaultParallelism = self, 2
+        self.sparkContext = self
 
     def range(self, *_: int, numSlices: int) -> "SlowSpark":  # noqa: N803
-        assert numSlices == self.defaultParallelism
+        assert numSlices == 2
         return self
 
     def foreach(self, _: object) -> None:
@@ -50,6 +50,7 @@ def test_compilation_is_logged_only_if_the_kernel_is_not_cached(
     kept: bool, word: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wait_notice, "LONG_S", 0.01)
+    monkeypatch.setattr(warmup, "count_cores", lambda _: 2)
     monkeypatch.setattr(warmup, "is_kept", lambda: kept)
     with capture_logs() as logs:
         warmup.warm(SlowSpark(logs))  # type: ignore[arg-type]

@@ -1,0 +1,17 @@
+"""The number of cores does not follow `spark.default.parallelism`."""
+
+import pytest
+from harness.spark_shared import shared_session
+
+from totalorder.jobs.spark.cores import count_cores
+
+
+@pytest.mark.spark
+def test_the_default_parallelism_is_not_taken_for_cores():
+    context = shared_session().sparkContext
+    cores, conf = context.defaultParallelism, context._jsc.sc().conf()
+    conf.set("spark.default.parallelism", "200")
+    try:
+        assert (context.defaultParallelism, count_cores(context)) == (200, cores)
+    finally:
+        conf.remove("spark.default.parallelism")
