@@ -16,8 +16,10 @@ from totalorder.kafka.transport import Record
 from totalorder.upgrade.logs import Checksum
 
 RELEASES = Path(__file__).resolve().parents[2] / "fixtures" / "releases"
-FIRST, *_ = NAMES = ("0.1.0-5fa702a", "0.1.0-f912771")
+FIRST, *_ = NAMES = ("0.1.0-5fa702a", "0.1.0-f912771", "0.5.0-b187d39d")
 """The releases, oldest first."""
+EARLY = NAMES[:2]
+"""Those without a slice log, and without the domain of `wide`."""
 
 
 def fixture(name, file):
@@ -28,6 +30,7 @@ class StoredDomain:
     """A release's stopped domain, unpacked under `root`. `scenario` describes its contents."""
 
     def __init__(self, name, root):
+        self.name = name
         self.root, self.broker, self.checkpoint, self.tables = (
             root / d for d in ("", "broker", "checkpoint", "tables")
         )

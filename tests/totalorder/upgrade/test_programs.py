@@ -18,7 +18,7 @@ import pytest
 import sqlalchemy
 import typer
 from harness.thread_sequencer import ThreadSequencer
-from releases.stored import FIRST, NAMES, RELEASES, fixture
+from releases.stored import EARLY, FIRST, NAMES, RELEASES, fixture
 from sim.small_domain import Simulation, take
 from typer.testing import CliRunner
 from waiting import wait_until
@@ -66,6 +66,7 @@ def test_the_surface_of_every_release_is_still_there():
         ("python: f()", "requires a, b", "requires a"),
         ("command: c --a", "value, required", "value, default None"),
         ("command: c requires", "--a, --b", "--a"),
+        ("setting: s", '{"enum": ["a", "b"], "type": "string"}', '{"type": "string"}'),
     ],
 )
 def test_a_requirement_may_be_dropped_but_not_added(name, required, optional):
@@ -153,7 +154,7 @@ def test_the_position_table_records_its_version_and_a_later_one_is_refused(kind,
 @pytest.mark.parametrize("name", NAMES)
 def test_the_commands_of_the_readme_are_accepted(name):
     root, commands = typer.main.get_command(build_app()), fixture(name, "examples.json")["commands"]
-    assert len(commands) >= 8
+    assert len(commands) >= (8 if name in EARLY else 3)
     for _, *words in commands:
         command = root
         while words and words[0] in getattr(command, "commands", {}):
@@ -202,7 +203,7 @@ class Terminals(contextlib.ExitStack):
 @pytest.mark.broker
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("with_spark", [False, pytest.param(True, marks=pytest.mark.spark)])
-def test_the_examples_of_every_readme_run_unchanged(with_spark, tmp_path):
+def test_the_examples_of_the_early_readmes_run_unchanged(with_spark, tmp_path):
     """They use port 9092, so the README's `broker` command must be able to listen there.
 
     Without Spark, a thread runs the sequencer, and the commands for lineage are left out.
@@ -212,7 +213,7 @@ def test_the_examples_of_every_readme_run_unchanged(with_spark, tmp_path):
             probe.bind(("127.0.0.1", 9092))
         except OSError:
             pytest.skip("port 9092 is in use")
-    examples = [fixture(name, "examples.json") for name in NAMES]
+    examples = [fixture(name, "examples.json") for name in EARLY]
     programs = list(dict.fromkeys(program for each in examples for program in each["programs"]))
     left = list(dict.fromkeys(tuple(words) for each in examples for words in each["commands"]))
 

@@ -10,14 +10,18 @@ import sys
 
 import pytest
 from deltalake import DeltaTable
+from harness.spark_job import read_log
+from harness.spark_process import uncommit
 from harness.spark_shared import shared_session
 from kafka import TopicPartition
-from releases import scenario
+from releases import scenario, wide
 from releases.killed import run_until_killed
 from releases.scenario import STAMPED, TOPICS, UNSTAMPED, publish, row, subscriber, take
-from releases.stored import FIRST, NAMES, StoredDomain, last_commit, saved_state_values
+from releases.stored import EARLY, FIRST, NAMES, StoredDomain, last_commit, saved_state_values
+from waiting import wait_until
 
 import totalorder as to
+from totalorder.config import make_settings
 from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
 from totalorder.kafka.kafka_python import clients
 from totalorder.sinks import local_reader
@@ -101,7 +105,7 @@ def check_delivery(domain, spark, ids=None, **settings):
 def check_lineage(domain, spark, order):
     """Check that the lineage job continues the old tables, and that the audits hold over old and new rows."""
     assert len(read_small(str(domain.tables), "events")) == scenario.IN_TABLES
-    assert not any(read_small(str(domain.tables), "cuts")["slice_times"].to_pylist())
+    assert any(read_small(str(domain.tables), "cuts")["slice_times"].to_pylist()) == (domain.name not in EARLY)
     settings = LineageSettings(tables=str(domain.tables), domain="shop", bootstrap_servers=domain.servers, interval_s=0)
     with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
         lineage.wait()
@@ -115,6 +119,27 @@ def check_lineage(domain, spark, order):
     outcome = audit_incrementally(Evidence(str(domain.tables), spark.newSession))
     assert {each.audit.name: each.rows for each in outcome.results if each.verdict != "holds"} == {}
     assert (outcome.after_g, outcome.proven_g >= order[-1][0]) == (0, True)
+
+
+def check_wide(domain, spark):
+    """Check that the job replays a batch with packed samples, and that marked events do not take effect again."""
+    root = domain.root
+    count = json.loads((root / "wide.json").read_text())["events"]
+    assert wide.newest_version(root) >= 3
+    assert len(wide.rows(root, "SELECT mark FROM totalorder_marks WHERE mark LIKE 'done/%'")) == wide.PARTITIONS - 1
+
+    def handle(event, database):
+        wide.apply(event, database)
+        if event.n == 2 * wide.PARTITIONS:
+            pool.stop()
+
+    uncommit(root / wide.DOMAIN)
+    where = {"domain": wide.DOMAIN, "bootstrap_servers": domain.servers, "checkpoint_dir": str(root / wide.DOMAIN)}
+    settings = make_settings(topics=(wide.TOPIC,), **where)
+    with Sequencer(settings, spark=spark), wide.pool(domain.servers, root) as pool:
+        pool.run(handle)
+        wait_until(lambda: len(read_log(settings).events()) == count, "all is stamped", bound_s=wide.WAIT_S)
+    assert sorted(wide.rows(root, "SELECT number FROM seen")) == list(range(2 * wide.PARTITIONS))
 
 
 def schema_versions(domain):
@@ -133,6 +158,8 @@ def test_the_domain_of_each_release_continues(name, spark, tmp_path):
         order = check_delivery(domain, spark)
         assert history(domain) == order
         check_lineage(domain, spark, order)
+        if name not in EARLY:
+            check_wide(domain, spark)
 
 
 @pytest.mark.long
@@ -295,7 +322,7 @@ def test_a_domain_that_has_stamped_nothing_starts_at_its_old_offsets(spark, tmp_
 @pytest.mark.long
 @pytest.mark.spark
 def test_a_current_domain_only_gets_the_schema_version(spark, tmp_path, monkeypatch):
-    domain = StoredDomain(NAMES[-1], tmp_path)
+    domain = StoredDomain(EARLY[-1], tmp_path)
     monkeypatch.setattr(local_reader, "SMALL_BYTES", -1)  # Queries through Spark must see the missing column too.
     assert Auditor(spark.newSession(), str(domain.tables)).query("SELECT count(slice_times) FROM cuts")[1] == [(0,)]
     report = upgrade(domain.settings(), tables=str(domain.tables), spark=spark)
