@@ -42,20 +42,21 @@ from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.log.reader import LogReader
 from totalorder.kafka.retry import OUTAGE_S, RetryDeadline, retry_until
 from totalorder.local.spark_versions import check_session
-from totalorder.sinks import delta_api, source, tables
+from totalorder.sinks import delta_api, tables
 from totalorder.sinks.audit import retention
 from totalorder.sinks.audit.continuous import ContinuousAudit
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.progress import ProgressFiles
 from totalorder.sinks.bulk.executors import Executors
-from totalorder.sinks.damage import AcceptedDamage
 from totalorder.sinks.decode import LogRecord
-from totalorder.sinks.events import EventLog
-from totalorder.sinks.history import HistoryGuard, check_floor
+from totalorder.sinks.reading import source
+from totalorder.sinks.reading.damage import AcceptedDamage
+from totalorder.sinks.reading.events import EventLog
+from totalorder.sinks.reading.history import HistoryGuard, check_floor
+from totalorder.sinks.reading.source import CatchUpProgress
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
 from totalorder.sinks.session import QUICK, end_session, start_delta_session
 from totalorder.sinks.settings import LineageSettings
-from totalorder.sinks.source import CatchUpProgress
 from totalorder.sinks.tables import LineageTables, Stopped
 from totalorder.sinks.writer import LineageWriter, RowCounts
 from totalorder.wait_notice import while_long

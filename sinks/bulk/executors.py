@@ -18,9 +18,9 @@ from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
 from totalorder.jobs.spark.session import quietly
 from totalorder.sinks.bulk import plan, rows
 from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, ReceiptsPlan
-from totalorder.sinks.damage import replaced
 from totalorder.sinks.delta_api import DELTA_ERRORS
-from totalorder.sinks.events import EventLog
+from totalorder.sinks.reading.damage import replaced
+from totalorder.sinks.reading.events import EventLog
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables

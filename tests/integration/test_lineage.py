@@ -52,12 +52,13 @@ from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sinks import chunking, source
+from totalorder.sinks import chunking
 from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.sinks.bulk import plan
-from totalorder.sinks.damage import AcceptedDamage
 from totalorder.sinks.dedup import unseen
-from totalorder.sinks.events import EventLog
+from totalorder.sinks.reading import source
+from totalorder.sinks.reading.damage import AcceptedDamage
+from totalorder.sinks.reading.events import EventLog
 from totalorder.sinks.runner import Lineage, maintain
 from totalorder.sinks.schema import TABLES
 from totalorder.sinks.settings import LineageSettings

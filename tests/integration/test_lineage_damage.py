@@ -20,8 +20,8 @@ from totalorder.local.broker import LocalBroker
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.window import WHOLE
 from totalorder.sinks.bulk import plan
-from totalorder.sinks.damage import AcceptedDamage
-from totalorder.sinks.events import EventLog
+from totalorder.sinks.reading.damage import AcceptedDamage
+from totalorder.sinks.reading.events import EventLog
 from totalorder.sinks.runner import Lineage
 
 pytestmark = [pytest.mark.broker, pytest.mark.timeout(900)]

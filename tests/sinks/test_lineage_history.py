@@ -12,7 +12,7 @@ from totalorder.errors import StateError
 from totalorder.kafka.transport import Record
 from totalorder.sinks.audit.progress import Checkpoint, Progress, ProgressFiles
 from totalorder.sinks.audit.window import Boundary
-from totalorder.sinks.history import HistoryGuard, check_floor
+from totalorder.sinks.reading.history import HistoryGuard, check_floor
 
 KINDS = ("cuts", "stamps", "grants", "receipts")
 

@@ -69,7 +69,8 @@ class WorkerFailure(Exception):
     """Carries an Error from a Python worker to the driver. Spark preserves an exception's text but not its class."""
 
     def __init__(self, error: Error) -> None:
-        content = {"error": type(error).__name__, "what": error.what, "remedy": error.remedy}
+        public = next(kind.__name__ for kind in type(error).__mro__ if hasattr(errors, kind.__name__))
+        content = {"error": public, "what": error.what, "remedy": error.remedy}
         super().__init__(_MARK + json.dumps(content))
 
 

@@ -253,3 +253,10 @@ def test_a_failure_of_an_awaited_result_names_its_cause() -> None:
         assert error_from(message).what.endswith(
             "KafkaException: Record batch for partition t-0 at offset 4 is invalid"
         )
+
+
+def test_an_internal_error_arrives_as_its_public_class() -> None:
+    class Internal(StateError):
+        pass
+
+    assert type(error_from(str(WorkerFailure(Internal("damaged"))))) is StateError

@@ -12,10 +12,10 @@ from totalorder.kafka.block import VALUE_SIZE
 from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking
-from totalorder.sinks.damage import AcceptedDamage, unrepaired, without_replaced
 from totalorder.sinks.decode import RECORD_KEY, SCHEMAS, event_ranges, event_times, matched, with_reads
+from totalorder.sinks.reading.damage import AcceptedDamage, unrepaired, without_replaced
+from totalorder.sinks.reading.source import read_blocks
 from totalorder.sinks.settings import LineageSettings
-from totalorder.sinks.source import read_blocks
 
 _HEAD_BYTES = 200
 """The approximate memory of an event's location, timestamp and checksum."""

@@ -27,9 +27,9 @@ from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking
-from totalorder.sinks.damage import unrepaired
 from totalorder.sinks.decode import BEGIN_OTHER_TABLES, LogRecord
-from totalorder.sinks.history import restored
+from totalorder.sinks.reading.damage import unrepaired
+from totalorder.sinks.reading.history import restored
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.writer import Marks
 

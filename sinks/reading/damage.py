@@ -12,7 +12,7 @@ from totalorder.sequencer.wire.damage import Damage, damage_in, repair_command
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks.decode import event_ranges
-from totalorder.sinks.history import Log
+from totalorder.sinks.reading.history import Log
 
 _CAUSES = {"truncated": "Partition was truncated", "corrupt": "Corrupt record batch"}
 
