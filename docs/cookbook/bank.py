@@ -1,121 +1,207 @@
-"""A bank behind an HTTP API. It rejects overdrafts, and shows a client its own transfer at either replica.
+"""A bank as a FastAPI service. It rejects overdrafts, and every worker shows every earlier payment.
 
-    python bank.py one 8081 sqlite:///one.db localhost:9092
-    python bank.py two 8082 sqlite:///two.db localhost:9092
-    curl localhost:8081/deposits -d '{"to": "ann", "amount": 10}'
-    curl localhost:8081/transfers -d '{"from": "ann", "to": "bob", "amount": 7}'
-    curl localhost:8082/accounts/bob
+    pip install fastapi uvicorn aiokafka 'sqlalchemy[asyncio]' aiosqlite 'psycopg[binary]'
+    totalorder parked create bank.parked
+    uvicorn bank:app --workers 3
+    curl localhost:8000/deposits --json '{"id": "p1", "target": "ann", "amount": 10}'
+    curl localhost:8000/transfers --json '{"id": "p2", "source": "ann", "target": "bob", "amount": 7}'
+    curl localhost:8000/accounts/bob
 
-Each replica has its own id and database, and applies both topics in the same order, so both reject the same
-transfers. A new replica starts with the earliest event. It needs SQLAlchemy. SQLite runs one transaction at a time;
-with a PostgreSQL URL, transfers between different accounts overlap.
+All workers serve requests. One of them also applies the events, and another takes over if it dies. SQLite runs one
+transaction at a time. With DATABASE_URL=postgresql+psycopg://user@host/bank, payments between different accounts
+overlap. Each database needs its own SUBSCRIBER_ID, and a new one starts with the earliest event.
 """
 
-import argparse
-import json
-import threading
-import uuid
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Annotated
 
-from kafka import KafkaProducer
-from sqlalchemy import Connection, create_engine, text
+from aiokafka import AIOKafkaProducer
+from aiokafka.errors import KafkaError
+from fastapi import FastAPI, HTTPException, Request
+from fastapi.responses import JSONResponse
+from pydantic import BaseModel, Field
+from sqlalchemy import BigInteger
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 
 import totalorder as to
 
-SCHEMA = (
-    "CREATE TABLE IF NOT EXISTS accounts (name TEXT PRIMARY KEY, balance BIGINT NOT NULL)",
-    "CREATE TABLE IF NOT EXISTS payments (id TEXT PRIMARY KEY, status TEXT NOT NULL)",
-)
-DEBIT = text("UPDATE accounts SET balance = balance - :amount WHERE name = :from AND balance >= :amount")
-CREDIT = text(
-    "INSERT INTO accounts VALUES (:to, :amount) ON CONFLICT (name) DO UPDATE SET balance = accounts.balance + :amount"
-)
-RECORD = text("INSERT INTO payments VALUES (:id, :status)")
-QUERIES = {
-    "accounts": text("SELECT name, balance FROM accounts WHERE name = :key"),
-    "payments": text("SELECT id, status FROM payments WHERE id = :key"),
-}
-PARTIES = {"deposits": ("to",), "transfers": ("from", "to")}
+DATABASE_URL = os.environ.get("DATABASE_URL", "sqlite+aiosqlite:///bank.db")
+KAFKA_SERVERS = os.environ.get("KAFKA_SERVERS", "localhost:9092")
+SUBSCRIBER_ID = os.environ.get("SUBSCRIBER_ID", "ledger")
+TIMEOUT_S = 20  # long enough for another worker to take over
+
+logging.basicConfig(format="%(levelname)s [%(process)d] %(message)s")
+logging.getLogger("totalorder").setLevel(logging.INFO)
+log = logging.getLogger(__name__)
+engine = create_async_engine(DATABASE_URL, pool_pre_ping=True)
+store = to.SqlAlchemyPositions(engine)
+
+# --- events and tables ------------------------------------------------------------------------------------------------
+
+Name = Annotated[str, Field(pattern=r"^[\w-]+$", max_length=64)]
 
 
-def accounts(event: to.Event) -> list[str]:
-    payment = json.loads(event.value or b"{}")
-    return [payment[party] for party in PARTIES[event.topic]]
+class Deposit(BaseModel):
+    id: Name  # the client chooses it, so that it can safely repeat a request
+    target: Name
+    amount: int = Field(gt=0, lt=10**9)
 
 
-def apply(event: to.Event, database: Connection) -> None:
-    payment = json.loads(event.value or b"{}")
-    is_covered = event.topic == "deposits" or database.execute(DEBIT, payment).rowcount == 1
-    if is_covered:
-        database.execute(CREDIT, payment)
-    database.execute(RECORD, {"id": payment["id"], "status": "accepted" if is_covered else "rejected"})
+class Transfer(Deposit):
+    source: Name
 
 
-def payment_in(topic: str, body: bytes) -> dict[str, Any]:
-    given = json.loads(body)
-    parties, amount = {party: given[party] for party in PARTIES[topic]}, given["amount"]
-    if not all(str.isalnum(name) for name in parties.values()) or type(amount) is not int or not 0 < amount < 10**9:
-        raise ValueError("a name must be alphanumeric, and an amount a positive integer")
-    return {"id": uuid.uuid4().hex, "amount": amount, **parties}
+class Base(MappedAsDataclass, DeclarativeBase):
+    pass
 
 
-def main(name: str, port: str, url: str, servers: str) -> None:
-    engine, producer = create_engine(url), KafkaProducer(bootstrap_servers=servers)
-    with engine.begin() as database:
-        for statement in SCHEMA:
-            database.execute(text(statement))
-
-    class Api(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            topic = self.path.strip("/")
-            try:
-                payment = payment_in(topic, self.rfile.read(int(self.headers["Content-Length"])))
-            except (KeyError, TypeError, ValueError) as error:
-                return self.respond(400, {"error": repr(error)})
-            producer.send(topic, json.dumps(payment).encode()).get(30)
-            return self.show("payments", payment["id"])
-
-        def do_GET(self) -> None:
-            table, _, key = self.path.strip("/").partition("/")
-            if table == "ready":
-                return self.respond(200 if subscriber.caught_up else 503, {})
-            return self.show(table, key) if table in QUERIES else self.respond(404, {})
-
-        def show(self, table: str, key: str) -> None:
-            try:
-                subscriber.sync(timeout_s=10)  # every earlier payment, through either replica, is now applied
-            except to.Error as error:
-                return self.respond(503, {"key": key, "error": str(error)})
-            with engine.connect() as database:
-                row = database.execute(QUERIES[table], {"key": key}).mappings().first()
-            return self.respond(404, {}) if row is None else self.respond(200, dict(row))
-
-        def respond(self, status: int, body: dict[str, Any]) -> None:
-            self.send_response(status)
-            self.end_headers()
-            self.wfile.write(json.dumps(body).encode() + b"\n")
-
-    with (
-        to.Subscriber(
-            list(PARTIES),
-            id=f"bank-{name}",
-            domain="bank",
-            bootstrap_servers=servers,
-            initial="earliest",
-            live=True,
-            positions=to.SqlAlchemyPositions(engine),
-        ) as subscriber,
-        ThreadingHTTPServer(("127.0.0.1", int(port)), Api) as server,
-    ):
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        subscriber.run(apply, concurrency=8, keys=accounts)
-        server.shutdown()
-    producer.close()
+class Account(Base):
+    __tablename__ = "accounts"
+    name: Mapped[str] = mapped_column(primary_key=True)
+    balance: Mapped[int] = mapped_column(BigInteger)
 
 
-if __name__ == "__main__":
-    given = argparse.ArgumentParser()
-    for each in ("name", "port", "url", "servers"):
-        given.add_argument(each)
-    main(**vars(given.parse_args()))
+class Outcome(Base):
+    __tablename__ = "payments"
+    id: Mapped[str] = mapped_column(primary_key=True)
+    status: Mapped[str]
+
+
+# --- applying the events ----------------------------------------------------------------------------------------------
+
+
+def parse(event: to.Event) -> Deposit:
+    kind = Transfer if event.topic == "transfers" else Deposit
+    return kind.model_validate_json(event.value or b"")
+
+
+def rows(event: to.TypedEvent[Deposit]) -> list[str]:
+    """Name every row that `apply` reads or writes. Events that share one keep their order."""
+    payment = event.payload
+    if isinstance(payment, Transfer):
+        return [payment.id, payment.target, payment.source]
+    return [payment.id, payment.target]
+
+
+async def apply(event: to.TypedEvent[Deposit], connection: AsyncConnection) -> None:
+    payment = event.payload
+    async with AsyncSession(connection) as session:
+        if await session.get(Outcome, payment.id) is None:
+            is_accepted = await book(session, payment)
+            session.add(Outcome(payment.id, "accepted" if is_accepted else "rejected"))
+            await session.flush()  # run() commits, and records the event in the same transaction
+
+
+async def book(session: AsyncSession, payment: Deposit) -> bool:
+    if isinstance(payment, Transfer):
+        source = await session.get(Account, payment.source)
+        if source is None or source.balance < payment.amount:
+            return False
+        source.balance -= payment.amount
+
+    target = await session.get(Account, payment.target) or Account(payment.target, 0)
+    target.balance += payment.amount
+    session.add(target)
+    return True
+
+
+def new_subscriber() -> to.AsyncSubscriber[to.TypedEvent[Deposit]]:
+    return to.AsyncSubscriber(
+        ["deposits", "transfers"],
+        id=SUBSCRIBER_ID,
+        domain="bank",
+        bootstrap_servers=KAFKA_SERVERS,
+        initial="earliest",
+        live=True,
+        standby=True,
+        positions=store,
+        deserializer=parse,
+    )
+
+
+async def apply_events(app: FastAPI) -> None:
+    """Apply events whenever this worker is the active one. After a failure, it becomes a standby again."""
+    while not app.state.subscriber.stopped:
+        try:
+            async with engine.begin() as connection:
+                await connection.run_sync(Base.metadata.create_all)
+            async with app.state.subscriber as subscriber:  # a standby waits here, and its sync() already works
+                retry = to.Retry(times=5)
+                await subscriber.run(apply, concurrency=8, keys=rows, retry=retry, park="bank.parked", signals=False)
+        except Exception as error:
+            if not app.state.subscriber.stopped:
+                log.error("Cannot apply events, retrying in 2 s: %s", error)
+                app.state.subscriber = new_subscriber()
+                await asyncio.sleep(2)
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    # sync() covers a write only if it was acknowledged with acks="all".
+    app.state.producer = AIOKafkaProducer(bootstrap_servers=KAFKA_SERVERS, acks="all", enable_idempotence=True)
+    app.state.subscriber = new_subscriber()
+    async with app.state.producer, asyncio.TaskGroup() as tasks:
+        tasks.create_task(apply_events(app))
+        yield
+        app.state.subscriber.stop()  # uvicorn has finished its requests, and now the running handlers finish
+    await engine.dispose()
+
+
+# --- serving requests -------------------------------------------------------------------------------------------------
+
+app = FastAPI(lifespan=lifespan)
+
+
+async def read(table: type[Base], key: str) -> object:
+    await app.state.subscriber.sync(TIMEOUT_S)  # the database now has every earlier payment, made through any worker
+    async with AsyncSession(engine) as session:
+        row = await session.get(table, key)
+    if row is None:
+        raise HTTPException(404)
+    return row
+
+
+async def pay(topic: str, payment: Deposit) -> object:
+    async with asyncio.timeout(TIMEOUT_S):
+        await app.state.producer.send_and_wait(topic, payment.model_dump_json().encode())
+    return await read(Outcome, payment.id)
+
+
+@app.post("/deposits")
+async def post_deposit(deposit: Deposit) -> object:
+    return await pay("deposits", deposit)
+
+
+@app.post("/transfers")
+async def post_transfer(transfer: Transfer) -> object:
+    return await pay("transfers", transfer)
+
+
+@app.get("/payments/{key}")
+async def get_payment(key: Name) -> object:
+    return await read(Outcome, key)
+
+
+@app.get("/accounts/{name}")
+async def get_account(name: Name) -> object:
+    return await read(Account, name)
+
+
+@app.get("/ready")
+async def get_readiness() -> JSONResponse:
+    return JSONResponse({"worker": os.getpid()}, 200 if app.state.subscriber.caught_up else 503)
+
+
+@app.exception_handler(to.Error)
+@app.exception_handler(KafkaError)
+@app.exception_handler(SQLAlchemyError)
+@app.exception_handler(TimeoutError)
+async def unavailable(request: Request, error: Exception) -> JSONResponse:
+    log.warning("%s %s failed: %r", request.method, request.url.path, error)
+    return JSONResponse({"detail": "Temporarily unavailable. Repeat the request, with the same payment id."}, 503)

@@ -1,68 +1,267 @@
-"""Runs two replicas of docs/cookbook/bank.py on a real broker."""
+"""Runs docs/cookbook/bank.py under uvicorn, on a real broker."""
 
 import json
+import os
+import random
+import re
+import signal
 import subprocess
 import sys
+import threading
+import uuid
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
-from http.client import HTTPConnection
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 import pytest
+import sqlalchemy
+from harness.postgres import NotFound, postgres_server
 from harness.thread_sequencer import ThreadSequencer
 from waiting import wait_until
 
+import totalorder as to
+from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.log.reader import LogReader
 from totalorder.local.broker import free_port
 
+pytestmark = [pytest.mark.broker, pytest.mark.slow]
 BANK = Path(__file__).parents[2] / "docs/cookbook/bank.py"
+ACCOUNTS = ["ann", "bob", "cy", "di", "ed"]
+BOUND_S = 120
 
 
-def request(port, path, body=None):
-    with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
-        connection.request("GET" if body is None else "POST", path, None if body is None else json.dumps(body))
-        response = connection.getresponse()
-        return response.status, json.load(response)
+def exchange(connection, path, body=None):
+    method, content = ("GET", None) if body is None else ("POST", json.dumps(body))
+    connection.request(method, path, content, {"Content-Type": "application/json"})
+    response = connection.getresponse()
+    assert response.status != 500
+    return response.status, json.load(response)
 
 
-@pytest.mark.broker
-@pytest.mark.slow
-def test_both_replicas_show_each_payment_and_reject_the_same_overdrafts(broker, new_topic, unique_name, tmp_path):
-    names = {"deposits": new_topic("deposits", partitions=2), "transfers": new_topic("transfers", partitions=2)}
-    script, domain = BANK.read_text(encoding="utf-8"), unique_name("bank")
-    for old, new in {**names, "bank": domain}.items():  # the broker is shared
-        script = script.replace(f'"{old}"', f'"{new}"')
+class Uvicorn:
+    def __init__(self, folder, workers, environment):
+        self.port = free_port()
+        self.log = folder / f"{self.port}.log"
+        # If uvicorn pings a worker just as it is killed, it waits for the whole timeout before it starts another.
+        options = f"--port {self.port} --workers {workers} --no-access-log --timeout-worker-healthcheck 15"
+        command = [sys.executable, "-m", "uvicorn", "bank:app", *options.split()]
+        inherited = {name: value for name, value in os.environ.items() if name != "DATABASE_URL"}
+        with self.log.open("wb") as log:
+            self.process = subprocess.Popen(
+                command, cwd=folder, env=inherited | environment, stdout=log, stderr=log, start_new_session=True
+            )
+
+    def connect(self):
+        return closing(HTTPConnection("127.0.0.1", self.port, timeout=60))
+
+    def request(self, path, body=None):
+        with self.connect() as connection:
+            return exchange(connection, path, body)
+
+    def request_until_served(self, path, body=None):
+        """Repeat a request until a ready worker serves it. Return that worker's process id, the status and the body."""
+        served = []
+
+        def attempt():
+            assert self.process.poll() is None
+            with suppress(ConnectionError, HTTPException), self.connect() as connection:
+                status, readiness = exchange(connection, "/ready")
+                if status == 200 and (response := exchange(connection, path, body))[0] != 503:
+                    served.extend([readiness["worker"], *response])
+            return served
+
+        wait_until(attempt, f"{path} is served", bound_s=BOUND_S)
+        return served
+
+    def active_worker(self):
+        return int(re.findall(r"\[(\d+)\] .* is the active process", self.log.read_text())[-1])
+
+
+class Bank:
+    """A domain, and a copy of the application that uses its names, because the broker is shared."""
+
+    def __init__(self, job, producer, names, folder):
+        self.job = job
+        self.producer = producer
+        self.names = names
+        self.folder = folder
+        script = BANK.read_text(encoding="utf-8")
+        for old, new in names.items():
+            script = script.replace(f'"{old}"', f'"{new}"')
+        (folder / "bank.py").write_text(script, encoding="utf-8")
 
     @contextmanager
-    def replica(name):
-        port = free_port()
-        arguments = [name, str(port), f"sqlite:///{tmp_path / name}.db", broker.bootstrap_servers]
+    def serving(self, workers=1, **environment):
+        server = Uvicorn(self.folder, workers, {"KAFKA_SERVERS": self.job.servers, **environment})
+        try:
+            server.request_until_served("/ready")
+            yield server
+            server.process.terminate()
+            assert server.process.wait(BOUND_S) in (0, -signal.SIGTERM)  # a lone worker raises the signal again
+            assert server.log.read_text().count("Application shutdown complete") == workers
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(server.process.pid, signal.SIGKILL)
+            server.process.wait()
+            sys.stdout.write(server.log.read_text())
 
-        def is_ready():
-            assert process.poll() is None
-            with suppress(ConnectionRefusedError):
-                return request(port, "/ready")[0] == 200
+    def deposit(self, **payment):
+        """Write to Kafka directly. Unlike a POST, this does not wait until the database has the payment."""
+        self.producer.send(self.names["deposits"], json.dumps(payment).encode()).get(60)
 
-        with subprocess.Popen([sys.executable, "-c", script, *arguments]) as process:
-            try:
-                wait_until(is_ready, "the replica has caught up", bound_s=90)
-                yield port
-                process.terminate()
-                assert process.wait(60) == 0
-            finally:
-                process.kill()
+    def parked(self):
+        with LogReader(self.job.servers, {}, 60) as reader:
+            return [record for record in reader.records(reader.held({self.names["bank.parked"]: 1})) if record.value]
 
-    def transfer(port):
-        return request(port, f"/{names['transfers']}", {"from": "ann", "to": "bob", "amount": 3})[1]
+    def replay(self):
+        """Return the balances and each payment's status after applying all events one at a time."""
+        balances, statuses = Counter(), {}
+        where = {"domain": self.job.domain, "bootstrap_servers": self.job.servers}
+        with to.Reader(self.job.event_topics, until="end", **where) as reader:
+            payments = [json.loads(event.value) for event in reader]
+        for payment in payments:
+            source, amount = payment.get("source"), payment["amount"]
+            if payment["id"] in statuses:
+                continue
+            if source is not None and balances[source] < amount:
+                statuses[payment["id"]] = "rejected"
+                continue
+            statuses[payment["id"]] = "accepted"
+            balances[payment["target"]] += amount
+            if source is not None:
+                balances[source] -= amount
+        return dict(balances), statuses
 
-    with ThreadSequencer(broker.bootstrap_servers, domain, names.values()), replica("one") as one:
-        assert request(one, f"/{names['deposits']}", {"to": "ann", "amount": 13})[1]["status"] == "accepted"
-        assert request(one, f"/{names['deposits']}", {"to": "ann", "amount": -1})[0] == 400
-        with replica("two") as two, ThreadPoolExecutor() as pool:
-            assert transfer(one)["status"] == "accepted"
-            assert request(two, "/accounts/bob") == (200, {"name": "bob", "balance": 3})
+
+@pytest.fixture
+def bank(broker, new_topic, unique_name, tmp_path):
+    topics = {name: new_topic(name, partitions=2) for name in ("deposits", "transfers")}
+    names = topics | {"bank": unique_name("bank"), "bank.parked": new_topic("parked", cleanup_policy="compact")}
+    job = ThreadSequencer(broker.bootstrap_servers, names["bank"], topics.values())
+    job.publishes_cuts = True
+    with job, clients.producer(job.servers) as producer:
+        yield Bank(job, producer, names, tmp_path)
+
+
+@pytest.fixture
+def database():
+    with ExitStack() as stack:
+        try:
+            server = stack.enter_context(postgres_server())
+        except NotFound as missing:
+            pytest.skip(str(missing))
+        yield server
+
+
+def transfer(server):
+    return server.request("/transfers", {"id": uuid.uuid4().hex, "source": "ann", "target": "bob", "amount": 3})[1]
+
+
+def test_two_servers_share_the_default_database_and_one_continues_after_the_other_stops(bank):
+    bank.deposit(id="before-the-start", target="ann", amount=10)
+    with ExitStack() as first, ThreadPoolExecutor() as pool:
+        one = first.enter_context(bank.serving())
+        with bank.serving() as two:
+            for server in (two, one):
+                response = server.request("/deposits", {"id": "repeated", "target": "ann", "amount": 3})
+                assert response == (200, {"id": "repeated", "status": "accepted"})
+            assert two.request("/deposits", {"id": "negative", "target": "ann", "amount": -1})[0] == 422
+            assert two.request("/accounts/bob")[0] == 404
             results = list(pool.map(transfer, [one, two] * 3))
-            assert sorted(result["status"] for result in results) == ["accepted"] * 3 + ["rejected"] * 3
-            for port in (one, two):
-                assert [request(port, f"/payments/{result['id']}")[1] for result in results] == results
-        with replica("two") as two:  # `initial` does not apply again
-            assert [request(two, f"/accounts/{name}")[1]["balance"] for name in ("ann", "bob")] == [1, 12]
+            assert sorted(result["status"] for result in results) == ["accepted"] * 4 + ["rejected"] * 2
+
+            first.close()
+            bank.deposit(id="after-the-stop", target="bob", amount=100)
+            assert two.request("/accounts/bob") == (200, {"name": "bob", "balance": 112})
+    assert not re.search("ERROR|Traceback", one.log.read_text() + two.log.read_text())
+
+
+@pytest.mark.long
+def test_replicas_with_databases_of_their_own_agree_and_park_a_malformed_event(bank):
+    bank.deposit(id="malformed", target="ann", amount="many")
+    bank.deposit(id="valid", target="ann", amount=17)
+    other = {"SUBSCRIBER_ID": "other", "DATABASE_URL": "sqlite+aiosqlite:///other.db"}
+    with bank.serving() as one, bank.serving(**other) as two, ThreadPoolExecutor() as pool:
+        results = list(pool.map(transfer, [one, two] * 4))
+        assert sorted(result["status"] for result in results) == ["accepted"] * 5 + ["rejected"] * 3
+        for server in (one, two):
+            assert [server.request(f"/payments/{result['id']}")[1] for result in results] == results
+    assert len(bank.parked()) == 2
+
+
+class Clients(ExitStack):
+    """Threads that make payments and check that each read has every earlier write."""
+
+    def __init__(self, bank, server, count):
+        super().__init__()
+        self.bank = bank
+        self.server = server
+        self.statuses = {}
+        self._readers = []
+        self._stop = threading.Event()
+        pool = self.enter_context(ThreadPoolExecutor(count))
+        self.callback(self._stop.set)
+        self.futures = [pool.submit(self._run, f"client{number}") for number in range(count)]
+
+    def _run(self, name):
+        rng, count = random.Random(name), 0
+        while not self._stop.is_set():
+            count += 1
+            self.bank.deposit(id=f"{name}-deposit-{count}", target=name, amount=1)
+            worker, *response = self.server.request_until_served(f"/accounts/{name}")
+            assert response == [200, {"name": name, "balance": count}], f"stale read at worker {worker}"
+            self._readers.append(worker)
+
+            source, target = rng.choices(ACCOUNTS, k=2)
+            payment = {"id": f"{name}-{count}", "source": source, "target": target, "amount": rng.randint(1, 90)}
+            worker, status, outcome = self.server.request_until_served("/transfers", payment)
+            assert status == 200, f"stale read at worker {worker}"
+            self.statuses[payment["id"]] = outcome["status"]
+
+    def await_reads_at_three_workers(self):
+        """Return the workers. Earlier reads cannot count for a dead one, because each client has only one in flight."""
+        self._readers.clear()
+
+        def workers():
+            for future in self.futures:
+                if future.done():
+                    future.result()
+            return {worker for worker, reads in Counter(self._readers[:]).items() if reads > len(self.futures)}
+
+        wait_until(lambda: len(workers()) == 3, "three workers serve reads", bound_s=BOUND_S)
+        return workers()
+
+
+@pytest.mark.parametrize("rounds", [1, pytest.param(4, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
+def test_three_workers_stay_exact_through_kills_and_a_database_restart(bank, database, rounds):
+    url = f"postgresql+psycopg://test@/postgres?host={database.folder}"
+    for name in ACCOUNTS:
+        bank.deposit(id=name, target=name, amount=100)
+
+    with bank.serving(3, DATABASE_URL=url) as server, Clients(bank, server, 6) as load:
+        workers = load.await_reads_at_three_workers()
+        for number in range(rounds):
+            active = server.active_worker()
+            for worker in (active, min(workers - {active})):
+                os.kill(worker, signal.SIGKILL)
+            load.await_reads_at_three_workers()
+
+            logged = len(server.log.read_text())
+            database.stop()
+            bank.deposit(id=f"during-outage-{number}", target="ann", amount=1)
+            awaited = "Cannot apply events" if number % 2 else "retrying in"  # every other outage outlasts the retries
+            wait_until(lambda: awaited in server.log.read_text()[logged:], awaited, bound_s=BOUND_S)  # noqa: B023
+            database.start()
+            workers = load.await_reads_at_three_workers()
+    for future in load.futures:
+        future.result()
+
+    balances, statuses = bank.replay()
+    with sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool).connect() as connection:
+        assert dict(connection.exec_driver_sql("SELECT name, balance FROM accounts").all()) == balances
+        assert dict(connection.exec_driver_sql("SELECT id, status FROM payments").all()) == statuses
+    assert load.statuses.items() <= statuses.items()
+    assert set(load.statuses.values()) == {"accepted", "rejected"}
+    assert not bank.parked()

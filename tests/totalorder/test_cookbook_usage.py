@@ -6,9 +6,10 @@ from pathlib import Path
 import pytest
 
 COOKBOOK = Path(__file__).parents[2] / "docs/cookbook"
+SCRIPTS = sorted({path.name for path in COOKBOOK.glob("*.py")} - {"bank.py"})  # uvicorn runs the bank
 
 
-@pytest.mark.parametrize("script", [path.name for path in sorted(COOKBOOK.glob("*.py"))])
+@pytest.mark.parametrize("script", SCRIPTS)
 def test_wrong_number_of_arguments_prints_the_usage(
     script: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
