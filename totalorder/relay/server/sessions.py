@@ -5,10 +5,11 @@ send methods are coroutines that build the frame again for each client and wait 
 """
 
 import asyncio
+import logging
 import socket
 import struct
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import IntEnum
 
@@ -20,6 +21,10 @@ from totalorder.relay.core.views import View
 SOCKET_BYTES = 64 * 1024
 """Nothing more is written to a client while its transport holds this much."""
 
+CLOSED_SOCKET = (OSError, AttributeError, ValueError)
+"""The errors of a closed transport's socket. TLS has none left, and uvloop's has a negative file descriptor."""
+
+_LOG = logging.getLogger("totalorder.relay")
 _BYTES_ACKED = slice(120, 128)  # tcpi_bytes_acked in Linux's struct tcp_info
 
 
@@ -62,7 +67,7 @@ class Session:
         sent: The `through` of the last frame. It trails the cursor while no event matches.
         lead: The events that a live client has received beyond the cursor.
         position: The `through` of a live client's last frame.
-        is_ending: Whether the session is about to be refused, and must receive nothing more.
+        is_ending: Whether the session is about to be refused or has failed, and must receive nothing more.
         expires_at: When the token expires, in seconds since 1970.
         on_end: Called once if the relay ends the session.
     """
@@ -104,8 +109,25 @@ class Session:
     @property
     def writable(self) -> bool:
         """Whether the socket is open and has room for another frame."""
-        is_open = not (self.is_ending or self.transport.is_closing())
-        return is_open and self.transport.get_write_buffer_size() < SOCKET_BYTES
+        try:
+            is_open = not (self.is_ending or self.transport.is_closing())
+            return is_open and self.transport.get_write_buffer_size() < SOCKET_BYTES
+        except Exception as error:
+            abort_sessions([self], error)
+            return False
+
+
+def abort_sessions(sessions: Iterable[Session], error: Exception) -> None:
+    """Disconnect the clients that an unexpected error affects. Each resumes after the last frame that it received.
+
+    Their handlers remove the sessions in a later turn of the event loop, so the caller may continue to iterate.
+    """
+    affected = [session for session in sessions if not session.is_ending]
+    if affected:
+        _LOG.error("Unexpected error in a session; disconnected clients: %d", len(affected), exc_info=error)
+    for session in affected:
+        session.is_ending = True
+        session.transport.abort()
 
 
 def send_progress(transport: asyncio.WriteTransport) -> tuple[int, bytes]:
@@ -115,7 +137,7 @@ def send_progress(transport: asyncio.WriteTransport) -> tuple[int, bytes]:
     """
     acknowledged = b""
     if sys.platform == "linux":
-        with suppress(OSError, AttributeError):  # The socket is closed.
+        with suppress(*CLOSED_SOCKET):
             info = transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
             acknowledged = info[_BYTES_ACKED]
     return 0 if transport.is_closing() else transport.get_write_buffer_size(), acknowledged

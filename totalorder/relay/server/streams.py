@@ -21,7 +21,7 @@ from totalorder.relay.core.lanes import Lead
 from totalorder.relay.core.views import View
 from totalorder.relay.server.admission import Admission
 from totalorder.relay.server.fanout import Fanout
-from totalorder.relay.server.sessions import SOCKET_BYTES, Session, WireFormat
+from totalorder.relay.server.sessions import CLOSED_SOCKET, SOCKET_BYTES, Session, WireFormat
 from totalorder.relay.server.settings import RelaySettings
 from totalorder.relay.server.trees import TreeTable
 from totalorder.relay.tokens import Permissions
@@ -238,5 +238,5 @@ async def _closing(request: web.Request) -> AsyncIterator[None]:
 
 def _limit_kernel_buffer(transport: asyncio.Transport) -> None:
     """Keep the kernel from holding megabytes of unsent data for a client that does not read."""
-    with suppress(OSError, AttributeError):
+    with suppress(*CLOSED_SOCKET):
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 4 * SOCKET_BYTES)
