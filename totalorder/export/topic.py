@@ -223,7 +223,7 @@ class OrderedTopic(StateWriter):
         self.flush()
         state, written = self.state, [number for number, count in enumerate(self._counts) if count]
         first = {at.partition: offset for at, offset in self._producer.first_offsets.items() if at.topic == self.name}
-        is_expected = all(first[number] == self._next[number] for number in written)
+        is_expected = self._follows_last_commit(first)
         if not is_expected or time.monotonic() >= self._describe_at:
             ranges = self.inspector.ranges(self.name, self._describe(state).partitions)
             is_expected &= all(offsets.stop >= end for offsets, end in zip(ranges, self._next, strict=True))
@@ -234,3 +234,26 @@ class OrderedTopic(StateWriter):
             state.checked[number] = first[number]
             self._next[number] = first[number] + self._counts[number] + 1
             self._counts[number] = 0
+
+    def _follows_last_commit(self, first: dict[int, int]) -> bool:
+        """Returns whether the transaction, which starts at these offsets, directly follows the previous one.
+
+        One control batch may lie between them: Redpanda starts each transaction with a fence batch.
+        """
+        shifted = {number: self._next[number] for number, offset in first.items() if offset != self._next[number]}
+        if not shifted:
+            return True
+        if any(first[number] != end + 1 for number, end in shifted.items()):
+            return False
+
+        ranges = self.inspector.ranges(self.name, len(self._next))
+        if any(not ranges[number].start <= end <= ranges[number].stop for number, end in shifted.items()):
+            return False
+
+        # A foreign record may have taken the offset of the last marker. Without a gap, that offset has the marker.
+        gaps = {
+            number: range(max(ranges[number].start, end - 1), ranges[number].stop)
+            for number, end in shifted.items()
+            if end < ranges[number].stop
+        }
+        return sum(1 for found in self.inspector.read(self.name, gaps) for _ in found) == 0
