@@ -64,6 +64,8 @@ _OTHER_NAMES = {
 _JAVA_NAMES = {"ssl.check.hostname": "ssl.endpoint.identification.algorithm"}
 """Non-Java names of TLS settings that are not converted. The Java client would connect without them."""
 KEEPALIVE = "socket.keepalive.enable"
+MAX_IDLE, MAX_IDLE_MS = "connections.max.idle.ms", 180_000
+"""Its default for every client. Some load balancers silently drop a connection after four idle minutes."""
 JAVA_ONLY = frozenset(
     {
         "buffer.memory",

@@ -20,12 +20,12 @@ def encode_headers(headers: Headers) -> bytes:
 
 def decode_headers(data: bytes, at: int) -> Headers:
     """Decode the headers that start at index `at`. Their lengths must have been checked."""
-    count, at = _read_varint(data, at)
+    count, at = read_varint(data, at)
     headers = []
     for _ in range(count):
-        size, at = _read_varint(data, at)
+        size, at = read_varint(data, at)
         name = data[at : at + size].decode("utf-8", "replace")
-        size, at = _read_varint(data, at + size)
+        size, at = read_varint(data, at + size)
         headers.append((name, None if size < 0 else data[at : at + size]))
         at += max(size, 0)
     return tuple(headers)
@@ -43,7 +43,8 @@ def encode_varint(number: int) -> bytes:
     return bytes(encoded)
 
 
-def _read_varint(data: bytes, at: int) -> tuple[int, int]:
+def read_varint(data: bytes, at: int) -> tuple[int, int]:
+    """Return the number that starts at this index, and the index after it."""
     number = shift = 0
     while (byte := data[at]) > 127:
         number, shift, at = number | (byte & 127) << shift, shift + 7, at + 1

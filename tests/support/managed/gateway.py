@@ -59,7 +59,8 @@ class Gateway:
             while len(head := stream.read(4)) == 4 and (message := stream.read(int.from_bytes(head))):
                 if port in self._dropping or (message := change(message, requests)) is None:
                     break
-                sink.sendall(len(message).to_bytes(4) + message)
+                if message:
+                    sink.sendall(len(message).to_bytes(4) + message)
         if port not in self._dropping:
             _end(sink)
 

@@ -1,8 +1,11 @@
 """KafkaPositions commits an application's records and its position together."""
 
 import os
+from contextlib import closing
 
 import pytest
+from fakes.brokers import INIT_PRODUCER_ID
+from managed.faulty_gateway import END_TRANSACTION, FaultyGateway
 from ordered_topics.shop import values
 
 import totalorder as to
@@ -48,6 +51,25 @@ def test_a_new_process_fences_an_open_transaction_and_resumes_after_the_last_com
                     copy_one(new, transaction, out)
         old._guard.failure = to.Fenced("close at once")
     assert values(shop.partitions()[0]) == values(shop.order(6))
+
+
+@pytest.mark.parametrize("highest", [{}, {INIT_PRODUCER_ID: 1}], ids=["new epoch", "new producer"])
+def test_a_late_abort_loses_no_output(shop, out, highest):
+    gateway = shop.enter_context(closing(FaultyGateway(shop.servers, highest)))
+    store = to.KafkaPositions(f"{shop.domain}.position", bootstrap_servers=gateway.bootstrap_servers)
+    with store, subscriber_of(shop, store, live=False) as subscriber:
+        expected = shop.publish(1)
+        event = subscriber.poll(60)
+        with closing(store.transaction()) as transaction:
+            transaction.produce(out, b"aborted")
+            store._writer.flush()
+            gateway.delays = END_TRANSACTION
+        with store.transaction() as transaction:
+            transaction.produce(out, event.value)
+            transaction._attempt(store._writer.flush, None)
+            gateway.deliver()
+            subscriber.ack(event, within=transaction)
+    assert values(shop.partitions()[0]) == expected
 
 
 def test_run_aborts_the_records_of_a_failed_attempt(shop, out):

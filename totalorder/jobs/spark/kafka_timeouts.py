@@ -4,6 +4,8 @@ The Java client gives up on a connection only when a request times out, by defau
 long for a new connection to the same broker. It extends the timeout by any delay that a quota imposes.
 """
 
+from totalorder.kafka.config import MAX_IDLE, MAX_IDLE_MS
+
 JAVA_DEFAULT_S = 30.0
 _MIN_S = 5.0
 _METADATA_AGE_MS = 3_000
@@ -21,6 +23,7 @@ def java_timeouts(request_timeout_s: float) -> dict[str, str]:
         "kafka.request.timeout.ms": timeout_ms,
         "kafka.metadata.max.age.ms": str(_METADATA_AGE_MS),
         "kafka.reconnect.backoff.ms": str(_RECONNECT_BACKOFF_MS),
+        f"kafka.{MAX_IDLE}": str(MAX_IDLE_MS),
         # Before Kafka 4.0, a client whose brokers all have new addresses does not return to the bootstrap servers.
         "kafka.metadata.recovery.strategy": "rebootstrap",
     }

@@ -21,6 +21,7 @@ from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error
 from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.config import check_settings, client_settings
 from totalorder.kafka.connection.protocol import MAX_ANSWER_BYTES, Address, Api, ResponseError, is_flexible
+from totalorder.kafka.idle import IdlePolicy
 from totalorder.kafka.kafka_python import connections, oauth
 from totalorder.kafka.throttling import THROTTLING
 
@@ -30,6 +31,7 @@ _NOT_YET = (BlockingIOError, InterruptedError, ssl.SSLWantReadError, ssl.SSLWant
 _FIRST_BUFFER_BYTES = 1 << 16
 WAIT_S = 0.25
 """The longest single wait of a caller that checks whether to give up."""
+_MAX_THROTTLE_S = 300.0
 _LOGIN_SHARE = 0.85
 """The fraction of the SASL session lifetime after which we reconnect, before the broker closes the connection."""
 
@@ -37,17 +39,18 @@ _LOGIN_SHARE = 0.85
 class BrokerConnection:
     """An established, authenticated connection. Any failure raises an Error and makes the connection unusable."""
 
-    def __init__(self, sock: socket.socket, address: Address, *, holds_s: float) -> None:
+    def __init__(self, sock: socket.socket, address: Address, *, holds_s: float, idle: IdlePolicy) -> None:
         """`sock` is non-blocking. `holds_s` is how long the login stays valid, and may be infinite.
 
-        `asked_s` is when the last request was sent, and `took_s` is how long the last response took.
+        `asked_s` is when the last request was sent, and `took_s` is how long the last response took. After a throttled
+        response, the broker reads nothing from the connection before `throttled_until_s`.
         """
         self.address = address
         self.expires_s = time.monotonic() + holds_s
         self.is_in_flight = self._is_broken = False
-        self.asked_s = 0.0
+        self.asked_s = self.throttled_until_s = time.monotonic()
         self.took_s = math.inf
-        self._sock = sock
+        self._sock, self._idle = sock, idle
         self._unsent = memoryview(b"")
         self._buffer = memoryview(bytearray(_FIRST_BUFFER_BYTES))
         self._have, self._throttle_at = 0, slice(0)
@@ -78,9 +81,14 @@ class BrokerConnection:
         """Whether a request can be sent: the connection has not failed and has no request in flight."""
         return not self.is_in_flight and not self._is_broken
 
+    def is_stale(self, now_s: float) -> bool:
+        """Returns whether the login is about to expire, or the network may have dropped the idle connection."""
+        # Idle time counts from the request, because its response may have waited in the socket for long.
+        return now_s >= self.expires_s or self._idle.is_stale(self.asked_s, now_s)
+
     def is_over(self) -> bool:
-        """Returns whether the login is about to expire, or the broker has disconnected since the last response."""
-        if self._is_broken or time.monotonic() >= self.expires_s:
+        """Returns whether the connection is stale, or the broker has disconnected since the last response."""
+        if self._is_broken or self.is_stale(time.monotonic()):
             return True
         if self.is_in_flight:
             return False
@@ -118,7 +126,9 @@ class BrokerConnection:
             return None
         answer = bytes(self._buffer[4 : self._have])
         self._have, self.is_in_flight, self.took_s = 0, False, time.monotonic() - self.asked_s
-        THROTTLING.note(int.from_bytes(answer[self._throttle_at], signed=True) / 1000)
+        if throttle_s := int.from_bytes(answer[self._throttle_at], signed=True) / 1000:
+            self.throttled_until_s = time.monotonic() + min(throttle_s, _MAX_THROTTLE_S)
+            THROTTLING.note(throttle_s)
         return answer
 
     def _send(self) -> None:
@@ -164,6 +174,12 @@ class BrokerConnection:
     def _unreadable(self, reason: str) -> ResponseError:
         self._is_broken = True
         return ResponseError(reason)
+
+    def note_timeout(self) -> None:
+        """Makes this process replace its idle connections to the cluster, if the request in flight got nothing back."""
+        had_time = time.monotonic() - self.asked_s >= WAIT_S  # A deadline cuts the last attempt short.
+        if self.is_in_flight and not self._have and had_time:
+            self._idle.note_timeout(self.asked_s)
 
     def lost(self, reason: object) -> BrokerUnavailable:
         self._is_broken = True
@@ -225,6 +241,7 @@ class Connector:
         self.bootstrap_servers = bootstrap_servers
         self._settings = client_settings(kafka, "admin") | oauth.token_arguments(bootstrap_servers, kafka)
         self._logins = history_of(bootstrap_servers, kafka)
+        self._idle = IdlePolicy(bootstrap_servers, kafka)
 
     def open(self, address: Address, timeout_s: float, check: Callable[[], None] = lambda: None) -> BrokerConnection:
         """Connects and logs in. Calls `check` while it waits, which may raise to give up.
@@ -236,7 +253,7 @@ class Connector:
             "request_timeout_ms": max(1, round(timeout_s * 1000)),
         }
         net = NetworkSelector(**settings)
-        manager = connections.Connections(net, self._logins, **settings)
+        manager = connections.Connections(net, self._logins, self._idle, **settings)
         try:
             until_s = time.monotonic() + timeout_s
             made = net.call_soon_with_future(_connected(net, manager, address, until_s))
@@ -247,7 +264,7 @@ class Connector:
                 raise self._unavailable(address, KafkaTimeoutError(f"timed out after {timeout_s:g} s"))
             if made.exception is not None:
                 raise self._explained(address, made.exception) from made.exception
-            return _taken_over(made.value, address)
+            return _taken_over(made.value, address, self._idle)
         finally:
             manager.close()  # Otherwise its timers fail while the loop closes, and log tracebacks.
             net.close()
@@ -281,11 +298,12 @@ async def _connected(net: Any, manager: connections.Connections, address: Addres
     return connection
 
 
-def _taken_over(connection: Any, address: Address) -> BrokerConnection:
+def _taken_over(connection: Any, address: Address, idle: IdlePolicy) -> BrokerConnection:
     """Takes over the connection's socket. kafka-python's loop has nothing in flight on it and is then closed."""
     transport = connection.transport
     sock, transport._sock = transport._sock, None
     lifetime_ms = connection._reauth.session_lifetime_ms
-    wire = BrokerConnection(sock, address, holds_s=_LOGIN_SHARE * lifetime_ms / 1000 if lifetime_ms else math.inf)
+    holds_s = _LOGIN_SHARE * lifetime_ms / 1000 if lifetime_ms else math.inf
+    wire = BrokerConnection(sock, address, holds_s=holds_s, idle=idle)
     wire.versions = connection.broker_version_data.api_versions
     return wire

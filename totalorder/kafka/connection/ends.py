@@ -70,6 +70,8 @@ class EndsClient(MetadataClient):
                 wire.send_request(self._encode(names, wire.version(METADATA), self.client_id))
                 ends = self._request_planned(plan, left_s)
                 outcome = wire.receive() or receive_all([wire], time.monotonic() + left_s).get(wire)
+                if outcome is None:
+                    wire.note_timeout()
             finally:
                 if not wire.is_usable:
                     self._second.close()

@@ -10,11 +10,12 @@ from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
-from kafka.errors import RetriableError, for_code
+from kafka.errors import RequestTimedOutError, RetriableError, TopicAuthorizationFailedError, for_code
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.config import plain_names
 from totalorder.kafka.connection.broker import WAIT_S, BrokerConnection, Connector, receive_all
+from totalorder.kafka.connection.lookup import OffsetLookup
 from totalorder.kafka.connection.membership import membership_of
 from totalorder.kafka.connection.protocol import (
     CLIENT_ID,
@@ -22,6 +23,7 @@ from totalorder.kafka.connection.protocol import (
     LATEST,
     LIST_OFFSETS,
     METADATA,
+    UNKNOWN_SERVER_ERROR,
     UNKNOWN_TOPIC,
     Address,
     Api,
@@ -54,6 +56,17 @@ class TopicGone(Error):
 
 class _TransientError(Exception):
     """A transient failure: the request should be retried."""
+
+    remedy = "Check that all of them run and can be reached."
+
+
+class _LookupError(_TransientError):
+    """A broker has failed to find an offset by time."""
+
+    remedy = (
+        "Check the brokers' logs. With tiered storage, check the remote store, or raise remote.log.reader.threads and "
+        "remote.log.reader.max.pending.tasks."
+    )
 
 
 class MetadataClient:
@@ -163,10 +176,13 @@ class MetadataClient:
         """Returns each partition's first offset with a timestamp of at least `time_ms`, or -1 if there is none.
 
         The offset may be beyond the last stable offset. Raises TopicGone, or Error if a broker refuses the request.
+        The timeout starts again whenever a broker returns some of the offsets.
         """
-        begun_s = time.monotonic()
+        lookup = OffsetLookup(len(asked))
         with self._lock:
-            return self._again(lambda left_s: self._request_offsets(asked, time_ms, begun_s, left_s))
+            while lookup.pending:
+                self._again(partial(self._request_offsets, asked, time_ms, lookup, time.monotonic()))
+        return lookup.offsets
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -190,7 +206,7 @@ class MetadataClient:
             return BrokerUnavailable(
                 f"The Kafka brokers at {self._connector.bootstrap_servers} could not answer within "
                 f"{self._timeout_s:g} s ({error})",
-                remedy="Check that all of them run and can be reached.",
+                remedy=error.remedy,
             )
         return error
 
@@ -278,6 +294,8 @@ class MetadataClient:
                 check(wire.address for wire in awaited)
                 outcomes |= receive_all(awaited, min(until_s, time.monotonic() + WAIT_S))
                 if time.monotonic() >= until_s:
+                    for wire in awaited:
+                        wire.note_timeout()
                     break
         finally:
             for address in [address for address, wire in wires.items() if not wire.is_usable]:
@@ -312,21 +330,28 @@ class MetadataClient:
 
     # --- offsets ------------------------------------------------------------------------------------------------------
 
-    def _request_offsets(self, asked: Asked, time_ms: int, begun_s: float, left_s: float) -> Ints:
+    def _request_offsets(self, asked: Asked, time_ms: int, lookup: OffsetLookup, begun_s: float, left_s: float) -> None:
+        """Sends one request to each leader with pending partitions. Triggers a retry if none returns an offset."""
         cluster = self._known_leaders(frozenset(topic for topic, _ in asked), left_s)
-        led, questions = self._led(asked, cluster, begun_s), {}
-        for address, places in led.items():
-            own = [asked[place] for place in places]
-            epochs = [cluster.topics[name].epoch(partition) for name, partition in own]
-            questions[address] = OffsetsRequest(own, time_ms, epochs=epochs, client_id=self.client_id)
-        answers = self._request_all(LIST_OFFSETS, {at: question.request for at, question in questions.items()}, left_s)
-        found = np.full(len(asked), -1, np.int64)
-        for address, question in questions.items():
-            offsets = question.read(answers[address])
-            for index in np.flatnonzero(offsets.error).tolist():
-                self._refuse(asked[led[address][index]][0], int(offsets.error[index]))
-            found[led[address]] = offsets.offset
-        return found
+        chosen, requests = {}, {}
+        for address, led in self._led(asked, cluster, begun_s).items():
+            chosen[address] = lookup.next_request(address, led)
+            if own := [asked[index] for index in chosen[address]]:
+                epochs = [cluster.topics[name].epoch(partition) for name, partition in own]
+                requests[address] = OffsetsRequest(own, time_ms, epochs=epochs, client_id=self.client_id)
+        answers = self._request_all(LIST_OFFSETS, {at: each.request for at, each in requests.items()}, left_s)
+
+        pending, failed = len(lookup.pending), dict[int, int]()
+        for address, request in requests.items():
+            failed |= lookup.take(address, chosen[address], request.read(answers[address]))
+        for index, code in failed.items():
+            require_transient(asked[index][0], code)
+
+        if failed and len(lookup.pending) == pending:
+            index, code = min(failed.items())
+            topic, partition = asked[index]
+            is_remote = time_ms >= 0 and code in (UNKNOWN_SERVER_ERROR, RequestTimedOutError.errno)
+            raise (_LookupError if is_remote else _TransientError)(f"{topic}[{partition}]: {for_code(code).__name__}")
 
     def _known_leaders(self, names: frozenset[str], left_s: float) -> Cluster:
         """Returns the cached leaders. They are refreshed after a failure, and periodically from the next broker."""
@@ -410,8 +435,11 @@ def _brokers(cluster: Cluster) -> set[Address]:
 
 def require_transient(topic: str, code: int) -> None:
     """Raises an Error if the error code for a topic, or for a partition's offset, is permanent."""
-    if code != UNKNOWN_TOPIC and not issubclass(for_code(code), RetriableError):
+    if code not in (UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC) and not issubclass(for_code(code), RetriableError):
+        is_denied = code == TopicAuthorizationFailedError.errno
         raise Error(
             f"The Kafka brokers refused to return the offsets of topic {topic}: {for_code(code).__name__}",
-            remedy="Allow this process's Kafka user to read and describe it.",
+            remedy="Allow this process's Kafka user to read and describe it."
+            if is_denied
+            else "Check the brokers' logs.",
         )

@@ -34,15 +34,17 @@ METADATA = Api("Metadata", 3, 10, 11)
 """Earlier versions have no topic ids."""
 EPOCH_END = Api("OffsetForLeaderEpoch", 23, 2, 4)
 """It is optional: as with Java's client, a new leader that lacks it is not checked."""
+RENEW_EPOCH = Api("InitProducerId", 22, 3, 3)
+"""The first version with the producer's current epoch, which the coordinator compares with its own (KIP-360)."""
 LATEST, EARLIEST = -1, -2
 """Special timestamps that request the last stable offset and the log start offset."""
 MAX_ANSWER_BYTES = 1 << 26
-UNKNOWN_TOPIC = 3
+UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC = -1, 3
 CLIENT_ID = "totalorder-look"
 """The client id unless the user sets `client.id`."""
 
-_FLEXIBLE_FROM = {FETCH: 12, LIST_OFFSETS.key: 6, METADATA.key: 9, EPOCH_END.key: 4}
-"""By API key. The producer's requests are sent only in earlier versions."""
+_FLEXIBLE_FROM = {FETCH: 12, LIST_OFFSETS.key: 6, METADATA.key: 9, EPOCH_END.key: 4, RENEW_EPOCH.key: 2}
+"""By API key. The producer's other requests are sent only in earlier versions."""
 _EPOCHS_FROM = 4
 """The first version of ListOffsets with leader epochs."""
 _MESSAGES_FROM = 8

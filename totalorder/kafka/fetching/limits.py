@@ -37,7 +37,6 @@ class FetchLimits:
     retry_backoff_ms: int = 100
     reconnect_backoff_ms: int = 50
     reconnect_backoff_max_ms: int = 1_000
-    connections_max_idle_ms: int = 540_000
     metadata_max_age_ms: int = 300_000
     client_id: str = "totalorder-fetch"
     client_rack: str = ""

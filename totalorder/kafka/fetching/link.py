@@ -57,9 +57,7 @@ class Link:
         if now < self.ready_at:
             return self.ready_at
         if (wire := self.wire) is not None:
-            unused_s = now - self.asked_at
-            is_old = now >= wire.expires_s or 0 < self._limits.connections_max_idle_ms < 1000 * unused_s
-            if not is_old and (unused_s < _UNUSED_S or not wire.is_over()):
+            if not wire.is_stale(now) and (now - self.asked_at < _UNUSED_S or not wire.is_over()):
                 return None
             self.disconnect()
         if self._opening is None:
@@ -120,6 +118,7 @@ class Link:
     def check_timeout(self, now: float) -> None:
         """Raises if the response is overdue. Call it only when nothing can be read."""
         if self.wire is not None and now > self.expected_at + self._limits.request_timeout_ms / 1000:
+            self.wire.note_timeout()
             raise self.wire.lost("the fetch timed out")
 
     def fail(self, now: float, reason: str) -> None:

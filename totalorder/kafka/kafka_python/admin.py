@@ -3,16 +3,19 @@
 The functions take an admin client and raise kafka-python's errors, so call them within `clients.kafka_errors`.
 """
 
+import time
 from collections.abc import Collection, Iterable, Mapping
 from typing import TypeAlias, TypeVar
 
 from kafka import KafkaAdminClient, TopicPartition
 from kafka.admin import ConfigResource, ConfigResourceType
+from kafka.errors import UnknownError
 
 Admin: TypeAlias = KafkaAdminClient
 EARLIEST, LATEST = -2, -1
 """Kafka's special timestamps for the start and the end of a log."""
 P = TypeVar("P", bound=tuple[str, int])
+_LOOKUP_S, _RETRY_S = 3.0, 0.1
 
 
 def topic_configs(admin: Admin, topics: Collection[str], keys: list[str] | None = None) -> dict[str, dict[str, str]]:
@@ -40,8 +43,15 @@ def offsets(admin: Admin, partitions: Collection[P], time_ms: int, *, committed:
     With `committed`, LATEST is the last stable offset, which an open transaction holds back.
     """
     asked = {TopicPartition(*at): time_ms for at in partitions}
-    found = admin.list_partition_offsets(asked, "read_committed" if committed else "read_uncommitted") if asked else {}
-    return {at: found[at].offset for at in partitions}
+    isolation, deadline = "read_committed" if committed else "read_uncommitted", time.monotonic() + _LOOKUP_S
+    while True:
+        try:
+            found = admin.list_partition_offsets(asked, isolation) if asked else {}
+            return {at: found[at].offset for at in partitions}
+        except UnknownError:  # Tiered storage may be busy. To look up many partitions by time, use MetadataClient.
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(_RETRY_S)
 
 
 def trim(admin: Admin, before: Mapping[P, int]) -> None:

@@ -23,6 +23,7 @@ from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.config import Role, check_settings, client_settings, server_list
 from totalorder.kafka.errors import is_outage, unavailable
+from totalorder.kafka.idle import IdlePolicy
 from totalorder.kafka.kafka_python import connections, oauth
 
 Producer: TypeAlias = KafkaProducer
@@ -170,10 +171,11 @@ def _make(
         **arguments,
         "bootstrap_servers": server_list(bootstrap_servers),
     }
+    logins, idle = history_of(bootstrap_servers, kafka or {}), IdlePolicy(bootstrap_servers, kafka or {})
     made: list[Any] = []
 
     def remember(**settings: object) -> Any:
-        made.append(connections.net_client(history_of(bootstrap_servers, kafka or {}), **settings))
+        made.append(connections.net_client(logins, idle, **settings))
         return made[-1]
 
     try:

@@ -29,6 +29,7 @@ from kafka.protocol.metadata import MetadataRequest
 
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.auth.history import REFUSED_REMEDY, LoginHistory
+from totalorder.kafka.idle import IdlePolicy
 from totalorder.kafka.kafka_python.oauth import NoToken, NoTokenYet
 from totalorder.kafka.throttling import THROTTLING
 
@@ -68,7 +69,7 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
     While a broker is silent, it asks another one for the list of brokers. See `totalorder.kafka.connection.membership`.
     """
 
-    def __init__(self, net: Any, logins: LoginHistory, **settings: object) -> None:
+    def __init__(self, net: Any, logins: LoginHistory, idle: IdlePolicy, **settings: object) -> None:
         super().__init__(net, **settings)
         # By default, kafka-python lets a request wait longer for its connection than for its response.
         for name in ("socket_connection_setup_timeout_ms", "socket_connection_setup_timeout_max_ms"):
@@ -77,7 +78,7 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
         self._connected_once = False
         self._down: set[Any] = set()
         """The nodes whose last connection attempt failed."""
-        self._logins = logins
+        self._logins, self._idle = logins, idle
         self._opened: dict[Any, tuple[tuple[str, int], float]] = {}
         """The address and the start time of each node's latest connection."""
         self._silent: set[Any] = set()
@@ -91,6 +92,7 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
         """See KafkaConnectionManager."""
         if self.failure is not None and cannot_pass(self.failure) and not self._connected_once:
             raise self.failure
+        self._close_if_stale(node_id)
         known = self._conns.get(node_id)
         try:
             connection = super().get_connection(node_id, **options)
@@ -108,8 +110,23 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
             connection.init_future.add_callback(lambda _: self._down.discard(node_id))
             connection.init_future.add_errback(lambda _: self._down.add(node_id))
             connection.close_future.add_errback(self._failed)
+            connection.close_future.add_errback(self._note_timeout)
             connection._maybe_throttle = _noting_throttling(connection._maybe_throttle)
         return connection
+
+    def close_idle_connections(self) -> None:
+        """Disables kafka-python's timer. It closes busy connections too, and all of them if the limit is turned off."""
+
+    def _close_if_stale(self, node_id: Any) -> None:
+        connection = self._conns.get(node_id)
+        if connection is None or not connection.connected or connection.in_flight_requests:
+            return
+        if self._idle.is_stale(connection.transport.last_activity, time.monotonic()):
+            connection.close()
+
+    def _note_timeout(self, error: Exception) -> None:
+        if isinstance(error, RequestTimedOutError):
+            self._idle.note_timeout(time.monotonic() - self.config["request_timeout_ms"] / 1000)
 
     def least_loaded_node(self) -> Any:
         """Avoids silent brokers, and adds the bootstrap servers while all known brokers fail, like Java (KIP-899)."""
@@ -154,10 +171,13 @@ class Connections(KafkaConnectionManager):  # type: ignore[misc]
         return found
 
     def _watch(self) -> None:
-        """Requests the list of brokers from another node while any is silent."""
+        """Closes stale connections, and requests the list of brokers from another node while any is silent."""
         if self.closed:
             return
         self._net.call_later(_WATCH_S, self._watch)
+        for node in list(self._conns):
+            self._close_if_stale(node)
+
         waiting = self._waiting()
         self._silent -= {node for node, connection in list(self._conns.items()) if connection.connected}
         self._silent.update(waiting)
@@ -288,10 +308,10 @@ def _data_first(receive: Callable[[], tuple[bytes, object]]) -> Callable[[], tup
     return received
 
 
-def net_client(logins: LoginHistory, **settings: object) -> KafkaNetClient:
+def net_client(logins: LoginHistory, idle: IdlePolicy, **settings: object) -> KafkaNetClient:
     """Builds the object that kafka-python's clients accept as `kafka_client`."""
     net = NetworkSelector(**settings)
-    return KafkaNetClient(net, Connections(net, logins, **settings), **settings)
+    return KafkaNetClient(net, Connections(net, logins, idle, **settings), **settings)
 
 
 def failure_of(client: Any) -> Exception | None:

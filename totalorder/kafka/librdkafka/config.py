@@ -13,6 +13,8 @@ from totalorder.kafka.auth import logins, stores, tokens
 from totalorder.kafka.config import (
     IGNORED,
     KEEPALIVE,
+    MAX_IDLE,
+    MAX_IDLE_MS,
     arguments_of,
     check_tls_versions,
     is_true,
@@ -86,7 +88,7 @@ def consumer_settings(bootstrap_servers: str, kafka: Mapping[str, str]) -> dict[
     """
     settings = plain_names(kafka)
     check_tls_versions(settings)
-    translated: dict[str, Any] = {"throttle_cb": _note_throttling}
+    translated: dict[str, Any] = {"throttle_cb": _note_throttling, MAX_IDLE: str(MAX_IDLE_MS)}
     for name in settings:
         translated |= _pairs(name, settings)
     translated |= stores.pem_settings(settings)

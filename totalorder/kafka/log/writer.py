@@ -27,7 +27,7 @@ from totalorder.kafka.headers import encode_varint
 from totalorder.kafka.kafka_python.clients import explained
 from totalorder.kafka.kafka_python.connections import SILENT_S
 from totalorder.kafka.log.errors import timed_out
-from totalorder.kafka.producing.brokers import INIT_PRODUCER_ID, PRODUCE
+from totalorder.kafka.producing.brokers import INIT_PRODUCER_ID, PRODUCE, TOO_LARGE
 from totalorder.kafka.producing.encoding import Author, Framed, body_of, encode_batch
 
 Headers = Sequence[tuple[str, bytes | None]]
@@ -81,6 +81,9 @@ class LogWriter:
         """The key, value and headers of each record that is not in a batch yet."""
         self._batch: Framed | None = None
         """The batch that awaits its acknowledgement."""
+        self._bodies: list[bytes] = []
+        """Its records, in case it has to be split."""
+        self._batch_bytes = _BATCH_BYTES
         self.reached: int | None = None
         """The offset after the last acknowledged record, unless the broker has not returned it."""
         self._failure: Error | None = None
@@ -215,8 +218,10 @@ class LogWriter:
     def _next_batch(self) -> Framed:
         records: list[bytes] = []
         size, now_ms = 0, time.time_ns() // 1_000_000
-        while self._queued and (not records or size + len(self._queued[0]) <= _BATCH_BYTES):
-            record = b"\0\0" + encode_varint(len(records)) + self._queued.popleft()  # No attributes, the batch's time.
+        self._bodies = []
+        while self._queued and (not records or size + len(self._queued[0]) <= self._batch_bytes):
+            self._bodies.append(self._queued.popleft())
+            record = b"\0\0" + encode_varint(len(records)) + self._bodies[-1]  # No attributes, the batch's time.
             records.append(encode_varint(len(record)) + record)
             size += len(records[-1])
         return Framed(self._partition, b"".join(records), len(records), now_ms, now_ms)
@@ -237,6 +242,9 @@ class LogWriter:
             return
         if code == 0:
             link.failures, link.reason = 0, ""
+        elif code in TOO_LARGE and len(self._bodies) > 1:
+            self._batch, self._batch_bytes = None, sum(map(len, self._bodies)) // 2
+            self._queued.extendleft(reversed(self._bodies))
         elif code is not None:
             if code == _UNKNOWN_PRODUCER_ID:  # The broker has expired the id, and has not written the batch.
                 self._author, self._sequence = None, 0

@@ -24,6 +24,8 @@ _METADATA_S = 300.0
 """How soon a producer learns of a topic's new partitions."""
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.5
 _CONCURRENT_TRANSACTIONS, _NOT_ATTEMPTED = 51, 55
+TOO_LARGE = (10, 18)
+"""The error codes for a batch above the topic's max.message.bytes or segment.bytes."""
 _TRANSACTION_KEY = 1
 PRODUCE, FIND_COORDINATOR = Api("Produce", 0, 3, 8), Api("FindCoordinator", 10, 1, 2)
 INIT_PRODUCER_ID, END_TRANSACTION = Api("InitProducerId", 22, 0, 1), Api("EndTxn", 26, 0, 1)
@@ -141,6 +143,7 @@ class Brokers:
 
     def send(self, address: Address, api: Api, *fields: object) -> BrokerConnection:
         """Starts a request with the transactional id and these fields. It replaces a connection that is busy."""
+        self._await_quota(address)
         if self._cancelled.is_set():
             raise BrokerUnavailable("the producer was closed")
         if (wire := self._wires.get(address)) is not None and (not wire.is_usable or wire.is_over()):
@@ -153,11 +156,23 @@ class Brokers:
         wire.send_request(request.encode(header=True, framed=True), ends_with_throttle=api == PRODUCE)
         return wire
 
+    @property
+    def throttled_s(self) -> float:
+        """How long a quota may still delay a request."""
+        return max((wire.throttled_until_s - time.monotonic() for wire in self._wires.values()), default=0.0)
+
+    def _await_quota(self, address: Address) -> None:
+        """An earlier request would stay unread, time out, and take effect after its repeat. This wait is no outage."""
+        if address in self._wires and (wait_s := self._wires[address].throttled_until_s - time.monotonic()) > 0:
+            self._cancelled.wait(wait_s)
+            self._checked_at += wait_s
+
     def receive(self, wire: BrokerConnection, api: Api) -> Any:
         """Waits for a response, unless the broker leaves the cluster."""
         doubt_at = (started := time.monotonic()) + SILENT_S
         while (outcome := receive_all([wire], time.monotonic() + WAIT_S).get(wire)) is None:
             if self._is_overdue() or time.monotonic() > started + REQUEST_MS / 1000 + self._connect_s:
+                wire.note_timeout()
                 raise wire.lost("the request timed out")
             if time.monotonic() > doubt_at:
                 if self._has_left(wire.address):

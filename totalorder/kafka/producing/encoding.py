@@ -10,7 +10,7 @@ from crc32c import crc32c
 from kafka import codec
 
 from totalorder.kafka.block import Ints
-from totalorder.kafka.headers import Headers, encode_headers, encode_varint
+from totalorder.kafka.headers import Headers, encode_headers, encode_varint, read_varint
 from totalorder.kafka.producing.spans import Spans, joined, sized, varints
 
 CODECS: dict[str, Callable[[bytes], bytes]] = {
@@ -72,6 +72,19 @@ def frame(partitions: Ints, bodies: Spans, times: Ints, max_bytes: int) -> list[
         Framed(partitions.item(first), bytes(view[cuts[first] : cuts[end]]), end - first, times.item(first), latest_ms)
         for (first, end), latest_ms in zip(pairwise(bounds.tolist()), latest, strict=True)
     ]
+
+
+def split(framed: Framed, max_bytes: int) -> list[Framed]:
+    """Divides a batch's records into smaller batches, like `frame`."""
+    rows, end = [], 0
+    for _ in range(framed.records):
+        length, at = read_varint(framed.data, end)
+        end = at + length
+        delay_ms, at = read_varint(framed.data, at + 1)  # after the attributes
+        _, at = read_varint(framed.data, at)  # the offset
+        rows.append((framed.partition, at, end - at, framed.first_ms + delay_ms))
+    partitions, starts, sizes, times = np.array(rows, np.int64).T
+    return frame(partitions, Spans(framed.data, starts, sizes), times, max_bytes)
 
 
 def _batch_bounds(partitions: Ints, sizes: Ints, max_bytes: int) -> Ints:

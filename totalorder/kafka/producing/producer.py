@@ -10,17 +10,19 @@ from operator import attrgetter
 from typing import Any
 
 import numpy as np
+from kafka.errors import InvalidProducerEpochError, InvalidProducerIdMappingError
 
-from totalorder.errors import BrokerUnavailable
+from totalorder.errors import BrokerUnavailable, EnvironmentProblem
 from totalorder.kafka.block import Ints
 from totalorder.kafka.connection.broker import BrokerConnection
-from totalorder.kafka.connection.protocol import UNKNOWN_TOPIC, Api
+from totalorder.kafka.connection.protocol import RENEW_EPOCH, UNKNOWN_TOPIC, Api
 from totalorder.kafka.producing.brokers import (
     ADD_PARTITIONS,
     END_TRANSACTION,
     INIT_PRODUCER_ID,
     PRODUCE,
     REQUEST_MS,
+    TOO_LARGE,
     Brokers,
     Refused,
     check,
@@ -40,16 +42,22 @@ _REQUEST_BYTES = 4 << 20
 
 
 class BatchProducer:
-    """One epoch of a transactional id. It runs in the caller's thread, and after an error it must abort or close.
+    """One holder of a transactional id. It runs in the caller's thread, and after an error it must abort or close.
 
-    It never renews its epoch, so a producer that was replaced, or whose transaction expired, stays fenced. Each call
-    waits out an outage of up to `timeout_s`, and raises Refused or BrokerUnavailable.
+    It renews only an epoch that it still holds, so a producer that was replaced, or whose transaction expired, stays
+    fenced. Each call waits out an outage of up to `timeout_s`, and raises Refused or BrokerUnavailable.
     """
 
     def __init__(self, brokers: Brokers, *, transaction_ms: int, batch_bytes: int, compression: str) -> None:
         self._brokers, self._transaction_ms = brokers, transaction_ms
         self._batch_bytes, self._compression = batch_bytes, compression
+        self._topic_bytes: dict[str, int] = {}
+        """The lower batch size of each topic that has refused a batch."""
         self._author = Author()
+        self._has_stray_end = False
+        """Whether a copy of an EndTxn may still reach the coordinator."""
+        self._has_committed = False
+        """Whether the last transaction ended with a commit."""
         self._produced: dict[str, list[tuple[int, bytes | None, bytes, int]]] = defaultdict(list)
         """The single records of each topic that are not in columns yet."""
         self._appended: dict[str, list[tuple[Ints, Spans, Ints]]] = defaultdict(list)
@@ -110,12 +118,14 @@ class BatchProducer:
         self._produced.clear()
         for topic, parts in self._appended.items():
             numbers, bodies, times = zip(*parts, strict=True)
-            for each in frame(np.concatenate(numbers), concatenated(bodies), np.concatenate(times), self._batch_bytes):
+            max_bytes = self._topic_bytes.get(topic, self._batch_bytes)
+            for each in frame(np.concatenate(numbers), concatenated(bodies), np.concatenate(times), max_bytes):
                 self._queues[NamedPartition(topic, each.partition)].unsent.append(each)
         self._appended.clear()
 
     def send(self, timeout_s: float) -> None:
         """Sends all queued records. The requests usually stay in flight while the caller prepares more."""
+        self._renew_epoch_if_due(timeout_s)
         self._frame(timeout_s)
         self._brokers.retrying(self._exchange, timeout_s)
         if any(queue.unsent for queue in self._queues.values()):  # A batch was full, or had to be repeated.
@@ -128,6 +138,7 @@ class BatchProducer:
             self._exchange()
             self._collect()
 
+        self._renew_epoch_if_due(timeout_s)
         self._frame(timeout_s)
         while any(self._queues.values()):
             self._brokers.retrying(attempt, timeout_s)
@@ -148,6 +159,8 @@ class BatchProducer:
         while self._flights:
             with suppress(Refused):
                 self._brokers.retrying(self._collect, timeout_s)
+        if self._added and self._brokers.throttled_s > timeout_s:
+            raise BrokerUnavailable("a quota would delay the abort")
         if not self._unanswered:
             self._end(timeout_s, commits=False)
         for queue in self._queues.values():
@@ -169,9 +182,36 @@ class BatchProducer:
         return self._brokers.retrying(attempt, timeout_s)
 
     def _end(self, timeout_s: float, *, commits: bool) -> None:
+        def attempt() -> None:
+            try:
+                check(self._brokers.request_coordinator(END_TRANSACTION, *self._author, commits).error_code)
+            except BrokerUnavailable:
+                self._has_stray_end = True
+                raise
+
         if self._added:
-            self._coordinate(timeout_s, END_TRANSACTION, *self._author, commits)
+            self._brokers.retrying(attempt, timeout_s)
+            self._has_committed = commits
             self._added.clear()
+
+    def _renew_epoch_if_due(self, timeout_s: float) -> None:
+        """Makes the coordinator refuse a stray EndTxn, which would end any open transaction of its epoch (KIP-890)."""
+        if not self._has_stray_end:
+            return
+
+        # InitProducerId aborts a successor's open transaction before it compares the epochs. A repeat of the last
+        # EndTxn changes nothing, and fails if there is a successor.
+        self._coordinate(timeout_s, END_TRANSACTION, *self._author, self._has_committed)
+        try:
+            found = self._coordinate(timeout_s, RENEW_EPOCH, self._transaction_ms, *self._author)
+        except EnvironmentProblem as error:
+            raise Refused(InvalidProducerEpochError.errno, error.what) from None
+        if found.producer_id != self._author.id:  # The id may have expired, after another producer has used it.
+            raise Refused(InvalidProducerIdMappingError.errno)
+
+        self._author = Author(found.producer_id, found.producer_epoch)
+        self._queues.clear()  # Sequence numbers start again.
+        self._has_stray_end = False
 
     def _exchange(self) -> None:
         """Takes the responses in flight, and sends each partition's next batch."""
@@ -203,7 +243,11 @@ class BatchProducer:
     def _collect(self) -> None:
         """Takes the responses in flight. A batch without an acknowledgement stays in its queue."""
         while self._flights:
-            response = self._brokers.receive(self._flights.pop(), PRODUCE)
+            try:
+                response = self._brokers.receive(self._flights.pop(), PRODUCE)
+            except BrokerUnavailable:
+                self._flights.clear()  # Their connections may be dead too, and each would cost another timeout.
+                raise
             results = {
                 NamedPartition(topic.name, each.index): each
                 for topic in response.responses
@@ -213,9 +257,17 @@ class BatchProducer:
                 raise BrokerUnavailable("a broker's response does not name the partitions that were written")
             self._unanswered -= results.keys()
             for at, result in sorted(results.items(), key=lambda item: item[1].error_code != 0):
+                if result.error_code in TOO_LARGE:
+                    self._split(at, result.error_code)
+                    continue
                 check(result.error_code, detail=result.error_message)
                 self._queues[at].acknowledge()
                 self.first_offsets.setdefault(at, result.base_offset)
+
+    def _split(self, at: NamedPartition, code: int) -> None:
+        if (max_bytes := self._queues[at].shrink()) is None:
+            raise Refused(code, f"a single record is too large for {at.topic}")
+        self._topic_bytes[at.topic] = min(max_bytes, self._topic_bytes.get(at.topic, max_bytes))
 
 
 def _by_topic(places: Iterable[NamedPartition], entry: Callable[[NamedPartition], Any]) -> list[tuple[str, list[Any]]]:

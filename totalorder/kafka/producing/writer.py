@@ -267,4 +267,6 @@ class TransactionalWriter:
         if kind is codes.InvalidTimestampError:
             remedy += ". Correct this machine's clock or the record's timestamp, or set "
             remedy += "message.timestamp.type=LogAppendTime on the topic"
+        elif kind is codes.MessageSizeTooLargeError:
+            remedy += ". Raise the topic's max.message.bytes"
         return Error(f"Cannot {doing}: {error}", remedy=remedy)

@@ -11,6 +11,7 @@ import pytest
 
 from totalorder.kafka.connection.broker import BrokerConnection, receive_all, wait_ready
 from totalorder.kafka.connection.protocol import Address
+from totalorder.kafka.idle import IdlePolicy
 
 RESPONSE = b"\0\0\0\4body"
 
@@ -24,7 +25,7 @@ def connect():
             low, broker = map(stack.enter_context, socket.socketpair())
             own = stack.enter_context(socket.socket(fileno=fcntl.fcntl(low, fcntl.F_DUPFD, lowest_descriptor)))
             own.setblocking(False)
-            wire = BrokerConnection(own, Address("broker", 1), holds_s=math.inf)
+            wire = BrokerConnection(own, Address("broker", 1), holds_s=math.inf, idle=IdlePolicy("broker:1", {}))
             wire.send_request(bytes(12))
             return wire, broker
 

@@ -19,7 +19,7 @@ SPECIAL = {
 }
 """The settings whose values are converted. Each has its own case, here or in test_client_keys.py."""
 KNOWN = {*SAME, *OTHER_NAMES, *STORES, *IGNORED, *SPECIAL, *config.JAVA_ONLY, *config.TLS_VERSIONS, *logins.NAMES}
-SERVERS = {"bootstrap.servers": "localhost:9092", "throttle_cb": ANY}
+SERVERS = {"bootstrap.servers": "localhost:9092", "throttle_cb": ANY, "connections.max.idle.ms": ANY}
 DOCS = Path(__file__).parents[4] / "docs/reference/kafka-settings.md"
 VALUES = {
     "check.crcs": "false",

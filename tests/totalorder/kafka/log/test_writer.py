@@ -181,6 +181,15 @@ def test_records_keep_their_keys_headers_and_order_across_batches(broker, publis
     assert [(one.key, one.value, one.headers) for one in stored(broker, publisher._topic)] == sent
 
 
+def test_batches_are_split_to_fit_the_topic(broker, new_topic):
+    topic, values = new_topic("small", max_message_bytes="1000"), [b"%0100d" % number for number in range(50)]
+    with closing(LogWriter(broker.bootstrap_servers, {}, topic)) as writer:
+        assert writer.append(values, 30) == 50
+        with pytest.raises(Error, match="MessageSizeTooLarge"):
+            writer.append([b"fits", bytes(1000), b"later"], 30)
+    assert [record.value for record in stored(broker, topic)] == [*values, b"fits"]
+
+
 def test_the_driver_applies_the_users_compression(broker, new_topic):
     topic, kafka = new_topic("packed", max_message_bytes="1000"), {"compression.type": "gzip"}
     settings = SimpleNamespace(bootstrap_servers=broker.bootstrap_servers, kafka=kafka, broker_timeout_s=30)

@@ -8,7 +8,7 @@ from hypothesis import given, settings, strategies as st
 from kafka.record.default_records import DefaultRecordBatch
 
 from totalorder.kafka.headers import encode_headers, encode_varint
-from totalorder.kafka.producing.encoding import CODECS, Author, bodies_of, frame
+from totalorder.kafka.producing.encoding import BATCH_BYTES, CODECS, Author, bodies_of, frame
 from totalorder.kafka.producing.queue import PartitionQueue
 from totalorder.kafka.producing.spans import Spans, decimals, joined, varints
 
@@ -26,17 +26,20 @@ def test_batches_hold_all_records_within_the_limit_with_consecutive_sequences(co
     rows = np.arange(len(records)).repeat(3)
     framed = frame(np.tile([256, 0, 2], len(records)), bodies[rows], np.array(times)[rows], limit)
     queue.unsent += [each for each in framed if each.partition == 256]
+    assert all(BATCH_BYTES + len(each.data) <= limit or each.records == 1 for each in framed)
     queue.sequence = first
     while queue:
         data = queue.batch(Author(7, 3), compression)
         assert queue.batch(Author(7, 3), compression) == data
+        if len(data) > limit // 3 and queue.shrink():
+            continue
         queue.acknowledge()
         batch = DefaultRecordBatch(data)
         assert batch.validate_crc()
         assert (batch.is_transactional, batch.producer_id, batch.producer_epoch) == (True, 7, 3)
         assert batch.base_sequence == (first + len(found)) % (1 << 31)
         own = list(batch)
-        assert len(data) <= limit or len(own) == 1
+        assert len(data) <= limit // 3 or len(own) == 1
         assert [record.offset for record in own] == list(range(batch.last_offset_delta + 1))
         assert batch.max_timestamp == max(record.timestamp for record in own)
         found += [(record.key, record.value, record.headers, record.timestamp) for record in own]

@@ -1,6 +1,7 @@
 """The transactional writer on a real broker."""
 
 import os
+import random
 import signal
 import time
 from contextlib import ExitStack, closing
@@ -9,6 +10,8 @@ from itertools import chain, count
 import numpy as np
 import pytest
 from confluent_kafka import Producer
+from fakes.brokers import INIT_PRODUCER_ID
+from managed.faulty_gateway import END_TRANSACTION, FaultyGateway
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.connection.broker import BrokerConnection
@@ -18,6 +21,7 @@ from totalorder.kafka.producing.encoding import CODECS, bodies_of
 from totalorder.kafka.producing.spans import Spans
 from totalorder.kafka.producing.state import StateWriter
 from totalorder.kafka.producing.writer import TransactionLost
+from totalorder.kafka.throttling import Throttling
 from totalorder.local.cluster import LocalCluster
 
 pytestmark = pytest.mark.broker
@@ -33,12 +37,18 @@ def topic(new_topic):
 def start(broker, topic):
     with ExitStack() as stack:
 
-        def start(settings=()):
-            writer = StateWriter(f"{topic}.position", broker.bootstrap_servers, {"linger.ms": "0", **dict(settings)})
+        def start(settings=(), via=broker):
+            writer = StateWriter(f"{topic}.position", via.bootstrap_servers, {"linger.ms": "0", **dict(settings)})
             stack.enter_context(closing(writer)).take_over()
             return writer
 
         yield start
+
+
+@pytest.fixture
+def gateway(broker):
+    with closing(FaultyGateway(broker.bootstrap_servers)) as gateway:
+        yield gateway
 
 
 def write(writer, topic, values):
@@ -93,14 +103,107 @@ def test_a_replaced_or_aborted_transaction_is_never_committed(start, topic):
     assert committed(new, topic) == [b"kept"]
 
 
+@pytest.mark.parametrize(("first", "second"), [("commit", "abort"), ("abort", "commit")])
+def test_a_late_end_of_a_transaction_does_not_end_the_next_one(gateway, start, topic, first, second):
+    writer, gateway.delays = start(via=gateway), END_TRANSACTION
+    write(writer, topic, [first.encode()])
+    getattr(writer, first)()
+    write(writer, topic, [second.encode()])
+    writer.flush()
+    gateway.deliver()
+    getattr(writer, second)()
+    write(writer, topic, [b"last"])
+    writer.commit({})
+    assert committed(writer, topic) == [b"commit", b"last"]
+
+
+@pytest.mark.parametrize("is_open", [False, True], ids=["idle successor", "busy successor"])
+def test_a_replaced_writer_takes_no_new_epoch(gateway, start, topic, is_open):
+    old, gateway.delays = start(via=gateway), END_TRANSACTION
+    old.commit({"by": "old"})
+    new = start()
+    new.produce(topic, b"new")
+    if is_open:
+        new.flush()
+    with pytest.raises(TransactionLost):
+        old.commit({"by": "old again"})
+    new.commit({"by": "new"})
+    assert committed(new, topic) == [b"new"]
+
+
+def test_a_writer_that_is_replaced_while_it_renews_its_epoch_stays_fenced(gateway, start, monkeypatch):
+    old, gateway.delays = start(via=gateway), END_TRANSACTION
+    old.commit({})
+    brokers, successors = old._producer._brokers, []
+
+    def overtaken(api, *fields):
+        if api.key == INIT_PRODUCER_ID and not successors:
+            successors.append(start())
+        return Brokers.request_coordinator(brokers, api, *fields)
+
+    monkeypatch.setattr(brokers, "request_coordinator", overtaken)
+    with pytest.raises(TransactionLost):
+        old.commit({})
+    successors[0].commit({})
+
+
+def test_a_throttle_time_is_waited_out(gateway, start, topic):
+    writer, gateway.throttle_ms = start(via=gateway), 400
+    write(writer, topic, VALUES)
+    writer.commit({})
+    assert (committed(writer, topic), gateway.too_early) == (VALUES, [])
+
+
+def test_a_long_throttle_time_delays_neither_an_abort_nor_a_cancellation(gateway, start, topic, monkeypatch):
+    monkeypatch.setattr("totalorder.kafka.connection.broker.THROTTLING", Throttling())
+    for is_cancelled in (False, True):
+        writer, gateway.throttle_ms = start(via=gateway), 3_600_000
+        write(writer, topic, VALUES)
+        writer.flush()
+        if is_cancelled:
+            writer.cancel()
+            with pytest.raises(BrokerUnavailable, match="was closed"):
+                writer.commit({})
+        writer.abort()
+        assert (writer.is_active, gateway.too_early) == (False, [])
+
+
+def test_a_commit_replaces_connections_that_were_idle(gateway, start, monkeypatch):
+    writer, clock = start(via=gateway), time.monotonic
+    writer.commit({})
+    gateway.forget()
+    monkeypatch.setattr(time, "monotonic", lambda: clock() + 239)
+    writer.commit({})
+    assert not gateway.swallowed
+
+
+@pytest.mark.parametrize("compression", ["none", "lz4"])
+def test_batches_are_split_to_fit_the_topic(start, new_topic, compression):
+    writer, small = start({"compression.type": compression}), new_topic(max_message_bytes="1000")
+    values = [random.Random(number).randbytes(number * 20) for number in range(40)]
+    for _ in range(2):
+        for value in values:
+            writer.produce(small, value)
+        writer.commit({})
+    assert committed(writer, small) == values * 2
+
+
 def test_a_refused_batch_ends_the_transaction(start, topic, new_topic):
     writer, small = start({"compression.type": "none"}), new_topic(max_message_bytes="500")
     write(writer, topic, VALUES)
-    write(writer, small, VALUES)
+    write(writer, small, [bytes(500)])
     for _ in range(2):
-        with pytest.raises(Error, match="MessageSizeTooLarge"):
+        with pytest.raises(Error, match=f"MessageSizeTooLarge.*{small}.*max.message.bytes"):
             writer.commit({})
     assert (committed(writer, topic), writer.read(), writer.is_active) == ([], None, False)
+
+
+def test_a_refused_record_without_a_key_ends_the_transaction(start, new_topic):
+    writer = start()
+    writer.produce(new_topic(cleanup_policy="compact"), b"value")
+    with pytest.raises(Error, match="InvalidRecord"):
+        writer.commit({})
+    assert writer.read() is None
 
 
 def test_single_records_are_written_as_librdkafka_writes_them(start, broker, new_topic):
