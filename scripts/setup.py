@@ -44,6 +44,8 @@ def main() -> None:
             fail("the tests of ordered topics need kcat on PATH; install the package kcat")
     if "--cdc" in sys.argv:
         ensure_postgresql()
+        if "--demo" not in sys.argv:
+            ensure_pgbouncer()
         fetch_jars("connect", "debezium-3.7")
 
 
@@ -187,6 +189,13 @@ def ensure_postgresql() -> None:
     found = shutil.which("initdb") or any(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
     if not found and not apt_install(("postgresql",)):
         fail("change data capture needs PostgreSQL's initdb and pgbench on PATH; install the package postgresql")
+
+
+def ensure_pgbouncer() -> None:
+    """Installs PgBouncer, through which the tests of handlers connect."""
+    found = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
+    if not found and not apt_install(("pgbouncer",)):
+        fail("the tests of handlers need pgbouncer on PATH; install the package pgbouncer")
 
 
 def fetch_npm_packages() -> None:

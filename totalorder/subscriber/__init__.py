@@ -16,12 +16,12 @@ All work happens in the caller's thread. `AsyncSubscriber` and `AsyncReader` use
 from totalorder.subscriber import payloads
 from totalorder.subscriber.api.async_reader import AsyncReader
 from totalorder.subscriber.api.async_subscriber import AsyncSubscriber
-from totalorder.subscriber.api.failure_policy import Retry
 from totalorder.subscriber.api.reader import Reader
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import PassedOver
 from totalorder.subscriber.event import Event, Lost, TypedEvent
+from totalorder.subscriber.handlers.policy import Retry
 from totalorder.subscriber.live.events import LiveEvent, TypedLiveEvent
 from totalorder.subscriber.live_position import LivePosition, parse_position
 from totalorder.subscriber.monitoring.metrics import Metrics

@@ -18,7 +18,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sites import consumer
 from totalorder.sites.admin import FederationAdmin
-from totalorder.subscriber.handlers.attempts import run_blocking
+from totalorder.subscriber.handlers.host import run_blocking
 
 SOURCES = ("stamped", "live", "pattern", "federation", "live federation")
 

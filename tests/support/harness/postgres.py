@@ -1,4 +1,4 @@
-"""A private PostgreSQL server for tests, if PostgreSQL is installed."""
+"""A private PostgreSQL server for tests, and a PgBouncer in front of it."""
 
 import os
 import shutil
@@ -13,6 +13,8 @@ from waiting import wait_until
 
 _DEBIAN = Path("/usr/lib/postgresql")
 _END_S = 30
+_USER = "nobody" if os.geteuid() == 0 else None  # both servers refuse to run as root
+BOUNCER_PORT = 6432
 
 
 class NotFound(Exception):
@@ -30,38 +32,78 @@ def _programs() -> Path:
     return folders[-1].parent
 
 
+class Server:
+    """Listens only on a Unix socket in `folder`, with the superuser `test`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def start(self) -> None:
+        command = [_programs() / "postgres", "-D", self.folder / "data", "-k", self.folder]
+        self._process = _launch([*command, "-c", "listen_addresses=", "-c", "fsync=off"], self.folder)
+        ready = [_programs() / "pg_isready", "-q", "-h", self.folder]
+        wait_until(lambda: subprocess.run(ready, check=False).returncode == 0, "PostgreSQL answers")
+
+    def stop(self) -> None:
+        """Shut down, and drop all connections."""
+        self._process.send_signal(signal.SIGINT)
+        self._process.wait(_END_S)
+
+
+def _launch(command: list, folder: Path) -> subprocess.Popen:
+    with (folder / "log").open("ab") as log:
+        return subprocess.Popen(command, stdout=log, stderr=log, user=_USER, cwd=folder)
+
+
 @contextmanager
-def postgres() -> Iterator[Path]:
-    """Run a server that listens only on a Unix socket, with the superuser `test`. Raises NotFound."""
-    programs = _programs()
-    user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
+def postgres_server() -> Iterator[Server]:
+    """Run a server. Raises NotFound."""
     with tempfile.TemporaryDirectory(prefix="pg", ignore_cleanup_errors=True) as made:
         folder = Path(made)
-        if user is not None:
-            shutil.chown(folder, user)
-        data = folder / "data"
-        command: list[str | Path] = [
-            programs / "initdb",
-            "-D",
-            data,
-            "-U",
-            "test",
-            "-A",
-            "trust",
-            "--no-sync",
-            "-E",
-            "UTF8",
-        ]
-        subprocess.run(command, check=True, capture_output=True, user=user, cwd=folder)
-        run: list[str | Path] = [programs / "postgres", "-D", data, "-k", folder]
-        with (folder / "log").open("wb") as log:
-            server = subprocess.Popen(
-                [*run, "-c", "listen_addresses=", "-c", "fsync=off"], stdout=log, stderr=log, user=user, cwd=folder
-            )
+        if _USER is not None:
+            shutil.chown(folder, _USER)
+        command = [_programs() / "initdb", "-D", folder / "data", "-U", "test", "-A", "trust", "-E", "UTF8"]
+        subprocess.run([*command, "--no-sync"], check=True, capture_output=True, user=_USER, cwd=folder)
+        server = Server(folder)
         try:
-            ready: list[str | Path] = [programs / "pg_isready", "-q", "-h", folder]
-            wait_until(lambda: subprocess.run(ready, check=False).returncode == 0, "PostgreSQL answers")
-            yield folder
+            server.start()
+            yield server
         finally:
-            server.send_signal(signal.SIGINT)
-            server.wait(_END_S)
+            server.stop()
+
+
+@contextmanager
+def postgres() -> Iterator[Path]:
+    """Run a server, and yield the folder of its socket. Raises NotFound."""
+    with postgres_server() as server:
+        yield server.folder
+
+
+@contextmanager
+def pgbouncer(folder: Path, connections: int) -> Iterator[None]:
+    """Run PgBouncer in transaction mode. Its socket is in the server's folder, with BOUNCER_PORT. Raises NotFound."""
+    program = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
+    if program is None:
+        raise NotFound("PgBouncer is not installed")
+    settings = folder / "pgbouncer.ini"
+    settings.write_text(f"""
+[databases]
+* = host={folder} user=test
+[pgbouncer]
+unix_socket_dir = {folder}
+listen_port = {BOUNCER_PORT}
+auth_type = any
+pool_mode = transaction
+default_pool_size = {connections}
+server_login_retry = 0
+""")
+    settings.chmod(0o644)
+    socket = folder / f".s.PGSQL.{BOUNCER_PORT}"
+    socket.unlink(missing_ok=True)
+    process = _launch([program, settings], folder)
+    try:
+        wait_until(socket.exists, "PgBouncer listens")
+        yield
+    finally:
+        process.kill()
+        process.wait(_END_S)

@@ -3,17 +3,20 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import partial
 from typing import Any
 
 from totalorder.subscriber.api.async_stream import SLICE_S, AsyncStream, with_arguments_of
-from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
+from totalorder.subscriber.api.handler_host import AsyncHost
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, position_of
-from totalorder.subscriber.handlers.concurrent_loop import loop_of
+from totalorder.subscriber.handlers.policy import FailurePolicy, Retry
+from totalorder.subscriber.handlers.run import run_handlers
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.standby.forwarder import ForwardedCall, Forwarder, is_database
+from totalorder.subscriber.sync.call import SyncCall
 from totalorder.subscriber.sync.tracker import CHECK_S
 
 
@@ -57,6 +60,12 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
         """Cached after each call in the thread. Reading it from the machine mutates it, so no other thread may."""
         self._acknowledged: Event | None = None
         """The last event that was acknowledged since then, without the thread."""
+        shares_database = settings.get("standby") and is_database(settings.get("positions"))
+        self._forwarder = Forwarder() if shares_database else None
+
+    def _begin(self) -> None:
+        with nullcontext() if self._forwarder is None else self._forwarder.waiting():
+            super()._begin()
 
     def _after_call(self) -> None:
         with self._started._guard:
@@ -112,17 +121,18 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
 
         Args:
             handler: An `async def` function that takes an event. With `positions`, it also takes the connection of the
-                event's transaction: an AsyncConnection if the store has an `async_engine`, otherwise a blocking one.
+                event's transaction: an AsyncConnection if the store has an AsyncEngine, otherwise a blocking one.
             retry: How to retry an event whose handler fails. None disables retries.
             park: The dead-letter topic for events that still fail.
-            signals: Whether SIGTERM and SIGINT stop the loop gracefully.
+            signals: Whether SIGTERM and SIGINT stop `run` gracefully. A signal handler that the application or its
+                server had installed is called too.
             concurrency: How many handlers may run at once, each in a task. With `positions`, more than one needs a
-                store with an `async_engine`.
+                store with an AsyncEngine.
             keys: A plain function that returns the keys which an event touches.
         """
-        plan = FailurePolicy(retry=retry, park=park)
-        with self._started._guard.handling():
-            await loop_of(self, handler, plan, concurrency, keys, is_async=True).run(signals=signals)
+        host = AsyncHost(self)
+        with host.running():
+            await run_handlers(host, handler, FailurePolicy(retry=retry, park=park), concurrency, keys, signals=signals)
 
     async def _rest(self, timeout_s: float) -> None:
         """As Subscriber._rest."""
@@ -133,18 +143,30 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
     # --- catching up --------------------------------------------------------------------------------------------------
 
     async def sync(self, timeout_s: float = 30.0) -> None:
-        """Wait until every event that Kafka had made visible before the call is acknowledged. See `Subscriber.sync`."""
+        """Wait until every event that Kafka had made visible before the call is acknowledged. See `Subscriber.sync`.
+
+        With `standby=True` and `positions` in a database, it also works while another task waits in `start`. It then
+        returns when the active process has committed those events to the database (docs/operations/standby.md).
+        """
         loop, woken = asyncio.get_running_loop(), asyncio.Event()
 
         def wake() -> None:
             with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
                 loop.call_soon_threadsafe(woken.set)
 
-        with closing(self._started._sync_call(timeout_s, wake, needs_acks=True)) as call:
+        with closing(self._sync_call(timeout_s, wake)) as call:
             while not call.is_done(is_stopped=self.stopped or self._closed):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(call.pause_s()):
                         await woken.wait()
+
+    def _sync_call(self, timeout_s: float, wake: Callable[[], object]) -> SyncCall | ForwardedCall:
+        def own() -> SyncCall:
+            return self._started._sync_call(timeout_s, wake, needs_acks=True)
+
+        if self._stream is not None or self._forwarder is None:
+            return own()
+        return ForwardedCall(self._forwarder, timeout_s, wake, lambda: None if self._stream is None else own())
 
     async def catch_up(self, timeout_s: float = 60.0) -> AsyncIterator[Handed]:
         """Yield every event that Kafka had made visible before the iteration began. See `Subscriber.catch_up`."""
@@ -158,8 +180,17 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
 
     @property
     def caught_up(self) -> bool:
-        """Whether this process has caught up once. It is false before the start. See `Subscriber.caught_up`."""
-        return self._stream is not None and not self.stopped and self._stream.caught_up
+        """Whether this process has caught up once. See `Subscriber.caught_up`.
+
+        It is false before the start, except in a standby whose `sync` works. A takeover does not reset it.
+        """
+        if self.stopped or self._closed:
+            return False
+        if self._stream is None:
+            return self._forwarder is not None and self._forwarder.has_caught_up
+        if self._forwarder is not None and self._forwarder.has_succeeded:
+            self._stream._source.tracker.note_caught_up()
+        return self._stream.caught_up
 
     # --- the subscription ---------------------------------------------------------------------------------------------
 

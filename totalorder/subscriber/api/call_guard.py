@@ -48,6 +48,10 @@ class CallGuard:
     def __init__(self, kind: str, *, restart_hint: str) -> None:
         self._kind, self._restart_hint = kind, restart_hint
         self.failure: Error | None = None
+        self.explain: Callable[[BaseException], Error | None] = lambda _: None
+        """Returns the cause of a call's failure, if it finds one, to raise in its place."""
+        self.logged: Error | None = None
+        """The last failure that was logged."""
         self._spared: Error | None = None
         self._vacancy = [None]
         """It is empty during a call. Taking its item is atomic, and much cheaper than taking a lock."""
@@ -177,13 +181,18 @@ class CallGuard:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._vacancy.append(None)
         if error is None:
+            self._vacancy.append(None)
             return
-        defect = self._defect(error)
-        self._note(defect or error)
-        if defect is not None:
-            raise defect from error
+        cause: Error | None = self._defect(error)
+        try:
+            if cause is None and self.failure is None:
+                cause = self.explain(error)
+        finally:
+            self._vacancy.append(None)
+            self._note(cause or error)
+        if cause is not None:
+            raise cause from error
 
     @contextmanager
     def reporting_defects(self) -> Iterator[None]:
@@ -209,6 +218,7 @@ class CallGuard:
             self.failure = error
             if LOG.hasHandlers():  # otherwise Python would print the log line on stderr next to the error
                 LOG.error("a %s has stopped: %s", self._kind, error)
+                self.logged = error
         else:
             # Fetched records or part of an acknowledgement may have been lost.
             self.failure = Interrupted(

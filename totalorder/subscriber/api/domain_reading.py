@@ -24,6 +24,7 @@ from totalorder.subscriber.validation import checked_choice
 class DomainReadingSource(DomainSource, ReadingSource):
     """Reads a domain by its stamps. With `live`, it delivers the session's events before their stamps arrive."""
 
+    session: ReaderSession
     live: LiveReading | None = None
     _end: ReadingTracker | None = None
 

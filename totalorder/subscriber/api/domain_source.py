@@ -3,6 +3,7 @@
 from abc import abstractmethod
 from typing import Any
 
+from totalorder.errors import Error
 from totalorder.kafka.factory import live_transport_of, transport_of
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 from totalorder.kafka.transport import Transport
@@ -18,6 +19,7 @@ from totalorder.subscriber.session.stamped import StampedSession
 class DomainSource(StreamSource):
     """Delivers from `_delivery`, which is a stamped session or a live session above one."""
 
+    session: StampedSession[Any]
     _delivery: StampedSession[Any] | LiveSession[Any]
 
     def __init__(self, options: Options) -> None:
@@ -48,6 +50,10 @@ class DomainSource(StreamSource):
 
     def _after_filter(self) -> None:
         """Handle the events that the filter may have dropped."""
+
+    def explain(self, error: BaseException) -> Error | None:
+        """See StreamSource."""
+        return self.session.explain(error)
 
     def take(self) -> Event | Lost | None:
         """See StreamSource."""

@@ -63,6 +63,10 @@ class StreamSource(ABC):
     def take_batch(self, max_events: int) -> EventBatch[Any] | None:
         """Like `take`, for up to `max_events` items. Without any, the result is None or an empty batch."""
 
+    def explain(self, error: BaseException) -> Error | None:  # noqa: ARG002
+        """Return the underlying cause of a fatal error, if the source can find one."""
+        return None
+
     def empty_batch(self) -> EventBatch[Any]:
         """Return the result of a `poll_batch` that found nothing."""
         return EventBatch((), ())

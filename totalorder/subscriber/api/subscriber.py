@@ -1,9 +1,11 @@
 """`Subscriber`: a subscription as a context manager and an iterator."""
 
+import secrets
+import sys
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -12,26 +14,29 @@ from totalorder.errors import (
     Error,
     Fenced,
     ForeignEvent,
-    HandlerFailed,
     SettingsError,
     StateError,
+    StoreUnavailable,
     SubscriptionEnded,
 )
 from totalorder.kafka.factory import Client
 from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
 from totalorder.subscriber.api.event_stream import ITERATE_S, EventStream
-from totalorder.subscriber.api.failure_policy import FailurePolicy, Retry
+from totalorder.subscriber.api.handler_host import BlockingHost
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, event_label, position_of
-from totalorder.subscriber.handlers.attempts import run_blocking
-from totalorder.subscriber.handlers.concurrent_loop import loop_of
+from totalorder.subscriber.handlers.host import Window, run_blocking
 from totalorder.subscriber.handlers.inherited import MarkedEventFilter
+from totalorder.subscriber.handlers.policy import FailurePolicy, Retry
+from totalorder.subscriber.handlers.run import run_handlers
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Changed, Granted, Stalled
+from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.positions.failures import Cause, cause_of
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.start import Start
 from totalorder.subscriber.sync.call import SyncCall
@@ -165,9 +170,10 @@ class Subscriber(EventStream[Handed]):
     _kind, _restart_hint = "Subscriber", "it resumes from the saved position"
     _closed_error = SubscriptionEnded
     _source: SubscriptionSource
-    _stopped = _has_window = False
-    """Whether `stop` was called without `drain`, and whether a concurrent `run` has unacknowledged events."""
-    _window_metrics: Callable[[], dict[str, Any]] = dict
+    _stopped = False
+    """Whether `stop` was called without `drain`."""
+    _window: Window | None = None
+    """Set during a concurrent `run`."""
 
     def __init__(
         self,
@@ -217,6 +223,28 @@ class Subscriber(EventStream[Handed]):
     def _federation_class(cls) -> type[Any]:
         return FederationSubscriber if cls is Subscriber else cls
 
+    def _open(self, options: Options) -> None:
+        if isinstance(options.topics, Iterator):  # a standby may need them more than once
+            options = replace(options, topics=list(options.topics))
+        with ExitStack() as resources:
+            if options.positions is not None:
+                resources.enter_context(options.positions._reserved())
+            while not self._try_open(options):
+                options = replace(options, nonce=secrets.token_hex(12))
+            self._resources = resources.pop_all()
+
+    def _try_open(self, options: Options) -> bool:
+        """Return False if a standby must start again, because the previous process still has locks in the store."""
+        unrelated = sys.exception()
+        try:
+            super()._open(options)
+        except StoreUnavailable as error:
+            if not options.standby or cause_of(error, unrelated) not in (Cause.LOCKED, Cause.CONFLICT):
+                raise
+            LOG.warning("standby %r cannot take over yet, and keeps trying: %s", options.id, error.what)
+            return False
+        return True
+
     def _new_source(self, options: Options) -> SubscriptionSource:
         self._id, self._store = options.id, options.positions
         source: SubscriptionSource
@@ -235,6 +263,10 @@ class Subscriber(EventStream[Handed]):
         found, marked = self._source.metrics(), self._source.marked
         counts = {"delivered": found.delivered - marked, "already_done": found.already_done + marked}
         return replace(found, **counts | self._window_metrics())
+
+    def _window_metrics(self) -> dict[str, Any]:
+        window = self._window
+        return {} if window is None else window.metrics()
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -289,7 +321,7 @@ class Subscriber(EventStream[Handed]):
                 f"ack() needs an event or batch from poll(), poll_batch() or the iterator, not {event!r}",
                 remedy="poll() returns None on timeout; there is nothing to acknowledge in that case",
             )
-        if self._has_window:
+        if self._window is not None and self._window.has_unacknowledged:
             raise _while_concurrent("ack()", "run() acknowledges each event when all earlier ones are handled")
         if isinstance(event, EventBatch) and not event:
             return
@@ -343,7 +375,9 @@ class Subscriber(EventStream[Handed]):
                 `positions`, its second argument is a database connection. `run` saves the position in that connection's
                 transaction and commits it, or rolls it back after a failure. The handler must not end the transaction.
             retry: How to retry a failed event; None disables retries. Between attempts the lease is renewed, and no
-                other event is handled unless `concurrency` allows it. Attempts are counted per process.
+                other event is handled unless `concurrency` allows it. Attempts are counted per process. A database's
+                outages and conflicts are counted separately, get some retries even without `retry`, and never park an
+                event (docs/guides/handlers.md).
             park: A dead-letter topic. An event with no retries left is written there in full, with its location and the
                 error, and then acknowledged. The topic must have `cleanup.policy=compact`; any other topic may hold
                 ordinary events or expire the parked ones. `totalorder parked` creates such a topic, lists its events
@@ -364,11 +398,12 @@ class Subscriber(EventStream[Handed]):
             HandlerFailed: The handler failed, no retries are left, and the event cannot be parked.
             SettingsError: The `park` topic is unsuitable, the handler does not take or has ended its transaction,
                 `keys` returned a bare string or an unhashable key, or `concurrency` is used with KafkaPositions.
-            StoreUnavailable: The position store failed, and no retries are left.
+            StoreUnavailable: With `positions`, the database is unavailable or conflicts, and no retries are left.
         """
-        plan = FailurePolicy(retry=retry, park=park)
-        with self._guard.handling():
-            run_blocking(loop_of(self, handler, plan, concurrency, keys, is_async=False).run(signals=signals))
+        host = BlockingHost(self)
+        with host.running():
+            plan = FailurePolicy(retry=retry, park=park)
+            run_blocking(run_handlers(host, handler, plan, concurrency, keys, signals=signals))
 
     def _rest(self, timeout_s: float) -> None:
         """Do the background work of `poll` without delivering events, until the timeout or `stop`."""
@@ -378,41 +413,15 @@ class Subscriber(EventStream[Handed]):
             while not source.is_stopped and (remaining := deadline - source.clock()) > 0:
                 source.rest(min(remaining, ITERATE_S))
 
-    def _prepare_run(self, plan: FailurePolicy) -> None:
-        self._check()
-        if plan.park is not None:
-            with self._guard, self._guard.sparing():
-                self._source.open_dead_letters(plan.park)
-
-    def _park(self, event: Event | Lost, error: Exception, attempts: int) -> str:
-        """Park the event. Returns the record's location once it is durable."""
-        assert isinstance(event, Event), "a loss notice cannot be parked"
-        self._check()
-        with self._guard:
-            return self._source.park(event, error, attempts)
-
-    def _unpark(self, event: Event) -> None:
-        """Delete the event's dead-letter record, if it has one."""
-        self._check()
-        with self._guard:
-            self._source.unpark(event)
-
-    def _leave(self, event: Event | Lost) -> None:
-        """Stop delivering, because acknowledging any later event would also acknowledge this one."""
-        if self._guard.failure is None:
-            self._guard.failure = HandlerFailed(
-                f"run() ended without acknowledging {event_label(event)}",
-                remedy="Create a new Subscriber with this id; it starts with that event",
-            )
-
     # --- catching up --------------------------------------------------------------------------------------------------
 
     def sync(self, timeout_s: float = 30.0) -> None:
         """Wait until the application has acknowledged every event that Kafka had made visible before this call.
 
-        State that is read afterwards includes every earlier write to the subscribed topics, from any producer
-        (docs/guides/sync.md). With `positions`, an event counts once its transaction has committed. Any thread may
-        call it while another one receives the events. Concurrent calls share their requests to Kafka.
+        State that is read afterwards includes every earlier write to the subscribed topics, from any producer with
+        `acks=all` (docs/guides/sync.md). With `acks=1` or `acks=0`, a write may return before it is visible.
+        With `positions`, an event counts once its transaction has committed. Any thread may call it while another one
+        receives the events. Concurrent calls share their requests to Kafka.
 
         Args:
             timeout_s: How many seconds to wait.
@@ -499,7 +508,7 @@ class Subscriber(EventStream[Handed]):
         """
         if topics is None:
             self._check()
-            if self._has_window and not drain:
+            if self._window is not None and self._window.has_unacknowledged and not drain:
                 raise _while_concurrent("unsubscribe(drain=False)", "Call it in a callback, or leave out drain=False")
             with self._guard:
                 self._source.unsubscribe(drain=drain)
@@ -585,7 +594,11 @@ class Subscriber(EventStream[Handed]):
         subscriber is already closed, or in a forked process. With `live`, it first waits up to ten seconds for the
         stamps of the last delivered events.
         """
-        super().close()
+        try:
+            super().close()
+        finally:
+            if self._closed:
+                self._resources.close()
 
 
 def _while_concurrent(call: str, remedy: str) -> SettingsError:

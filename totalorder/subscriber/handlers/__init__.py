@@ -1,7 +1,7 @@
-"""Runs the application's handlers for `run` (docs/adr/0054).
+"""Runs the application's handlers for `run` (docs/adr/0054 and 0061). It knows the subscriber only through `host`.
 
-`attempts` calls a handler once, with its transaction, and decides about retries and parking. The sequential loop in
-`api.handler_loop` and `concurrent_loop` both use it.
+`run` selects `sequential_loop` or `concurrent_loop`. Both use `attempts`, which calls a handler once in its transaction
+and applies the pure `policy` to a failure.
 
 With `concurrency`, the `feeder` takes events in the polling thread and acknowledges the finished prefix. The pure
 `scheduler` decides which events may start, and `workers` run them in threads or tasks. With a position store, each

@@ -1,152 +1,274 @@
-"""One attempt at an event: the handler's call, its transaction, and parking. `failure_policy` decides what follows.
+"""One attempt at an event: the handler's call in its transaction, and then a retry, parking or an error.
 
-It is written once, as coroutines. With a Subscriber nothing in them suspends, so they run without an event loop.
+A worker never waits for the polling thread while it has a transaction, because that thread may be waiting for a
+connection. Steps that need both Kafka and the store run wholly in the polling thread, in a transaction of their own.
 """
 
+import asyncio
 import inspect
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple, Protocol, TypeVar
 
-from totalorder.errors import AlreadyDone, Error, SettingsError, StoreUnavailable
-from totalorder.subscriber.api.failure_policy import FailurePolicy
-from totalorder.subscriber.event import Event, Lost, describe_error, event_label
+from totalorder.errors import AlreadyDone, Error, HandlerFailed, SettingsError, StoreUnavailable
+from totalorder.subscriber.event import Event, describe_error, event_label
+from totalorder.subscriber.handlers.host import Host, Item
+from totalorder.subscriber.handlers.policy import RULES, End, FailurePolicy, Kind, kind_of
+from totalorder.subscriber.handlers.retries import Retries
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.monitoring.tracing import handler_span
-from totalorder.subscriber.positions.store import PositionStore
+from totalorder.subscriber.positions.failures import Cause, cause_of
+from totalorder.subscriber.positions.store import StoreConnections
+
+T = TypeVar("T")
+_REDELIVERED = "The event is not acknowledged and will be redelivered to the next Subscriber with this id"
+_REJECTED = (
+    f"{_REDELIVERED}. If the handler catches the error of a statement, run that statement in a savepoint. Otherwise "
+    "check that the store's tables exist and may be written"
+)
+_REMEDIES = {
+    Kind.EVENT: f"{_REDELIVERED}. Fix the handler, or pass retry= to try again or park= to move such events to a "
+    "dead-letter topic",
+    Kind.CONFLICT: f"{_REDELIVERED}. Make keys= name every row that the handler touches, or pass retry= to try longer",
+    Kind.UNAVAILABLE: f"{_REDELIVERED}. Pass retry= with enough attempts to outlast an outage",
+    Kind.UNKNOWN_COMMIT: "Create a new Subscriber when the database is available. It skips the event if it was "
+    "committed",
+}
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine that never suspends."""
-    with suppress(StopIteration):
-        coroutine.send(None)
-        raise AssertionError("the loop of a Subscriber was suspended")
+class Recorder(Protocol):
+    """How a loop records in the store that an event has taken effect. That raises Fenced and AlreadyDone."""
+
+    async def call(self, work: Callable[[], T]) -> T:
+        """Call a function in the polling thread."""
+
+    async def record(self, connection: Any, event: Item, worker: int) -> None:
+        """Record the event in its handler's transaction."""
+
+    def record_blocking(self, connection: Any, event: Item, worker: int) -> None:
+        """Record the event in a transaction of the polling thread."""
+
+    def note_parking(self, event: Event) -> None:
+        """Let a later process know that the event may have a dead-letter record."""
 
 
-class Attempts(ABC):
-    """The base class of one call of `run`, on a Subscriber or an AsyncSubscriber."""
+class _Failure(NamedTuple):
+    kind: Kind
+    error: Exception
 
-    def __init__(self, subscriber: Any, handler: Callable[..., object], plan: FailurePolicy, *, is_async: bool) -> None:
-        self._subscriber, self._handler, self._plan, self._is_async = subscriber, handler, plan, is_async
-        self._owned = subscriber._started if is_async else subscriber
-        """The Subscriber itself, or the one in an AsyncSubscriber's thread."""
-        self._store: PositionStore | None = self._owned._store
-        self._uncertain: set[int] = set()
-        """The delivery numbers of events whose commit call failed. The database may have committed them anyway."""
+
+@dataclass
+class _History:
+    """What the earlier attempts at an unfinished event have left."""
+
+    retries: Retries
+    may_be_committed: bool = False
+    parks: tuple[Exception, int] | None = None
+    """The error and its attempt, once the event is to be parked. The handler does not run again."""
+    has_dead_letter: bool = False
+
+
+class Attempts:
+    """Makes the attempts of one call of `run`. Different events may be attempted at the same time."""
+
+    def __init__(self, host: Host, handler: Callable[..., object], plan: FailurePolicy, recorder: Recorder) -> None:
+        if host.store is not None:
+            _require_connection_argument(handler)
+        self._host, self._handler, self._plan, self._recorder = host, handler, plan, recorder
+        self._store, self._is_async = host.store, host.is_async
+        self._unrelated = sys.exception()
+        self._histories: dict[int, _History] = {}
+        self._unparked: set[int] = set()
         self._first: dict[str | None, int] = {}
         """The lowest delivery number that was seen from each site. A single domain counts as the site None."""
 
-    @abstractmethod
-    async def _record(self, event: Event | Lost, connection: Any, worker: int) -> None:
-        """Record in the handler's transaction that the event has taken effect. Raises Fenced and AlreadyDone."""
+    async def attempt(self, event: Item, attempt: int, worker: int = 0) -> float | None:
+        """Make attempt number `attempt`. Returns the delay before the next, or None if it is handled or parked."""
+        history = self._histories.pop(event.sequence, None) if attempt > 1 else None
+        while True:
+            try:
+                if history is not None and history.parks is not None:
+                    await self._recorder.call(partial(self._park, event, worker, history))
+                    return None
+                if self._store is None:
+                    failure = await self._call(attempt, event)
+                else:
+                    failure = await self._apply(self._store, event, attempt, worker, history)
+            except StoreUnavailable as error:
+                failure = self._judge(error)
+            if failure is None:
+                return None
 
-    async def _prepare(self) -> None:
-        await self._do(partial(self._owned._prepare_run, self._plan))
-        if self._store is not None:
-            _require_connection_argument(self._handler)
+            can_park = self._plan.park is not None and isinstance(event, Event)
+            history = history or _History(Retries(self._store, can_park=can_park))
+            if (wait_s := self._after(failure, event, attempt, history)) is not None:
+                self._histories[event.sequence] = history
+                return wait_s
+            history.parks = failure.error, attempt
 
-    async def _do(self, work: Callable[[], Any]) -> Any:
-        """Call a function in the polling thread."""
-        return await self._subscriber._do(work) if self._is_async else work()
+    def _judge(self, error: Exception, *, at_commit: bool = False) -> _Failure:
+        return _Failure(kind_of(error, self._unrelated, at_commit=at_commit), error)
+
+    def _after(self, failure: _Failure, event: Item, attempt: int, history: _History) -> float | None:
+        """Return the delay before the next attempt, or None to park the event. Raises if neither is allowed."""
+        kind, error = failure
+        history.may_be_committed |= RULES[kind].reads_store
+        what = f"{kind.value} on {event_label(event)} at attempt {attempt}"
+        decision = history.retries.after(kind, error, self._plan.retry, what)
+        if decision is End.RAISE:
+            raised = HandlerFailed if kind is Kind.EVENT or self._store is None else StoreUnavailable
+            is_rejected = kind is Kind.UNAVAILABLE and cause_of(error, self._unrelated) is Cause.REJECTED
+            remedy = _REJECTED if is_rejected else _REMEDIES[kind]
+            raise raised(f"{what}: {describe_error(error)}", remedy=remedy) from error
+        return None if decision is End.PARK else decision
+
+    # --- the handler --------------------------------------------------------------------------------------------------
+
+    async def _call(self, attempt: int, event: Item, *connection: object) -> _Failure | None:
+        try:
+            with handler_span(event, id=self._host.id, attempt=attempt):
+                given = self._handler(event, *connection)
+                if self._is_async and inspect.isawaitable(given):
+                    await given
+                    return None
+        except Exception as error:
+            return self._judge(error)
+        except asyncio.CancelledError as cancelled:
+            if self._is_async and (task := asyncio.current_task()) is not None and task.cancelling():
+                raise
+            failure = RuntimeError("the handler awaited a task or future that was cancelled")
+            failure.__cause__ = cancelled
+            return self._judge(failure)
+
+        if self._is_async:
+            raise Error(
+                "the handler did not return an awaitable, so it blocks the event loop",
+                remedy="Define it with `async def`. For a blocking handler, use Subscriber or asyncio.to_thread",
+            )
+        if given is not None:
+            _refuse_awaitable(given)
+        return None
+
+    async def _apply(
+        self, store: StoreConnections, event: Item, attempt: int, worker: int, history: _History | None
+    ) -> _Failure | None:
+        """Call the handler in a transaction and commit it, unless an earlier attempt has."""
+        unparks = self._may_be_parked(event)
+        must_read = unparks or (history is not None and history.may_be_committed)
+        if must_read and await self._recorder.call(partial(self._is_done, store, event, worker, unparks=unparks)):
+            return None
+
+        with store.wrapping_errors("start a transaction"):
+            connection, is_open = await self._result(store.transaction(is_async=self._is_async))
+        try:
+            failure = await self._call(attempt, event, connection)
+            if failure is None:
+                if not is_open() and not store.is_lost(connection):
+                    raise _ended_transaction(event)
+                failure = await self._commit(store, connection, event, worker)
+        finally:
+            is_connected = await self._end(store, connection)
+
+        if failure is not None and failure.kind is Kind.EVENT and not is_connected:
+            return _Failure(Kind.UNAVAILABLE, failure.error)  # the handler may have hidden the driver's error
+        return failure
+
+    async def _commit(self, store: StoreConnections, connection: Any, event: Item, worker: int) -> _Failure | None:
+        if store.is_lost(connection):
+            raise StoreUnavailable(f"{store} lost the connection, and the handler ignored the error")
+        await self._recorder.record(connection, event, worker)
+        try:
+            with store.wrapping_errors("commit"):
+                await self._result(connection.commit())
+        except StoreUnavailable as error:
+            failure = self._judge(error, at_commit=True)
+            if failure.kind is Kind.EVENT and isinstance(error.__cause__, Exception):
+                return _Failure(Kind.EVENT, error.__cause__)
+            return failure
+        return None
+
+    async def _end(self, store: StoreConnections, connection: Any) -> bool:
+        """Roll back what is not committed, and close the connection. Returns whether it still worked."""
+        try:
+            # sqlite3 keeps a closed connection's lock while a traceback still refers to one of its cursors.
+            await self._result(connection.rollback())
+            return not store.is_lost(connection)
+        except store.failures:
+            return False
+        finally:
+            with suppress(*store.failures):
+                await self._result(connection.close())
 
     async def _result(self, given: Any) -> Any:
         return await given if self._is_async and inspect.isawaitable(given) else given
 
-    async def _attempt(self, event: Event | Lost, attempt: int, worker: int = 0) -> float | None:
-        """Make attempt number `attempt`. Returns the delay before the next, or None if it is handled or parked."""
-        if (store := self._store) is None:
-            failure = await self._call(attempt, event)
-        else:
-            try:
-                failure = await self._attempt_in_transaction(store, event, attempt, worker, None)
-            except StoreUnavailable as error:  # the event is not at fault, so it is never parked
-                if (retry := self._plan.retry) is None or retry.wait_s(attempt) is None:
-                    raise
-                failure = error
-        if failure is None:
-            return None
-        if (wait_s := _after(event, failure, attempt, self._plan)) is None:
-            await self._before_parking(event)
-            if store is None:
-                await self._park(event, failure, attempt)
-            else:
-                await self._attempt_in_transaction(store, event, attempt, worker, failure)
-        return wait_s
-
-    async def _before_parking(self, event: Event | Lost) -> None:  # noqa: B027
-        """Let a later process know that the event may have a dead-letter record."""
-
-    async def _park(self, event: Event | Lost, failure: Exception, attempts: int) -> None:
-        where = await self._do(partial(self._owned._park, event, failure, attempts))
-        LOG.warning(
-            "parked %s as %s after attempt %d: %s", event_label(event), where, attempts, describe_error(failure)
-        )
-
-    def _may_be_parked(self, event: Event | Lost) -> bool:
+    def _may_be_parked(self, event: Item) -> bool:
         """Return whether a previous process may have parked the event and then failed to commit that."""
         if self._plan.park is None:
             return False
         site = getattr(event, "site", None)
         first = self._first[site] = min(self._first.get(site, event.sequence), event.sequence)
-        if isinstance(event, Lost) or event.tag is None:
+        if not isinstance(event, Event) or event.tag is None or event.sequence in self._unparked:
             return False
-        return first == event.sequence or self._owned._source.marks.was_parking(event)
+        marks = self._host.source.marks
+        return first == event.sequence or (marks is not None and marks.was_parking(event))
 
-    async def _attempt_in_transaction(
-        self, store: PositionStore, event: Event | Lost, attempt: int, worker: int, parks: Exception | None
-    ) -> Exception | None:
-        """Call the handler, or park the event with the error `parks`. Return the handler's error, or commit."""
-        with store._wrapping_errors("start a transaction"):
-            connection, is_open = await self._result(store._transaction(is_async=self._is_async))
+    # --- in the polling thread ----------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _recording(self, store: StoreConnections, event: Item, worker: int) -> Iterator[Any]:
+        """Record the event in a new transaction, which rolls back unless the block commits it. Raises AlreadyDone.
+
+        The write shows that the store works, this process holds the id, and the event has not taken effect. Unlike a
+        query, it waits for a commit that is still in progress. No successor can start before the block ends.
+        """
+        with store.wrapping_errors("record an event"), store.own_connection() as connection:
+            self._recorder.record_blocking(connection, event, worker)
+            store.flush()
+            yield connection
+
+    def _is_done(self, store: StoreConnections, event: Item, worker: int, *, unparks: bool) -> bool:
+        """Return whether the event is committed. If it is not, `unparks` deletes any dead-letter record of it."""
         try:
-            if parks is None and (failure := await self._call(attempt, event, connection)) is not None:
-                return failure
-            if not is_open():
-                raise SettingsError(
-                    f"The handler ended the transaction of {event_label(event)}, so its position was not saved with it",
-                    remedy="Do not commit, roll back or close the connection: run() does that. To roll back, raise. "
-                    "The event will be redelivered, so undo what the handler has committed",
-                )
-            await self._record(event, connection, worker)
-            if self._may_be_parked(event) or parks is not None:
-                # The write shows that the store works, this process holds the id, and the event has not taken effect.
-                await self._do(store._flush)
-                if parks is not None:
-                    await self._park(event, parks, attempt)
-                else:
-                    await self._do(partial(self._owned._unpark, event))
-            self._uncertain.add(event.sequence)
-            with store._wrapping_errors("commit"):
-                await self._result(connection.commit())
+            with self._recording(store, event, worker):
+                if unparks and isinstance(event, Event):
+                    self._host.unpark(event)
+                    self._unparked.add(event.sequence)
         except AlreadyDone:
-            if event.sequence not in self._uncertain:
-                raise
-        finally:
-            # sqlite3 keeps a closed connection's lock while a traceback still refers to one of its cursors.
-            try:
-                with suppress(*store._failures):
-                    await self._result(connection.rollback())
-            finally:
-                with suppress(*store._failures):
-                    await self._result(connection.close())
-        self._uncertain.discard(event.sequence)
-        return None
+            return True
+        return False
 
-    async def _call(self, attempt: int, event: Event | Lost, *connection: object) -> Exception | None:
-        try:
-            with handler_span(event, id=self._owned._id, attempt=attempt):
-                given = self._handler(event, *connection)
-                if self._is_async and inspect.isawaitable(given):
-                    await given
-        except Exception as error:
-            return error
-        if self._is_async:
-            _require_awaitable(given)
-        else:
-            _refuse_awaitable(given)
-        return None
+    def _park(self, event: Item, worker: int, history: _History) -> None:
+        """Park the event, and record that in the store. Repeat it after StoreUnavailable."""
+        assert isinstance(event, Event), "a loss notice cannot be parked"
+        if (store := self._store) is None:
+            self._write_dead_letter(event, history)
+            return
+        self._recorder.note_parking(event)
+        with suppress(AlreadyDone), self._recording(store, event, worker) as connection:
+            self._write_dead_letter(event, history)
+            with store.wrapping_errors("commit"):
+                connection.commit()
+
+    def _write_dead_letter(self, event: Event, history: _History) -> None:
+        assert history.parks is not None, "the policy has not parked this event"
+        if history.has_dead_letter:
+            return
+        error, attempts = history.parks
+        where = self._host.park(event, error, attempts)
+        history.has_dead_letter = True
+        LOG.warning("parked %s as %s after attempt %d: %s", event_label(event), where, attempts, describe_error(error))
+
+
+def _ended_transaction(event: Item) -> SettingsError:
+    return SettingsError(
+        f"The handler ended the transaction of {event_label(event)}, so its position was not saved with it",
+        remedy="Do not commit, roll back or close the connection: run() does that. To roll back, raise. "
+        "The event will be redelivered, so undo what the handler has committed",
+    )
 
 
 def _require_connection_argument(handler: Callable[..., object]) -> None:
@@ -161,34 +283,12 @@ def _require_connection_argument(handler: Callable[..., object]) -> None:
         ) from None
 
 
-def _after(event: Event | Lost, error: Exception, attempts: int, plan: FailurePolicy) -> float | None:
-    """Apply FailurePolicy.after, and log a warning if the event will be retried."""
-    wait_s = plan.after(event, error, attempts)
-    if wait_s is not None:
-        LOG.warning(
-            "the handler failed on %s at attempt %d: %s; retrying in %g s",
-            event_label(event),
-            attempts,
-            describe_error(error),
-            wait_s,
-        )
-    return wait_s
-
-
 def _refuse_awaitable(given: object) -> None:
     """Reject an awaitable result: its work has not run yet, so the event must not be acknowledged."""
-    if given is not None and inspect.isawaitable(given):
+    if inspect.isawaitable(given):
         if inspect.iscoroutine(given):
             given.close()
         raise Error(
             "the handler returned an awaitable, but Subscriber.run() does not await it",
             remedy="Use AsyncSubscriber for an `async def` handler",
-        )
-
-
-def _require_awaitable(given: object) -> None:
-    if not inspect.isawaitable(given):
-        raise Error(
-            "the handler did not return an awaitable, so it blocks the event loop",
-            remedy="Define it with `async def`. For a blocking handler, use Subscriber or asyncio.to_thread",
         )

@@ -1,231 +1,201 @@
-"""The loop that implements `run` with `concurrency`. It passes events from the feeder to the workers."""
+"""The loop that implements `run` with `concurrency`. It passes events from the feeder to the workers.
 
-import inspect
+Each round reads the workers' status, lets the feeder acknowledge and take events, and adds those to the window. It
+waits for Kafka while the window has room, and otherwise for a worker. After a stop or an error it takes no events, but
+continues until the running handlers have finished, so that the lease is renewed and their events can be parked.
+"""
+
 import time
-from collections.abc import Callable, Hashable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
-from totalorder.errors import Fenced, SettingsError
-from totalorder.subscriber.api.failure_policy import FailurePolicy
-from totalorder.subscriber.api.handler_loop import HandlerLoop
-from totalorder.subscriber.event import Event, describe_error, event_label
+from totalorder.errors import Fenced
+from totalorder.subscriber.event import Event
 from totalorder.subscriber.handlers.attempts import Attempts
-from totalorder.subscriber.handlers.feeder import WINDOW_EVENTS, Feeder
-from totalorder.subscriber.handlers.scheduler import Keys
-from totalorder.subscriber.handlers.signals import ended_by_signals
-from totalorder.subscriber.handlers.workers import Item, Status, Tasks, Threads, Workers
+from totalorder.subscriber.handlers.feeder import Feeder
+from totalorder.subscriber.handlers.host import Host, Item
+from totalorder.subscriber.handlers.keys import KeyReader, KeysOf
+from totalorder.subscriber.handlers.policy import FailurePolicy
+from totalorder.subscriber.handlers.workers import Status, Tasks, Threads, Workers
 from totalorder.subscriber.monitoring.reporter import LOG
-from totalorder.subscriber.validation import check_count
 
-KeysOf = Callable[[Any], Iterable[Hashable] | None]
+T = TypeVar("T")
 _BUSY_S, _IDLE_S = 0.02, 0.1
 """The longest wait of the polling thread while handlers run, and while none does."""
 _MIN_READY = 1_000
 """Events are taken only while fewer than this many, or twice the concurrency, are ready to start."""
-_ONE_KEY = (str, bytes, bytearray, memoryview)
 
 
-def loop_of(
-    subscriber: Any,
-    handler: Callable[..., object],
-    plan: FailurePolicy,
-    concurrency: int | None,
-    keys: KeysOf | None,
-    *,
-    is_async: bool,
-) -> "HandlerLoop | ConcurrentLoop":
-    """Validate the arguments of `run`, and return its loop."""
-    if concurrency is None:
-        if keys is not None:
-            raise SettingsError("keys= needs concurrency=", remedy="Pass the number of handlers that may run at once")
-        return HandlerLoop(subscriber, handler, plan, is_async=is_async)
-    check_count("concurrency", concurrency)
-    if concurrency > WINDOW_EVENTS:
-        raise SettingsError(f"concurrency = {concurrency} must be at most {WINDOW_EVENTS}, the size of the window")
-    if keys is not None and (not callable(keys) or inspect.iscoroutinefunction(keys)):
-        raise SettingsError(
-            f"keys = {keys!r:.100} is not a plain function",
-            remedy="Pass a function from an event to its keys, such as lambda event: [event.key]",
-        )
-    return ConcurrentLoop(subscriber, handler, plan, concurrency, keys, is_async=is_async)
-
-
-class ConcurrentLoop(Attempts):
+class ConcurrentLoop:
     """One call of `run`."""
 
     def __init__(
-        self,
-        subscriber: Any,
-        handler: Callable[..., object],
-        plan: FailurePolicy,
-        concurrency: int,
-        keys: KeysOf | None,
-        *,
-        is_async: bool,
+        self, host: Host, handler: Callable[..., object], plan: FailurePolicy, concurrency: int, keys: KeysOf | None
     ) -> None:
-        super().__init__(subscriber, handler, plan, is_async=is_async)
-        self._keys, self._count = keys, concurrency
-        if self._store is not None:
-            limit, why = self._store._max_transactions(is_async=is_async)
-            if limit is not None and limit < concurrency:
-                LOG.warning("concurrency = %d is reduced to %d: %s", concurrency, limit, why)
-                self._count = limit
-        self._feeder = Feeder(self._owned, plan.retry)
-        self._workers: Workers = (Tasks if is_async else Threads)(subscriber, self._owned, self._attempt, self._count)
-        self._invalid: SettingsError | None = None
-        """The error for the first event with invalid keys. It is raised when all earlier events are finished."""
+        self._host = host
+        self._count = _worker_count(host, concurrency)
+        self._keys = KeyReader(keys)
+        self._feeder = Feeder(host, plan.retry)
+        attempts = Attempts(host, handler, plan, self)
+        self._workers: Workers = (Tasks if host.is_async else Threads)(host, attempts.attempt, self._count)
+        self._has_one_writer = host.store is not None and self._count == 1
+        """Whether the worker must pause so that the position can be written."""
+        self._step_at = 0.0
 
-    async def run(self, *, signals: bool) -> None:
+    async def run(self) -> None:
         """Handle events until the subscriber stops. Ending with an unacknowledged event makes it unusable."""
-        subscriber, workers, kept = self._subscriber, self._workers, list[Item]()
-        await self._prepare()
-        while self._is_async and (subscriber._kept or subscriber._slice) and (batch := await subscriber.poll_batch()):
-            kept += batch  # a cancelled poll has left these
-        ending = ended_by_signals(subscriber.stop, self._awaited, is_async=self._is_async) if signals else nullcontext()
-        with self._only_caller(), ending:
+        leftover = await self._host.leftover()
+        with self._host.showing(self):
             try:
-                self._feeder.pending = kept[-1] if kept else None
-                await self._poll(partial(self._feeder.open, self._count))
-                await self._drive(kept)
-                error = workers.error or self._owned._guard.failure
+                await self._drive(leftover)
+                error = self._workers.error or self._host.guard.failure
             except BaseException as interrupt:
                 error = interrupt
             try:
-                await workers.close()
+                await self._workers.close()
             finally:
-                await self._close(workers.update(is_held=True), error)
+                await self._close(error)
 
-    @contextmanager
-    def _only_caller(self) -> Iterator[None]:
-        """Refuse calls from other threads, or polls from other tasks, and add the window to the metrics."""
-        owned = self._owned
-        with self._subscriber._polling() if self._is_async else owned._guard.owned():
-            owned._window_metrics = self._metrics
-            try:
-                yield
-            finally:
-                owned._window_metrics = dict
+    async def _drive(self, leftover: list[Item]) -> None:
+        host = self._host
+        self._feeder.pending = leftover[-1] if leftover else None
+        while (wait_s := await host.call(partial(self._feeder.open, self._count))) is not None:
+            if not await host.rest(wait_s):
+                return
+        self._add(leftover)
 
-    async def _close(self, status: Status, error: BaseException | None) -> None:
+        while True:
+            is_held = self._has_one_writer and self._feeder.must_save
+            status = self._workers.update(is_held=is_held)
+            if host.guard.failure is not None or host.closed_error() is not None:
+                await self._wind_down(status)
+                return
+
+            if self._keys.invalid is not None and not status.events:
+                self._workers.fail(self._keys.invalid)
+            if self._is_over(status):
+                await self._step(status, room=0, timeout_s=0.0, is_held=is_held)
+                return
+            await self._advance(status, is_held=is_held)
+
+    def _is_over(self, status: Status) -> bool:
+        if self._workers.is_halted():
+            return status.is_idle
+        return self._feeder.is_exhausted and not status.events
+
+    async def _advance(self, status: Status, *, is_held: bool) -> None:
+        """Wait for whatever can change the status: new events, a retry or a worker."""
+        room = self._room(status)
+        if status.is_idle:
+            until_retry_s = max(0.0, status.retry_at - self._host.source.clock())
+            await self._step(status, room, 0.0 if is_held else min(_IDLE_S, until_retry_s), is_held=is_held)
+        elif room and not is_held:
+            await self._step(status, room, _BUSY_S, is_held=False)
+        else:
+            if status.finished or time.monotonic() >= self._step_at:
+                await self._step(status, room, timeout_s=0.0, is_held=is_held)
+            await self._workers.wait(_BUSY_S)
+
+    def _room(self, status: Status) -> int:
+        """Return how many events to take now."""
+        room = self._feeder.room(status)
+        is_ending = self._workers.is_halted() or self._keys.invalid is not None
+        has_enough = status.ready >= max(_MIN_READY, 2 * self._count)
+        return 0 if is_ending or has_enough else room
+
+    async def _step(self, status: Status, room: int, timeout_s: float, *, is_held: bool) -> None:
+        self._step_at = time.monotonic() + _BUSY_S
+        may_save = not self._has_one_writer or (is_held and status.is_idle)
         try:
-            if not self._subscriber._closed:
-                await self._poll(partial(self._feeder.close, status))
+            events = await self._host.call(partial(self._feeder.step, status, room, timeout_s, may_save=may_save))
+        except Exception as error:
+            self._workers.fail(error)
+        else:
+            self._add(events)
+
+    def _add(self, events: list[Item]) -> None:
+        if not events:
+            return
+        entries = self._keys.entries(events)
+        if len(entries) < len(events):
+            self._feeder.pending = events[len(entries)]  # its keys are invalid
+        self._workers.add(entries)
+
+    async def _wind_down(self, status: Status) -> None:
+        """Wait for the running handlers of a subscriber that is closed or has failed."""
+        if status.events and (closed := self._host.closed_error()) is not None:
+            self._workers.fail(closed)
+        while not self._workers.update(is_held=True).is_idle:
+            await self._workers.wait(_BUSY_S)
+
+    async def _close(self, error: BaseException | None) -> None:
+        status = self._workers.update(is_held=True)
+        try:
+            if self._host.closed_error() is None:
+                await self._host.call(partial(self._feeder.close, status))
         except Exception:
             if error is None:
                 raise
         if error is not None:
             raise error
 
-    async def _poll(self, work: Callable[[], Any]) -> Any:
-        return await super()._do(work)
+    # --- the state, in any thread -------------------------------------------------------------------------------------
 
-    async def _drive(self, events: list[Item]) -> None:
-        workers, feeder, source = self._workers, self._feeder, self._owned._source
-        # With one transaction at a time, the workers pause so that the position can be written.
-        is_exclusive, step_at = self._store is not None and self._count == 1, 0.0
-        while True:
-            if events and self._invalid is None:
-                workers.add(self._entries(events))
-            is_held, events = is_exclusive and feeder.must_save, []
-            status = workers.update(is_held=is_held)
-            if self._subscriber._closed or self._owned._guard.failure is not None:
-                if self._subscriber._closed and status.events:
-                    workers.fail(self._owned._after_close(self._subscriber._kind))
-                if status.is_idle:
-                    return
-                await workers.wait(_BUSY_S)
-                continue
-            if self._invalid is not None and not status.events:
-                workers.fail(self._invalid)
-            is_over = (workers.is_halted() and status.is_idle) or (feeder.is_exhausted and not status.events)
-            room = feeder.room(status)
-            if workers.is_halted() or self._invalid is not None or status.ready >= max(_MIN_READY, 2 * self._count):
-                room = 0
-            if is_over or is_held:
-                timeout_s = 0.0
-            elif status.is_idle:
-                timeout_s = max(0.0, min(_IDLE_S, status.retry_at - source.clock()))
-            else:
-                timeout_s = _BUSY_S if room else 0.0
-            if room or status.is_idle or status.finished or time.monotonic() >= step_at:
-                may_save, step_at = not is_exclusive or (is_held and status.is_idle), time.monotonic() + _BUSY_S
-                try:
-                    events = await self._poll(partial(feeder.step, status, room, timeout_s, may_save=may_save))
-                except Exception as error:
-                    workers.fail(error)
-            if is_over:
-                return
-            if not (events or timeout_s or status.is_idle):
-                await workers.wait(_BUSY_S)
-
-    def _entries(self, events: list[Item]) -> list[tuple[Item, Keys, int]]:
-        """Return the events with their keys and sizes, up to the first one whose keys are invalid."""
-        entries: list[tuple[Item, Keys, int]] = []
-        for event in events:
-            if not isinstance(event, Event):
-                entries.append((event, None, 0))
-                continue
-            key, size = event.key, len(event.value or b"") + len(event.key or b"")
-            for name, value in event.headers:
-                size += len(name) + len(value or b"")
-            if self._keys is None:
-                entries.append((event, None if key is None else (key,), size))
-            elif (keys := self._keys_of(self._keys, event)) is None and self._invalid is not None:
-                self._feeder.pending = event
-                break
-            else:
-                entries.append((event, keys, size))
-        return entries
-
-    def _keys_of(self, keys: KeysOf, event: Event) -> Keys:
+    def oldest(self) -> Item | None:
+        """Return the oldest unfinished event."""
         try:
-            if (found := keys(event)) is None:
-                return None
-            is_collection = type(found) is list or (isinstance(found, Iterable) and not isinstance(found, _ONE_KEY))
-            listed = tuple(found) if is_collection else ()
-        except Exception as error:
-            LOG.error("keys failed on %s: %s; the event runs alone", event_label(event), describe_error(error))
+            return self._workers.scheduler.window[0].item
+        except IndexError:
             return None
-        try:
-            hash(listed)
-            if is_collection:
-                return listed
-            problem = "is not a collection of keys"
-        except TypeError as error:
-            problem = f"has a key that cannot be hashed ({error})"
-        self._invalid = SettingsError(
-            f"Invalid keys for {event_label(event)}: {found!r:.100} {problem}",
-            remedy="Return a list of hashable keys, such as [account], or None to run the event alone. The event is "
-            "not acknowledged, and the next Subscriber with this id starts with it",
-        )
-        return None
 
-    def _awaited(self) -> str:
+    def awaited(self) -> str:
+        """Describe what a graceful stop waits for."""
         running = self._workers.scheduler.running
         return f"the running handlers ({running}) have finished" if running else ""
 
-    def _metrics(self) -> dict[str, Any]:
+    @property
+    def has_unacknowledged(self) -> bool:
+        """See Window."""
+        return not self._feeder.is_empty
+
+    def metrics(self) -> dict[str, Any]:
+        """See Window."""
         scheduler = self._workers.scheduler
         return {"running": scheduler.running, "window": len(scheduler.window), "blocked_by": self._feeder.blocked_by}
 
-    # --- Attempts, in a worker ----------------------------------------------------------------------------------------
+    # --- Recorder -----------------------------------------------------------------------------------------------------
 
-    async def _do(self, work: Callable[[], Any]) -> Any:
-        if isinstance(self._workers, Threads) and self._owned._guard.is_elsewhere:
-            return self._workers.call(work)
-        return await self._poll(work)
+    async def call(self, work: Callable[[], T]) -> T:
+        """See Recorder."""
+        return await self._workers.call(work)
 
-    async def _before_parking(self, event: Item) -> None:
-        await self._do(partial(self._feeder.note_parking, event))
+    async def record(self, connection: Any, event: Item, worker: int) -> None:
+        """See Recorder."""
+        if hasattr(connection, "run_sync"):
+            await connection.run_sync(self.record_blocking, event, worker)
+        else:
+            self.record_blocking(connection, event, worker)
 
-    async def _record(self, event: Item, connection: Any, worker: int) -> None:
-        write = partial(
-            self._owned._source.marks.write, event=event, worker=worker, may_exist=event.sequence in self._uncertain
-        )
+    def record_blocking(self, connection: Any, event: Item, worker: int) -> None:
+        """See Recorder. Safe in any thread."""
+        marks = self._host.source.marks
+        assert marks is not None, "only a store records events"
         try:
-            await connection.run_sync(write) if hasattr(connection, "run_sync") else write(connection)
+            marks.write(connection, event, worker)
         except Fenced as error:
-            self._owned._guard.failure = error
+            self._host.guard.failure = error
             raise
+
+    def note_parking(self, event: Event) -> None:
+        """See Recorder."""
+        self._feeder.note_parking(event)
+
+
+def _worker_count(host: Host, concurrency: int) -> int:
+    if host.store is not None:
+        limit, why = host.store.max_transactions(is_async=host.is_async)
+        if limit is not None and limit < concurrency:
+            LOG.warning("concurrency = %d is reduced to %d: %s", concurrency, limit, why)
+            return limit
+    return concurrency

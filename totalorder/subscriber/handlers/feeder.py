@@ -1,17 +1,18 @@
 """The polling thread's part of a concurrent `run`: it takes events, and acknowledges the finished prefix."""
 
+import math
 import time
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from totalorder.errors import Error, EventsLost, StoreUnavailable, SubscriptionEnded
-from totalorder.subscriber.api.failure_policy import Retry
-from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, Lost, describe_error, event_label, with_payload
-from totalorder.subscriber.handlers.workers import Item, Status
-from totalorder.subscriber.monitoring.monitor import Changed
+from totalorder.subscriber.event import Event, event_label
+from totalorder.subscriber.handlers.host import Host, Item
+from totalorder.subscriber.handlers.policy import End, Retry, kind_of
+from totalorder.subscriber.handlers.retries import Retries
+from totalorder.subscriber.handlers.workers import Status
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.positions.marks import DONE, name_of
 
@@ -29,9 +30,9 @@ _BLOCKED_S, _WARN_S = 1.0, 30.0
 class Feeder:
     """Connects a Subscriber's source with the window. Only one thread at a time may call it."""
 
-    def __init__(self, owned: Any, retry: Retry | None) -> None:
-        self._owned, self._guard, self._retry = owned, owned._guard, retry
-        self._source: SubscriptionSource = owned._source
+    def __init__(self, host: Host, retry: Retry | None) -> None:
+        self._host, self._guard, self._source = host, host.guard, host.source
+        self._retry, self._retries = retry, Retries(host.store)
         self.is_exhausted = False
         """Whether no more events will come."""
         self.blocked_by: str | None = None
@@ -44,35 +45,51 @@ class Feeder:
         self._unsaved: list[Item] = []
         """The finished events that a store's position has not passed."""
         self._parking_marks: dict[int, str] = {}
-        self._saving = self._failures = 0
-        """How many of `_unsaved` the last write covered, if it failed, and how often it has failed."""
+        self._saving = 0
+        """How many of `_unsaved` the last write covered, if it failed."""
         self._save_at = self._warn_at = 0.0
         self._blocker: tuple[Item | None, float] = None, 0.0
 
-    def open(self, workers: int) -> None:
-        """Prepare the store and the source."""
-        self._owned._has_window = self.pending is not None
-        if self._source.marks is not None:
-            self._source.marks.set_workers(workers)
+    @property
+    def is_empty(self) -> bool:
+        """Whether every event that was taken is acknowledged."""
+        return self.pending is None and not self._unsaved
+
+    def open(self, workers: int) -> float | None:
+        """Prepare the store and the source. If that has to be repeated, return the delay."""
+        try:
+            if self._source.marks is not None:
+                self._source.marks.set_workers(workers)
+        except StoreUnavailable as error:
+            return self._delay_after(error, self._retry, "the handlers cannot start")
+        self._retries = Retries(self._host.store)
         self._source.set_concurrent(is_concurrent=True)
+        return None
+
+    def _delay_after(self, error: StoreUnavailable, retry: Retry | None, what: str) -> float:
+        """Return the delay before the next attempt, or raise the error."""
+        decision = self._retries.after(kind_of(error), error, retry, what)
+        if isinstance(decision, End):
+            raise error
+        return decision
 
     def close(self, status: Status) -> None:
         """Save the finished prefix. If any event is left after it, the Subscriber cannot be used again."""
-        owned, source = self._owned, self._source
+        source = self._source
         try:
-            if self._guard.failure is None and not owned._closed:
+            if self._guard.failure is None and self._host.closed_error() is None:
                 self._acknowledge(status.finished)
+                self._retries = Retries(self._host.store)
                 while self._unsaved and status.is_idle:
                     self._save(None)
-                if self.pending is None and not self._unsaved:
+                if self.is_empty:
                     source.set_concurrent(is_concurrent=False)
                 if source.marks is not None and status.is_idle:
                     with suppress(StoreUnavailable):  # the next process deletes their rows too
                         source.marks.set_workers(0)
         finally:
-            owned._has_window = False
             if left := next(iter(self._unsaved), status.oldest or self.pending):
-                owned._leave(left)
+                self._host.leave(left)
 
     # --- taking events ------------------------------------------------------------------------------------------------
 
@@ -97,27 +114,25 @@ class Feeder:
 
     def step(self, status: Status, room: int, timeout_s: float, *, may_save: bool) -> list[Item]:
         """Acknowledge what is finished, do the source's periodic work, and return up to `room` new events."""
-        owned, source = self._owned, self._source
+        source = self._source
         self._acknowledge(status.finished)
         if may_save and self.must_save:
             self._save(self._retry)
-        is_empty = self.pending is None and not self._unsaved
-        owned._has_window = not is_empty
-        while source.news and not isinstance(news := source.news[0], Changed) and not owned._callbacks[type(news)]:
+
+        is_empty = self.is_empty
+        while source.news and not self._host.runs_alone(source.news[0]):
             source.news.popleft()  # there is nothing to wait for
         if not room or (self._deferred and not is_empty):
             with self._guard:
                 source.rest(timeout_s)
             return []
+
         take = partial(self._take, room, is_empty=is_empty)
-        batch = owned._await(take, timeout_s, lambda: self._deferred, callbacks=is_empty)
-        if not batch:
+        events = self._host.poll(take, timeout_s, lambda: self._deferred, callbacks=is_empty)
+        if not events:
             self.is_exhausted = (source.finished or source.is_stopped) and not (source.news or self._deferred)
             return []
-        events: list[Any] = list(batch)
-        if owned._deserializer is not None:
-            events = [with_payload(event, owned._deserializer) for event in events]
-        owned._has_window, self.pending, self._filtered = True, events[-1], source.filtered
+        self.pending, self._filtered = events[-1], source.filtered
         return events
 
     def _take(self, room: int, *, is_empty: bool) -> EventBatch[Any] | None:
@@ -149,31 +164,33 @@ class Feeder:
         """Whether a store's position should be written now."""
         return bool(self._unsaved) and self._source.clock() >= self._save_at
 
-    def note_parking(self, event: Event | Lost) -> None:
+    def note_parking(self, event: Event) -> None:
         """See Marks.note_parking."""
         if self._source.marks is not None:
             self._parking_marks[event.sequence] = self._source.marks.note_parking(event)
 
     def _save(self, retry: Retry | None) -> None:
         """Replace marks with the position. A failed write may have committed, so the same one is repeated first."""
-        source, self._saving = self._source, self._saving or len(self._unsaved)
-        events, parking, failure = self._unsaved[: self._saving], self._parking_marks, None
-        marks = [DONE + name_of(event) for event in events]
-        marks += [mark for sequence, mark in parking.items() if sequence <= events[-1].sequence]
+        self._saving = self._saving or len(self._unsaved)
+        if (failure := self._write(self._unsaved[: self._saving])) is not None:
+            self._save_at = math.inf  # if no retry is left, only `close` tries again
+            wait_s = self._delay_after(failure, retry, "the position was not stored")
+        else:
+            del self._unsaved[: self._saving]
+            self._saving, self._retries = 0, Retries(self._host.store)
+            wait_s = _STORE_S
+        self._save_at = self._source.clock() + wait_s
+
+    def _write(self, events: list[Item]) -> StoreUnavailable | None:
+        source, last = self._source, events[-1]
+        parked = [sequence for sequence in self._parking_marks if sequence <= last.sequence]
+        marks = [DONE + name_of(event) for event in events] + [self._parking_marks[sequence] for sequence in parked]
         with self._guard:
             assert source.marks is not None, "only a store has unsaved events"
             try:
-                source.marks.replace(marks, partial((source.marked_filter or source).write_position, item=events[-1]))
+                source.marks.replace(marks, partial((source.marked_filter or source).write_position, item=last))
             except StoreUnavailable as error:  # it must not reach the guard, which would end the Subscriber
-                failure = error
-        if failure is None:
-            self._parking_marks = {number: mark for number, mark in parking.items() if number > events[-1].sequence}
-            del self._unsaved[: self._saving]
-            self._saving, self._failures, self._save_at = 0, 0, source.clock() + _STORE_S
-            return
-        self._failures += 1
-        wait_s = None if retry is None else retry.wait_s(self._failures)
-        self._save_at = source.clock() + (wait_s or _WARN_S)
-        if wait_s is None:
-            raise failure
-        LOG.warning("the position was not stored: %s; retrying in %g s", describe_error(failure), wait_s)
+                return error
+        for sequence in parked:
+            del self._parking_marks[sequence]
+        return None

@@ -7,10 +7,10 @@ from itertools import compress
 from typing import Any
 
 from totalorder.errors import StoreUnavailable
-from totalorder.subscriber.api.source import Delivered, SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.handlers.feeder import WINDOW_EVENTS
+from totalorder.subscriber.handlers.host import Delivered, Source
 from totalorder.subscriber.positions.marks import DONE, PARKING, Marks, name_of
 
 _SETTLE_S = 0.1
@@ -26,7 +26,7 @@ class MarkedEventFilter:
     application's next acknowledgement covers a skipped event and deletes its mark. If none is due, this class does.
     """
 
-    def __init__(self, source: SubscriptionSource, marks: Marks) -> None:
+    def __init__(self, source: Source, marks: Marks) -> None:
         self._source, self._marks = source, marks
         self._unseen = set(marks.inherited)
         self._seen: deque[tuple[int, str]] = deque()

@@ -14,13 +14,13 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.handlers.attempts import run_blocking
+from totalorder.subscriber.handlers.host import Host, Item, run_blocking
 from totalorder.subscriber.handlers.scheduler import Job, Keys, Scheduler
 
-Item = Event | Lost
+T = TypeVar("T")
+Attempt = Callable[[Item, int, int], Awaitable[float | None]]
 _BACK_OFF_S = 0.000_05
 _TURN_S = 0.002
 """A task whose handlers never suspend lets other tasks run this often."""
@@ -40,17 +40,15 @@ class Status(NamedTuple):
 
 
 class Workers(ABC):
-    """Up to `count` workers of a Subscriber or AsyncSubscriber. `owned` is the Subscriber itself.
+    """Up to `count` workers of a Subscriber or AsyncSubscriber.
 
     `attempt` takes an event, the attempt's number and the worker's, and returns the delay before a retry, or None.
     """
 
     _max_waking = math.inf
 
-    def __init__(
-        self, subscriber: Any, owned: Any, attempt: Callable[[Item, int, int], Awaitable[float | None]], count: int
-    ) -> None:
-        self._subscriber, self._guard, self._source = subscriber, owned._guard, owned._source
+    def __init__(self, host: Host, attempt: Attempt, count: int) -> None:
+        self._host, self._guard, self._source = host, host.guard, host.source
         self._attempt, self._count = attempt, count
         self.scheduler = Scheduler[Item]()
         self.error: BaseException | None = None
@@ -63,7 +61,7 @@ class Workers(ABC):
 
     def is_halted(self) -> bool:
         """Return whether no handler will start any more."""
-        return self.error is not None or self._subscriber._stopped or self._guard.failure is not None
+        return self.error is not None or self._host.is_stopped or self._guard.failure is not None
 
     def _may_start(self) -> bool:
         return not (not self.scheduler.ready or self._is_held or self._source.is_paused or self.is_halted())
@@ -113,6 +111,10 @@ class Workers(ABC):
             self._recruit()
         return job
 
+    async def call(self, work: Callable[[], T]) -> T:
+        """In a worker, have the polling thread call a function, and wait for its result."""
+        return await self._host.call(work)
+
     @abstractmethod
     def _recruit(self) -> None:
         """Wake or start workers for the ready jobs."""
@@ -132,8 +134,8 @@ class Threads(Workers):
     _max_waking = 4
     """Threads wake each other, this many at a time. Waking all of them is wasted if one can keep up."""
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, host: Host, attempt: Attempt, count: int) -> None:
+        super().__init__(host, attempt, count)
         self._threads: list[threading.Thread] = []
         self._asleep: list[threading.Lock] = []
         self._attention = threading.Event()
@@ -182,9 +184,9 @@ class Threads(Workers):
                 self._attention.set()
                 alarm.acquire()
 
-    def call(self, work: Callable[[], Any]) -> Any:
-        """Have the polling thread call a function, and wait for its result."""
-        result = Future[Any]()
+    async def call(self, work: Callable[[], T]) -> T:
+        """See Workers."""
+        result = Future[T]()
         with self._lock:
             if self._is_closed:
                 raise CancelledError
@@ -223,8 +225,8 @@ class Threads(Workers):
 class Tasks(Workers):
     """The workers of an AsyncSubscriber. A task ends when it finds no job, because starting one is cheap."""
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, host: Host, attempt: Attempt, count: int) -> None:
+        super().__init__(host, attempt, count)
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._free = list(range(self._count))
         self._attention = asyncio.Event()

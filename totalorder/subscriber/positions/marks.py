@@ -7,14 +7,28 @@ Each worker also has a row, which its transactions update last. A process that t
 for the transactions that are committing and makes all later ones fail, so the marks that it then reads are complete.
 """
 
+import sys
 from collections.abc import Callable, Collection
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import Any
 
 from totalorder.errors import AlreadyDone, Fenced, StoreUnavailable
+from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.subscriber.event import Event, Lost, event_label
+from totalorder.subscriber.position import Position, stamped_witness
+from totalorder.subscriber.positions.failures import Cause, cause_of
 from totalorder.subscriber.positions.sql_version import require_marks_version
-from totalorder.subscriber.positions.store import MARKS_TABLE, Execute, Holder, PositionStore, Storable
+from totalorder.subscriber.positions.store import (
+    HAS_NONCE,
+    MARKS_TABLE,
+    Execute,
+    Holder,
+    PositionStore,
+    Storable,
+    split_note,
+    with_note,
+)
+from totalorder.subscriber.witness import Witness
 
 DONE, PARKING, _WORKER = "done/", "parking/", "worker/"
 _OWN = "domain = :domain AND subscriber = :id"
@@ -29,15 +43,21 @@ CREATE TABLE totalorder_marks (
 """
 _INSERT = "INSERT INTO totalorder_marks (domain, subscriber, mark, nonce) VALUES (:domain, :id, :mark, :nonce)"
 _READ = f"SELECT mark FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
+_READ_NOTES = f"SELECT mark, nonce FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
 _DELETE = f"DELETE FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
 _DISMISS = f"{_DELETE} AND mark LIKE '{_WORKER}%'"
-_TOUCH = f"UPDATE totalorder_marks SET nonce = :nonce WHERE {_OWN} AND mark = :mark AND nonce = :nonce"  # noqa: S608
-_TOUCH_AND_INSERT = f"""
-WITH worker AS ({_TOUCH.replace(":mark", ":worker")} RETURNING domain, subscriber, nonce)
-INSERT INTO totalorder_marks (domain, subscriber, mark, nonce) SELECT domain, subscriber, :mark, nonce FROM worker
-RETURNING 1
-"""  # noqa: S608
-_LOCK = f"UPDATE totalorder_positions SET nonce = :nonce WHERE {_OWN} AND nonce = :nonce"  # noqa: S608
+_TOUCH = f"UPDATE totalorder_marks SET nonce = nonce WHERE {_OWN} AND mark = :worker AND nonce = :nonce"  # noqa: S608
+_TOUCH_AND_INSERT = """
+WITH worker AS (
+    INSERT INTO totalorder_marks AS found (domain, subscriber, mark, nonce) VALUES (:domain, :id, :worker, '')
+    ON CONFLICT (domain, subscriber, mark) DO UPDATE SET nonce = found.nonce RETURNING domain, subscriber, nonce
+)
+INSERT INTO totalorder_marks (domain, subscriber, mark, nonce)
+SELECT domain, subscriber, :mark, :noted FROM worker WHERE nonce = :nonce RETURNING 1
+"""
+"""Both steps in one round trip, for PostgreSQL. Under SERIALIZABLE, an UPDATE would count as a read of the pages into
+which the other workers insert, but an upsert does not. If the worker's row is missing, the transaction rolls back."""
+_LOCK = f"UPDATE totalorder_positions SET nonce = nonce WHERE {_OWN} AND {HAS_NONCE}"  # noqa: S608
 _AT_ONCE = 100
 """The number of marks that one statement deletes."""
 _NOT_CLAIMED = "Create a new Subscriber when the database is available; nothing is lost"
@@ -57,14 +77,37 @@ def name_of(event: Event | Lost) -> str:
     return name if (site := getattr(event, "site", None)) is None else f"{site}/{name}"
 
 
+def _witness_of(event: Event | Lost) -> Witness | None:
+    """Return the event's batch, or the newest one before its stamp. After a restore, its name means another record."""
+    if not isinstance(origin := event.origin, Position):
+        return None
+    return stamped_witness(origin.at(event.g if isinstance(event, Lost) or event.is_stamped else MAX_COUNT))
+
+
 class Marks:
     """The marks of one subscriber id, as seen by one process. Call `take_over` first."""
 
     def __init__(self, store: PositionStore, holder: Holder) -> None:
         self._store, self._holder = store, holder
-        self._values = {"domain": holder.domain, "id": holder.id, "nonce": holder.nonce}
+        self._values = {
+            "domain": holder.domain,
+            "id": holder.id,
+            "nonce": holder.nonce,
+            "any_note": f"{holder.nonce}/%",
+        }
         self.inherited: set[str] = set()
         """The marks that previous processes have left."""
+        self.lost: list[str] = []
+        """Marks from a lost history, which `take_over` deletes."""
+
+    def witnesses(self) -> dict[str, Witness]:
+        """Return the witness of each stored mark that has one."""
+        with self._store._wrapping_errors("be read", _NOT_CLAIMED):
+            if not self._store._has_table(MARKS_TABLE):
+                return {}
+            with self._store._own(waits=True) as execute:
+                rows = execute(_READ_NOTES, self._values)[1]
+        return {mark: witness for mark, noted in rows if (witness := Witness.parse(split_note(noted)[1][1:]))}
 
     def is_at(self, start: object) -> bool:
         """Return whether there may be marks and `start` is the stored position, so that the marks still apply."""
@@ -81,11 +124,12 @@ class Marks:
         with self._store._wrapping_errors("be claimed", _NOT_CLAIMED):
             if not (exists := self._store._has_table(MARKS_TABLE)) and move is None:
                 return
-            with self._store._own(waits=True) as execute:
+            with self._store._claiming(self._holder, MARKS_TABLE) as execute:
                 if move is not None:
                     self._store._move(execute, self._holder, *move, forward=False)
                 if exists:
                     self._dismiss_workers(execute)
+                    self._delete(execute, self.lost)
                     if discards:
                         execute(_DELETE, self._values)
                     self.inherited = {row[0] for row in execute(_READ, self._values)[1]}
@@ -112,22 +156,27 @@ class Marks:
                 for worker in range(count):
                     execute(_INSERT, {**self._values, "mark": f"{_WORKER}{worker}"})
 
-    def write(self, connection: Any, event: Event | Lost, worker: int, *, may_exist: bool) -> None:
-        """Mark an event in its handler's transaction. Safe in any thread.
+    def write(self, connection: Any, event: Event | Lost, worker: int) -> None:
+        """Mark an event in a transaction, which must roll back if this raises. Safe in any thread.
 
-        Raises Fenced if another process has taken over. With `may_exist`, raises AlreadyDone if the mark is committed.
+        Raises Fenced if another process has taken over, and AlreadyDone if the mark is committed.
         """
-        with self._store._wrapping_errors("mark an event"):
-            execute, values = self._store._within(connection), {**self._values, "mark": DONE + name_of(event)}
-            if self._store._has_writable_with and not may_exist:  # this saves a round trip
-                if not execute(_TOUCH_AND_INSERT, {**values, "worker": f"{_WORKER}{worker}"})[1]:
-                    raise self._fenced()
-                return
-            if execute(_TOUCH, {**self._values, "mark": f"{_WORKER}{worker}"})[0] != 1:
-                raise self._fenced()
-            if may_exist and execute(f"{_READ} AND mark = :mark", values)[1]:
-                raise AlreadyDone(f"Event already processed: {self._store} has a mark for {event_label(event)}")
-            execute(_INSERT, values)
+        store, unrelated = self._store, sys.exception()
+        noted = with_note(self._holder.nonce, _witness_of(event))
+        values = {**self._values, "mark": DONE + name_of(event), "worker": f"{_WORKER}{worker}", "noted": noted}
+        try:
+            with store._wrapping_errors("mark an event"):
+                execute = store._within(connection)
+                if store._is_postgresql:
+                    is_held = bool(execute(_TOUCH_AND_INSERT, values)[1])
+                elif is_held := execute(_TOUCH, values)[0] == 1:
+                    execute(_INSERT, {**values, "nonce": noted})
+        except StoreUnavailable as error:
+            if cause_of(error, unrelated) is Cause.DUPLICATE:
+                raise AlreadyDone(f"Event already processed: {store} has a mark for {event_label(event)}") from None
+            raise
+        if not is_held:
+            raise self._fenced()
 
     def note_parking(self, event: Event | Lost) -> str:
         """Commit a mark that says that the event is about to be parked, and return it."""
@@ -143,16 +192,11 @@ class Marks:
 
     def replace(self, marks: list[str], write_position: Callable[[Any], None]) -> None:
         """Advance the position and delete the marks that it covers, in one transaction. Repeat it after an error."""
-        with self._store._wrapping_errors("write a position"):
-            transaction: Any = self._store._transaction(is_async=False)
-            with closing(transaction.connection) as connection:
-                try:
-                    with suppress(AlreadyDone):  # an earlier call has committed, although it failed
-                        write_position(connection)
-                    self.delete(connection, marks)
-                    connection.commit()
-                finally:
-                    connection.rollback()
+        with self._store._wrapping_errors("write a position"), self._store._own_connection() as connection:
+            with suppress(AlreadyDone):  # an earlier call has committed, although it failed
+                write_position(connection)
+            self.delete(connection, marks)
+            connection.commit()
 
     def forget_inherited(self) -> bool:
         """Delete the inherited marks, which the committed position must have passed. Returns False if it cannot yet."""

@@ -1,10 +1,10 @@
 """A position store for any database that SQLAlchemy supports (the extra `sqlalchemy`)."""
 
 import sqlite3
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from totalorder.errors import EnvironmentProblem, SettingsError
 from totalorder.subscriber.positions.sql_version import check_version
@@ -13,7 +13,10 @@ from totalorder.subscriber.positions.store import Execute, PositionStore, Transa
 try:
     from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String, Table, inspect, text
     from sqlalchemy.exc import SQLAlchemyError
-    from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
+    from sqlalchemy.pool import SingletonThreadPool, StaticPool
+    from sqlalchemy.util import greenlet_spawn
+
+    from totalorder.subscriber.positions.sqlalchemy_pools import BridgedConnections, ConnectionFailed, Connections
 except ImportError as error:
     raise EnvironmentProblem(
         "SqlAlchemyPositions needs the package sqlalchemy",
@@ -23,6 +26,7 @@ except ImportError as error:
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
+T = TypeVar("T")
 _WAIT_S = 5.0
 _parsed = lru_cache(maxsize=256)(text)
 METADATA = MetaData()
@@ -51,24 +55,32 @@ class SqlAlchemyPositions(PositionStore):
     AsyncSubscriber also accepts an AsyncConnection. If another process has locked the row, the store waits for the
     database's lock timeout, or five seconds on PostgreSQL.
 
+    An open subscriber connects through a second pool with the engine's settings, so that requests which wait for it
+    cannot take its connections. It uses one connection for the position, and one for each running handler.
+
     Args:
-        engine: The engine of the application's database.
+        engine: The Engine or AsyncEngine of the application's database. With an AsyncEngine, `AsyncSubscriber.run`
+            gives its handler an AsyncConnection, and the store runs its own statements in a private event loop.
         adopt: Set this once to move an id that had no store to this one. It resumes from the position saved in Kafka.
-        async_engine: An AsyncEngine of the same database. `AsyncSubscriber.run` then gives its handler an
-            AsyncConnection. The store still uses `engine` for its own statements, in the subscriber's thread.
+        async_engine: An AsyncEngine for the handlers, if the store should use a blocking `engine` for itself.
 
     Raises:
-        SettingsError: `engine` is not an Engine, uses an in-memory database, or shares a single connection.
+        SettingsError: `engine` is not an engine, uses an in-memory database, or shares a single connection.
     """
 
-    _failures = (SQLAlchemyError,)
+    _failures = (SQLAlchemyError, OSError)  # some drivers let the errors of their sockets through
 
-    def __init__(self, engine: Engine, *, adopt: bool = False, async_engine: "AsyncEngine | None" = None) -> None:
+    def __init__(
+        self, engine: "Engine | AsyncEngine", *, adopt: bool = False, async_engine: "AsyncEngine | None" = None
+    ) -> None:
         if not isinstance(engine, Engine):
-            raise SettingsError(
-                f"engine = {engine!r} is not a sqlalchemy.Engine",
-                remedy="Pass the result of create_engine(…). An AsyncEngine goes in async_engine=, in addition",
-            )
+            if not isinstance(getattr(engine, "sync_engine", None), Engine) or hasattr(engine, "sync_connection"):
+                raise SettingsError(
+                    f"engine = {engine!r} is not a sqlalchemy.Engine or AsyncEngine",
+                    remedy="Pass the result of create_engine(…) or create_async_engine(…)",
+                )
+            async_engine = async_engine or engine
+            engine = engine.sync_engine
         if async_engine is not None and not hasattr(async_engine, "sync_engine"):
             raise SettingsError(
                 f"async_engine = {async_engine!r} is not an AsyncEngine",
@@ -84,14 +96,18 @@ class SqlAlchemyPositions(PositionStore):
                 remedy="Create the engine without poolclass",
             )
         self._engine, self._async_engine, self.adopt = engine, async_engine, adopt
-        self._has_writable_with = engine.dialect.name == "postgresql"
+        self._is_postgresql = engine.dialect.name == "postgresql"
+        self._blocking = (BridgedConnections if engine.dialect.is_async else Connections)(engine)
+        self._in_loop = None if async_engine is None else Connections(async_engine.sync_engine)
 
     def __str__(self) -> str:
         return f"the position store {self._engine.url.render_as_string(hide_password=True)}"
 
     def _prepare(self) -> None:
         try:
-            METADATA.create_all(self._engine)
+            with self._own_connection() as own:
+                own.run(METADATA.create_all)
+                own.commit()
         except SQLAlchemyError:
             # Another process may have created it after the existence check.
             if not self._has_table(_TABLE.name):
@@ -99,37 +115,98 @@ class SqlAlchemyPositions(PositionStore):
         check_version(self)
 
     def _has_table(self, name: str, connection: Any = None) -> bool:
-        return bool(inspect(connection or self._engine).has_table(name))
+        if connection is not None:
+            return bool(inspect(connection).has_table(name))
+        with self._own_connection() as own:
+            return own.run(partial(self._has_table, name))
 
     def _max_transactions(self, *, is_async: bool) -> tuple[int | None, str]:
         if self._engine.dialect.name == "sqlite":
             return 1, "SQLite has one writer"
         if is_async and self._async_engine is None:
-            return 1, "a blocking connection would stall the other handlers. Pass async_engine= to the store"
-        pool = self._async_engine.pool if is_async and self._async_engine is not None else self._engine.pool
-        if not isinstance(pool, QueuePool) or not pool.size() or pool._max_overflow < 0:
+            return 1, "a blocking connection would stall the other handlers. Give the store an AsyncEngine"
+        size = (self._in_loop if is_async and self._in_loop else self._blocking).limit
+        if size is None:
             return None, ""
-        size, own = pool.size() + pool._max_overflow, int(not is_async)
+        own = int(not is_async)
         why = f"the engine's pool has {size} connections{', and the position needs one' * own}. Increase its pool_size"
         return max(1, size - own), why
 
     @contextmanager
+    def _reserved(self) -> Iterator[None]:
+        self._blocking.reserve()
+        try:
+            yield
+        finally:
+            self._blocking.release()
+
+    @asynccontextmanager
+    async def _reserved_in_loop(self) -> AsyncIterator[None]:
+        if self._in_loop is None:
+            yield
+            return
+        self._in_loop.reserve()
+        try:
+            yield
+        finally:
+            await greenlet_spawn(self._in_loop.release)
+
+    def _reconnect(self) -> None:
+        self._blocking.renew()
+        if self._in_loop is not None:
+            self._in_loop.renew()
+
+    def _is_lost(self, connection: Any) -> bool:
+        return bool(connection.invalidated)
+
+    # --- the store's own transactions ---------------------------------------------------------------------------------
+
+    @contextmanager
     def _own(self, *, waits: bool) -> Iterator[Execute]:
-        with self._engine.begin() as connection:
-            # Its default is to wait forever; others use the engine's timeout.
-            if connection.dialect.name == "postgresql":
-                connection.execute(text(f"SET LOCAL lock_timeout = {round(_WAIT_S * 1000) if waits else 1}"))
-            yield _executing(connection)
+        with self._own_connection(waits=waits) as own:
+            yield own.execute
+            own.commit()
+
+    @contextmanager
+    def _own_connection(self, *, waits: bool = True) -> Iterator["_OwnConnection"]:
+        with self._blocking.usable():
+            own = _OwnConnection(self._blocking, self._blocking.call(partial(self._connect_own, waits=waits)))
+            try:
+                yield own
+            finally:
+                with suppress(*self._failures):
+                    own.run(Connection.close)
+
+    def _connect_own(self, *, waits: bool) -> Connection:
+        connection = self._blocking.connect()
+        if not self._is_postgresql:
+            return connection
+        try:
+            return _configured(connection, waits=waits)
+        except ConnectionFailed:  # it may have broken while it was in the pool
+            self._reconnect()
+        return _configured(self._blocking.connect(), waits=waits)
+
+    # --- the application's transactions -------------------------------------------------------------------------------
 
     def _transaction(self, *, is_async: bool) -> Transaction | Awaitable[Transaction]:
         if is_async and self._async_engine is not None:
-            return self._async_transaction(self._async_engine)
-        connection = self._engine.connect()
+            return greenlet_spawn(self._async_transaction)
+        if self._engine.dialect.is_async:
+            raise SettingsError(
+                f"A blocking handler cannot use {self}, which has an asyncio driver",
+                remedy="Use AsyncSubscriber with an AsyncEngine, or give the store the result of create_engine(…)",
+            )
+        connection = self._blocking.connect()
         return Transaction(connection, self._begin(connection))
 
-    async def _async_transaction(self, engine: "AsyncEngine") -> Transaction:
-        connection = await engine.connect()
-        return Transaction(connection, await connection.run_sync(self._begin))
+    def _async_transaction(self) -> Transaction:
+        from sqlalchemy.ext.asyncio import AsyncConnection  # it needs the package greenlet
+
+        assert self._in_loop is not None
+        assert self._async_engine is not None
+        connection = self._in_loop.connect()
+        return Transaction(AsyncConnection(self._async_engine, connection), self._begin(connection))
 
     def _begin(self, connection: Connection) -> Callable[[], bool]:
         """Start a transaction, and return a check that it is still open. Closes the connection if that fails."""
@@ -142,6 +219,9 @@ class SqlAlchemyPositions(PositionStore):
         return lambda: transaction.is_active
 
     def _within(self, connection: Any) -> Execute:
+        if isinstance(connection, _OwnConnection):
+            connection.run(self._within)  # refuses autocommit, because the caller relies on a rollback
+            return connection.execute
         if not isinstance(connection, Connection):
             raise SettingsError(
                 f"within = {connection!r} is not a sqlalchemy.Connection",
@@ -154,6 +234,39 @@ class SqlAlchemyPositions(PositionStore):
                 "commit together",
             )
         return _executing(connection)
+
+
+class _OwnConnection:
+    """A transaction of the store itself. Its methods block, whatever the driver."""
+
+    def __init__(self, connections: Connections, connection: Connection) -> None:
+        self._connections, self._connection = connections, connection
+
+    def run(self, function: Callable[[Connection], T]) -> T:
+        return self._connections.call(function, self._connection)
+
+    def execute(self, statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
+        return self._connections.call(_executing(self._connection), statement, values)
+
+    def commit(self) -> None:
+        self.run(Connection.commit)
+
+
+def _configured(connection: Connection, *, waits: bool) -> Connection:
+    """Start one of the store's own transactions on PostgreSQL, or close the connection and raise ConnectionFailed.
+
+    Its statements rely on row locks, and would only conflict with the handlers at a stricter isolation level. The level
+    is set through the driver, because it must precede any query of the application's "begin" listeners.
+    """
+    try:
+        with closing(connection.connection.cursor()) as cursor:
+            cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            cursor.execute(f"SET LOCAL lock_timeout = {round(_WAIT_S * 1000) if waits else 1}")
+    except Exception as error:
+        connection.invalidate()
+        connection.close()
+        raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
+    return connection
 
 
 def _commits_at_once(connection: Connection) -> bool:

@@ -3,17 +3,28 @@
 Each subscriber id of a domain has one row, with the committed position and the process that may advance it. `write`
 advances it inside the application's transaction. A process that takes over the id first writes its generation and nonce
 to the row (`claim`). After that, the older process's writes fail, together with the effects in the same transaction.
+
+In the column `nonce`, a note with the position's witness may follow the nonce. Earlier releases overwrite it unread.
 """
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, Self
+from functools import partial
+from typing import Any, NamedTuple, Protocol, Self, cast
 
 from totalorder.errors import AlreadyDone, Fenced, NotCommitted, SettingsError, StateError, StoreUnavailable
-from totalorder.subscriber.live_position import AnyPosition, compare, confirmed_of, parse_position
+from totalorder.subscriber.live_position import AnyPosition, compare, confirmed_of, parse_position, witness_of
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.positions.blockers import idle_blockers, row_owners
+from totalorder.subscriber.positions.failures import Cause, cause_of
+from totalorder.subscriber.witness import WITNESS_FORM, Witness
+
+_NOTE = re.compile(rf"/(?:{WITNESS_FORM})?\Z")
+"""A slash alone means that `repair` has written a position without a witness."""
+_MAX_NONCE_CHARS = 64
 
 
 class Storable(Protocol):
@@ -33,6 +44,10 @@ class Holder:
     domain: str
     generation: int
     nonce: str
+    note: str = ""
+    """The note to write with a position that has no witness."""
+    replaces: str = ""
+    """The nonce of a process from a lost history. Its generation does not protect its row."""
 
 
 class PositionRow(NamedTuple):
@@ -61,20 +76,23 @@ SELECT place, generation, nonce FROM totalorder_positions WHERE domain = :domain
 """
 _INSERT = """
 INSERT INTO totalorder_positions (domain, subscriber, place, generation, nonce)
-VALUES (:domain, :id, :place, :generation, :nonce)
+VALUES (:domain, :id, :place, :generation, :noted)
 """
-_CLAIM = """
-UPDATE totalorder_positions SET generation = :generation, nonce = :nonce
-WHERE domain = :domain AND subscriber = :id AND generation < :generation AND place LIKE :order
-"""
-_RESET = """
-UPDATE totalorder_positions SET generation = :generation, nonce = :nonce, place = :place
-WHERE domain = :domain AND subscriber = :id AND (generation < :generation OR place NOT LIKE :order)
-"""
-_HELD = "domain = :domain AND subscriber = :id AND generation = :generation AND nonce = :nonce"
-_MOVE = f"UPDATE totalorder_positions SET place = :place WHERE {_HELD} AND place = :before"  # noqa: S608
+_OLDER = "generation < :generation OR nonce = :replaces OR nonce LIKE :replaces_noted"
+_CLAIM = f"""
+UPDATE totalorder_positions SET generation = :generation, nonce = :noted
+WHERE domain = :domain AND subscriber = :id AND ({_OLDER}) AND place LIKE :order
+"""  # noqa: S608
+_RESET = f"""
+UPDATE totalorder_positions SET generation = :generation, nonce = :noted, place = :place
+WHERE domain = :domain AND subscriber = :id AND ({_OLDER} OR place NOT LIKE :order)
+"""  # noqa: S608
+HAS_NONCE = "(nonce = :nonce OR nonce LIKE :any_note)"
+_HELD = f"domain = :domain AND subscriber = :id AND generation = :generation AND {HAS_NONCE}"
+_MOVE = f"UPDATE totalorder_positions SET place = :place, nonce = :noted WHERE {_HELD} AND place = :before"  # noqa: S608
 _REPAIR = """
-UPDATE totalorder_positions SET place = :place WHERE domain = :domain AND subscriber = :id AND place = :before
+UPDATE totalorder_positions SET place = :place, nonce = :noted
+WHERE domain = :domain AND subscriber = :id AND place = :before AND generation = :generation
 """
 MARKS_TABLE = "totalorder_marks"
 _MARKS = f"FROM {MARKS_TABLE} WHERE domain = :domain AND subscriber = :id"
@@ -105,8 +123,22 @@ class PositionStore(ABC):
     adopt: bool
     _failures: tuple[type[Exception], ...]
     """The exception types of the database driver."""
-    _has_writable_with = False
-    """Whether a WITH clause may hold an UPDATE, as in PostgreSQL."""
+    _is_postgresql = False
+
+    def _reserved(self) -> AbstractContextManager[None]:
+        """Use connections that the application cannot exhaust, during a block."""
+        return nullcontext()
+
+    def _reserved_in_loop(self) -> AbstractAsyncContextManager[None]:
+        """Do the same for the handlers in the running event loop."""
+        return nullcontext()
+
+    def _reconnect(self) -> None:  # noqa: B027
+        """Use new connections for all later transactions. Safe in any thread."""
+
+    def _is_lost(self, connection: Any) -> bool:  # noqa: ARG002
+        """Return whether a handler's connection is known to be broken."""
+        return False
 
     def _end_transaction(self) -> None:  # noqa: B027
         """Commit the application's open transaction, if the store is allowed to. A new grant would wait for it."""
@@ -164,6 +196,37 @@ class PositionStore(ABC):
         )
 
     @contextmanager
+    def _own_connection(self) -> Iterator[Any]:
+        """Open a blocking transaction that `_within` accepts. It rolls back unless the block calls `commit`."""
+        connection, _ = cast("Transaction", self._transaction(is_async=False))
+        try:
+            yield connection
+        finally:
+            for end in (connection.rollback, connection.close):
+                with suppress(*self._failures):
+                    end()
+
+    def _blockers(self, describe: Callable[[Execute], str]) -> str:
+        """Run a query of the module `blockers`. The result is empty if that is not possible."""
+        if self._is_postgresql:
+            with suppress(*self._failures), self._own(waits=False) as execute:
+                return describe(execute)
+        return ""
+
+    @contextmanager
+    def _claiming(self, holder: Holder, *tables: str) -> Iterator[Execute]:
+        """Open a transaction that takes over an id's rows. A lock timeout names the sessions that hold them."""
+        try:
+            with self._wrapping_errors("be claimed", _NOT_STARTED), self._own(waits=True) as execute:
+                yield execute
+        except StoreUnavailable as error:
+            owners = partial(row_owners, tables=(_TABLE, *tables), values={"domain": holder.domain, "id": holder.id})
+            if cause_of(error) is Cause.LOCKED and (blockers := self._blockers(owners)):
+                what = f"{self} cannot be claimed: a lock timeout has expired. {blockers}"
+                raise StoreUnavailable(what, remedy=error.remedy) from error.__cause__
+            raise
+
+    @contextmanager
     def _wrapping_errors(self, doing: str, remedy: str = _LOCKED) -> Iterator[None]:
         try:
             yield
@@ -171,6 +234,13 @@ class PositionStore(ABC):
             message = str(getattr(error, "orig", error))  # SQLAlchemy adds the statement, which names the table too
             is_other = _TABLE in message and any(absent in message for absent in _ABSENT)
             raise StoreUnavailable(f"{self} cannot {doing}: {error}", remedy=_OTHER if is_other else remedy) from error
+
+    def _peek(self, holder: Holder) -> PositionRow | None:
+        """Return the id's row without claiming it. Its `nonce` includes the note."""
+        with self._wrapping_errors("create its table", _NOT_STARTED):
+            self._prepare()
+        with self._claiming(holder) as execute:
+            return _noted_row(execute, vars(holder))
 
     def claim(self, holder: Holder, order: Position | None) -> PositionRow | None:
         """Make a process the owner of its id's row, unless a later generation or another order has the row.
@@ -182,10 +252,10 @@ class PositionStore(ABC):
         Returns:
             The row after the attempt, with its position unchanged, or None if there is no row.
         """
-        values = {**vars(holder), "order": "%" if order is None else _pattern(order)}
+        values = {**_values(holder), "order": "%" if order is None else _pattern(order)}
         with self._wrapping_errors("create its table", _NOT_STARTED):
             self._prepare()
-        with self._wrapping_errors("be claimed", _NOT_STARTED), self._own(waits=True) as execute:
+        with self._claiming(holder) as execute:
             execute(_CLAIM, values)
             return _row(execute, values)
 
@@ -203,7 +273,7 @@ class PositionStore(ABC):
             has_marks = self._has_table(MARKS_TABLE)
         try:
             with self._wrapping_errors("write a position", _NOT_STARTED), self._own(waits=True) as execute:
-                execute(_INSERT, {**vars(holder), "place": str(position)})
+                execute(_INSERT, _values(holder, position))
                 if has_marks:  # they belong to a row that was deleted
                     execute(f"DELETE {_MARKS}", vars(holder))
         except StoreUnavailable:
@@ -226,7 +296,7 @@ class PositionStore(ABC):
         Raises:
             Fenced: Another process owns the row.
         """
-        values = {**vars(holder), "place": str(position), "order": _pattern(position)}
+        values = {**_values(holder, position), "order": _pattern(position)}
         with self._wrapping_errors("create its table", _NOT_STARTED):
             self._prepare()
         with self._wrapping_errors("write a position", _NOT_STARTED), self._own(waits=True) as execute:
@@ -276,7 +346,7 @@ class PositionStore(ABC):
             self._move(self._within(connection), holder, before, position, forward=forward)
 
     def _move(self, execute: Execute, holder: Holder, before: Storable, position: Storable, *, forward: bool) -> None:
-        values = {**vars(holder), "place": str(position), "before": str(before)}
+        values = {**_values(holder, position), "before": str(before)}
         if (not forward or before < position) and execute(_MOVE, values)[0] == 1:
             return
         row = check_held(holder, _row(execute, values))
@@ -317,7 +387,9 @@ class PositionStore(ABC):
                     remedy="Read their rows done/TOPIC_ID/PARTITION/OFFSET in totalorder_marks, and skip those events "
                     "in the replay. Delete the rows in the transaction that calls repair(), once it has passed them",
                 )
-            if execute(_REPAIR, values)[0] != 1:
+            row = _row(execute, values) or PositionRow("", 0, "")
+            holder = Holder(id=id, domain=position.domain, generation=row.generation, nonce=row.nonce, note="/")
+            if execute(_REPAIR, {**values, **_values(holder, position)})[0] != 1:
                 raise NotCommitted(
                     f"Cannot repair: {self} does not have {before} for subscriber {id!r}",
                     remedy="Read the stored position again",
@@ -325,11 +397,22 @@ class PositionStore(ABC):
 
 
 class StoreConnections:
-    """A store's database connections, for a package that keeps its own table there. See PositionStore's methods."""
+    """A store's database connections, for the handlers and for CDC. See PositionStore's methods."""
 
     def __init__(self, store: PositionStore) -> None:
         self._store, self.failures, self.create_table = store, store._failures, store._create_table
         self.own, self.within, self.wrapping_errors = store._own, store._within, store._wrapping_errors
+        self.own_connection, self.flush = store._own_connection, store._flush
+        self.max_transactions, self.reserved_in_loop = store._max_transactions, store._reserved_in_loop
+        self.reconnect, self.is_lost, self.is_postgresql = store._reconnect, store._is_lost, store._is_postgresql
+
+    def transaction(self, *, is_async: bool) -> Transaction | Awaitable[Transaction]:
+        """Open a connection and a transaction for a handler."""
+        return self._store._transaction(is_async=is_async)
+
+    def idle_blockers(self) -> str:
+        """Describe the idle sessions that block others, with the remedy. Empty if none is known."""
+        return self._store._blockers(idle_blockers)
 
     def __str__(self) -> str:
         return str(self._store)
@@ -351,7 +434,35 @@ def _includes(text: str, position: Storable) -> bool:
     return position <= position.parse(text)
 
 
+def split_note(noted: str) -> tuple[str, str]:
+    """Split the text of a `nonce` column into the nonce and the note, which may be empty."""
+    found = _NOTE.search(noted)
+    return (noted, "") if found is None else (noted[: found.start()], found[0])
+
+
+def with_note(nonce: str, witness: Witness | None, otherwise: str = "") -> str:
+    """Return the text for a `nonce` column."""
+    noted = nonce + otherwise if witness is None else f"{nonce}/{witness}"
+    return noted if len(noted) <= _MAX_NONCE_CHARS else nonce
+
+
+def _values(holder: Holder, position: Storable | None = None) -> dict[str, object]:
+    """Return the parameters of a statement with which a process claims its row or writes a position."""
+    return {
+        **vars(holder),
+        "place": str(position),
+        "noted": with_note(holder.nonce, witness_of(position), holder.note),
+        "any_note": f"{holder.nonce}/%",
+        "replaces_noted": f"{holder.replaces}/%",
+    }
+
+
 def _row(execute: Execute, values: Mapping[str, object]) -> PositionRow | None:
+    row = _noted_row(execute, values)
+    return None if row is None else row._replace(nonce=split_note(row.nonce)[0])
+
+
+def _noted_row(execute: Execute, values: Mapping[str, object]) -> PositionRow | None:
     _, found = execute(_READ, {"domain": values["domain"], "id": values["id"]})
     return PositionRow(*found[0]) if found else None
 

@@ -132,12 +132,13 @@ def test_a_failed_commit_is_retried_and_never_parked(tmp_path, monkeypatch, is_c
 
     application = Application(tmp_path / "shop.db", "sqlite", is_async=False)
     monkeypatch.setattr(application.store, "_transaction", transaction)
+    if not is_committed:
+        failures = iter([True, True])
+        with pytest.raises(to.StoreUnavailable, match="cannot commit: connection lost"):
+            application.run(park="parked")
+        assert application.parked == []
     failures = iter([True])
-    with pytest.raises(to.StoreUnavailable, match="cannot commit: connection lost"):
-        application.run(park="parked")
-    assert application.parked == []
-    failures = iter([True])
-    application.run(retry=to.Retry(times=1), park="parked")
+    application.run(park="parked")
     assert (application.effects, application.parked) == ("123", [])
 
 
@@ -208,10 +209,15 @@ def test_nothing_is_parked_while_the_store_rejects_writes(application):
     assert (application.effects, application.parked) == ("123", [])
 
 
-def lose_first_commit(application, *, is_committed):
+def lose_first_commit(application, *, is_committed, stays_down=False):
+    def refuse(*, is_async):
+        raise sqlite3.OperationalError("connection refused")
+
     class Unreliable(sqlite3.Connection):
         def commit(self):
             del application.store._transaction
+            if stays_down:
+                application.store._transaction = refuse
             if is_committed:
                 super().commit()
             raise sqlite3.OperationalError("connection lost")
@@ -225,7 +231,7 @@ def lose_first_commit(application, *, is_committed):
 @pytest.mark.parametrize("is_async", [False, True])
 def test_an_event_whose_commit_succeeded_unnoticed_is_not_parked(tmp_path, is_async):
     application = Application(tmp_path / "shop.db", "sqlite", is_async=is_async)
-    application.query("CREATE UNIQUE INDEX once ON effects (value)")  # so the retry fails in the handler
+    application.query("CREATE UNIQUE INDEX once ON effects (value)")  # so a second call would fail
     lose_first_commit(application, is_committed=True)
     application.run(retry=to.Retry(times=1), park="parked")
     assert (application.effects, application.parked) == ("123", [])
@@ -235,12 +241,21 @@ def test_an_event_whose_commit_succeeded_unnoticed_is_not_parked(tmp_path, is_as
 @pytest.mark.parametrize(("is_committed", "expected"), [(False, ("123", [])), (True, ("23", [b"1"]))])
 def test_a_failed_commit_after_parking_leaves_the_event_applied_or_parked(tmp_path, is_async, is_committed, expected):
     application = Application(tmp_path / "shop.db", "sqlite", is_async=is_async)
-    lose_first_commit(application, is_committed=is_committed)
-    with pytest.raises(to.StoreUnavailable, match="cannot commit"):
+    lose_first_commit(application, is_committed=is_committed, stays_down=True)
+    with pytest.raises(to.StoreUnavailable, match="connection refused"):
         application.run(failing(b"1", 1), park="parked")
     assert application.parked == [b"1"]
+    del application.store._transaction
     application.run(park="parked")
     assert (application.effects, application.parked) == expected
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_parking_is_resumed_after_a_failed_commit(tmp_path, is_committed):
+    application = Application(tmp_path / "shop.db", "sqlite", is_async=False)
+    lose_first_commit(application, is_committed=is_committed)
+    application.run(failing(b"1", 1), park="parked")
+    assert (application.effects, application.parked) == ("23", [b"1"])
 
 
 def test_a_live_event_is_parked_with_its_position(tmp_path):

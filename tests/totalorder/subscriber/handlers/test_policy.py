@@ -1,0 +1,75 @@
+"""The failure policy, and its table in the guide."""
+
+import sqlite3
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from totalorder.errors import StoreUnavailable
+from totalorder.subscriber.handlers.policy import RULES, End, Kind, Retry, decide, kind_of
+from totalorder.subscriber.handlers.retries import Retries
+
+
+@pytest.mark.parametrize(
+    ("kind", "retries", "end"),
+    [
+        (Kind.EVENT, (0, 3, 30), End.PARK),
+        (Kind.CONFLICT, (20, 20, 30), End.RAISE),
+        (Kind.UNAVAILABLE, (1, 3, 30), End.RAISE),
+        (Kind.UNKNOWN_COMMIT, (1, 3, 30), End.RAISE),
+    ],
+)
+def test_each_kind_is_retried_so_often_and_only_a_bad_event_is_parked(kind, retries, end):
+    for retry, count in zip((None, Retry(times=3), Retry(times=30)), retries, strict=True):
+        assert all(decide(kind, at + 1, retry, can_park=True, jitter=0) > 0 for at in range(count))
+        assert decide(kind, count + 1, retry, can_park=True, jitter=0) is end
+        assert decide(kind, count + 1, retry, can_park=False, jitter=0) is End.RAISE
+
+
+def test_an_outage_does_not_use_up_the_retries_of_an_event():
+    retries, kinds = Retries(None, can_park=True), (Kind.UNAVAILABLE, Kind.EVENT, Kind.EVENT)
+    assert [retries.after(kind, ValueError(), Retry(times=1), "") for kind in kinds] == [0.1, 0.1, End.PARK]
+
+
+def wrapped(context):
+    error = ValueError("no such customer")
+    error.__context__ = context
+    return error
+
+
+def mysql(code):
+    return type("OperationalError", (Exception,), {"__module__": "pymysql.err"})(code, "")
+
+
+@pytest.mark.parametrize(
+    ("error", "kind", "at_commit"),
+    [
+        (ConnectionError("of a web service"), Kind.EVENT, Kind.UNKNOWN_COMMIT),
+        (StoreUnavailable("for any reason"), Kind.UNAVAILABLE, Kind.UNKNOWN_COMMIT),
+        (wrapped(psycopg.errors.AdminShutdown()), Kind.UNAVAILABLE, Kind.UNKNOWN_COMMIT),
+        (psycopg.errors.InvalidSqlStatementName(), Kind.UNAVAILABLE, Kind.UNKNOWN_COMMIT),
+        (psycopg.errors.ProgramLimitExceeded(), Kind.EVENT, Kind.EVENT),
+        (ExceptionGroup("", [KeyError(), psycopg.errors.DeadlockDetected()]), Kind.CONFLICT, Kind.CONFLICT),
+        (mysql(1213), Kind.CONFLICT, Kind.CONFLICT),
+        (mysql(2013), Kind.UNAVAILABLE, Kind.UNKNOWN_COMMIT),
+        (mysql(1062), Kind.EVENT, Kind.EVENT),
+    ],
+)
+def test_an_error_is_judged_by_what_it_is(error, kind, at_commit):
+    assert (kind_of(error), kind_of(error, at_commit=True)) == (kind, at_commit)
+
+
+def test_an_error_that_was_being_handled_when_run_started_is_ignored(tmp_path):
+    with pytest.raises(sqlite3.OperationalError) as earlier:
+        sqlite3.connect(tmp_path)
+    assert kind_of(wrapped(earlier.value)) is Kind.UNAVAILABLE
+    assert kind_of(wrapped(earlier.value), earlier.value) is Kind.EVENT
+
+
+def test_the_guide_prints_the_rules():
+    guide = (Path(__file__).parents[4] / "docs/guides/handlers.md").read_text()
+    for kind, rule in RULES.items():
+        flags = ["Yes" if flag else "No" for flag in (rule.reconnects, rule.reads_store, rule.may_park)]
+        cells = [kind.value.capitalize(), str(rule.at_least.times if rule.at_least else 0), *flags]
+        assert f"| {' | '.join(cells)} |" in guide

@@ -1,0 +1,165 @@
+"""Presents a Subscriber or an AsyncSubscriber to the package `handlers`. See `handlers.host.Host` for the methods."""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from totalorder.errors import Error, HandlerFailed
+from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.event import Event, event_label, with_payload
+from totalorder.subscriber.handlers.host import Host, Item, Window
+from totalorder.subscriber.monitoring.monitor import Changed, News
+from totalorder.subscriber.monitoring.reporter import LOG
+from totalorder.subscriber.positions.store import StoreConnections
+
+if TYPE_CHECKING:
+    from totalorder.subscriber.api.async_subscriber import AsyncSubscriber
+    from totalorder.subscriber.api.subscriber import Subscriber
+
+T = TypeVar("T")
+
+
+class BlockingHost(Host):
+    """A Subscriber, whose polling thread is the one that calls `run`."""
+
+    is_async = False
+
+    def __init__(self, subscriber: "Subscriber[Any]") -> None:
+        self._inner = subscriber
+        self._outer: Subscriber[Any] | AsyncSubscriber[Any] = subscriber
+        """The object that the application holds."""
+        self.id, self.source, self.guard = subscriber._id, subscriber._source, subscriber._guard
+        self.store = None if subscriber._store is None else StoreConnections(subscriber._store)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Enclose `run`, and log whatever ends it, because a background task's exception is often never read."""
+        guard = self._inner._guard
+        try:
+            with guard.handling():
+                yield
+        except BaseException as error:
+            # Without logging handlers, Python would print the line next to the main thread's traceback.
+            is_background = self.is_async or threading.current_thread() is not threading.main_thread()
+            if error is not guard.logged and (is_background or LOG.hasHandlers()):
+                self._log_end(error)
+            raise
+
+    def _log_end(self, error: BaseException) -> None:
+        name = type(error).__name__
+        if not isinstance(error, Exception):
+            LOG.warning("run() of subscriber %r has ended: %s", self.id, name)
+            return
+        shows_trace = isinstance(error, HandlerFailed) or not isinstance(error, Error)
+        LOG.error("run() of subscriber %r has ended: %s: %s", self.id, name, error, exc_info=shows_trace)
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._outer._stopped
+
+    def closed_error(self) -> Error | None:
+        return self._inner._after_close(self._outer._kind) if self._outer._closed else None
+
+    def stop(self) -> None:
+        self._outer.stop()
+
+    def leave(self, event: Item) -> None:
+        if self.guard.failure is None:
+            self.guard.failure = HandlerFailed(
+                f"run() ended without acknowledging {event_label(event)}",
+                remedy="Create a new Subscriber with this id; it starts with that event",
+            )
+
+    @contextmanager
+    def showing(self, window: Window) -> Iterator[None]:
+        with self._only_caller():
+            self._inner._window = window
+            try:
+                yield
+            finally:
+                self._inner._window = None
+
+    def _only_caller(self) -> AbstractContextManager[None]:
+        return self._inner._guard.owned()
+
+    async def call(self, work: Callable[[], T]) -> T:
+        return work()
+
+    def next_event(self) -> Any:
+        return next(self._inner, None)
+
+    def acknowledge(self, event: Item, within: Any = None) -> Any:
+        return self._outer.ack(event) if within is None else self._outer.ack(event, within=within)
+
+    async def rest(self, timeout_s: float) -> bool:
+        self._inner._rest(timeout_s)
+        return not self._inner.stopped
+
+    async def leftover(self) -> list[Item]:
+        return []
+
+    def prepare(self, park: str | None) -> None:
+        self._inner._check()
+        if park is not None:
+            with self.guard, self._inner._guard.sparing():
+                self._inner._source.open_dead_letters(park)
+
+    def runs_alone(self, news: News) -> bool:
+        return isinstance(news, Changed) or self._inner._callbacks[type(news)] is not None
+
+    def poll(
+        self,
+        take: Callable[[], EventBatch[Any] | None],
+        timeout_s: float,
+        progress: Callable[[], object],
+        *,
+        callbacks: bool,
+    ) -> list[Item]:
+        events: list[Any] = list(self._inner._await(take, timeout_s, progress, callbacks=callbacks) or ())
+        if (deserializer := self._inner._deserializer) is not None:
+            events = [with_payload(event, deserializer) for event in events]
+        return events
+
+    def write_position(self, connection: Any, event: Item) -> None:
+        self._inner.ack(event, within=connection)
+
+    def park(self, event: Event, error: Exception, attempts: int) -> str:
+        self._inner._check()
+        with self.guard:
+            return self._inner._source.park(event, error, attempts)
+
+    def unpark(self, event: Event) -> None:
+        self._inner._check()
+        with self.guard:
+            self._inner._source.unpark(event)
+
+
+class AsyncHost(BlockingHost):
+    """An AsyncSubscriber, whose dedicated thread polls."""
+
+    is_async = True
+    _outer: "AsyncSubscriber[Any]"
+
+    def __init__(self, subscriber: "AsyncSubscriber[Any]") -> None:
+        super().__init__(subscriber._started)
+        self._outer = subscriber
+
+    def _only_caller(self) -> AbstractContextManager[None]:
+        return self._outer._polling()
+
+    async def call(self, work: Callable[[], T]) -> T:
+        return await self._outer._do(work)
+
+    def next_event(self) -> Any:
+        return anext(self._outer, None)
+
+    async def rest(self, timeout_s: float) -> bool:
+        await self._outer._rest(timeout_s)
+        return not self._outer.stopped
+
+    async def leftover(self) -> list[Item]:
+        events: list[Item] = []
+        while (self._outer._kept or self._outer._slice) and (batch := await self._outer.poll_batch()):
+            events += batch
+        return events

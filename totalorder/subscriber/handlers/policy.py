@@ -1,0 +1,133 @@
+"""Decides what follows a failed attempt, for every kind of `run`. Uses no clock, no I/O and no randomness.
+
+A failure is judged by what it is, not by where it was raised. Only a failure of the event can park it, and no default
+discards an event. Each kind has its own count, so an outage does not use up the retries of a bad event.
+docs/guides/handlers.md prints RULES, and a test compares the two.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
+
+from totalorder.errors import SettingsError, StoreUnavailable
+from totalorder.subscriber.positions.failures import Cause, cause_of
+from totalorder.subscriber.validation import check_count, check_seconds
+
+_MAX_DOUBLINGS = 64
+
+
+@dataclass(frozen=True, kw_only=True)
+class Retry:
+    """Exponential backoff for an event whose handler fails.
+
+    Args:
+        times: The maximum number of retries. None retries forever.
+        first_s: The delay before the first retry, in seconds. It doubles with each retry.
+        most_s: The maximum delay, in seconds.
+
+    Raises:
+        SettingsError: `times` is not a positive integer, or a delay is not a positive number.
+    """
+
+    times: int | None = None
+    first_s: float = 0.1
+    most_s: float = 30.0
+
+    def __post_init__(self) -> None:
+        if self.times is not None:
+            check_count("times", self.times)
+        check_seconds("first_s", self.first_s)
+        check_seconds("most_s", self.most_s)
+
+    def wait_s(self, failures: int) -> float | None:
+        """Compute the delay before the next attempt.
+
+        Args:
+            failures: The number of failed attempts so far, at least 1.
+
+        Returns:
+            The delay in seconds, or None if no retries are left.
+        """
+        if self.times is not None and failures > self.times:
+            return None
+        return min(self.most_s, self.first_s * 2.0 ** min(failures - 1, _MAX_DOUBLINGS))
+
+
+class Kind(Enum):
+    """The kinds of failure, with their names in the guide and in the log."""
+
+    EVENT = "the handler failed"
+    CONFLICT = "the transaction conflicted"
+    UNAVAILABLE = "the database was unavailable"
+    UNKNOWN_COMMIT = "the commit was not confirmed"
+
+
+class Rule(NamedTuple):
+    """How one kind of failure is treated."""
+
+    at_least: Retry | None
+    """The retries that happen even without `retry`."""
+    reconnects: bool = False
+    reads_store: bool = False
+    """Whether the event may have taken effect, so that the store must be read before the handler runs again."""
+    may_park: bool = False
+
+
+RULES = {
+    Kind.EVENT: Rule(at_least=None, may_park=True),
+    Kind.CONFLICT: Rule(at_least=Retry(times=20, first_s=0.005, most_s=1.0)),
+    Kind.UNAVAILABLE: Rule(at_least=Retry(times=1), reconnects=True),
+    Kind.UNKNOWN_COMMIT: Rule(at_least=Retry(times=1), reconnects=True, reads_store=True),
+}
+
+
+class End(Enum):
+    """What happens when no retry is left."""
+
+    PARK = auto()
+    RAISE = auto()
+
+
+def kind_of(error: BaseException, unrelated: BaseException | None = None, *, at_commit: bool = False) -> Kind:
+    """Classify an error of a handler, of the store's statements or of a commit. See `cause_of` for `unrelated`."""
+    cause = cause_of(error, unrelated)
+    if cause is Cause.CONFLICT:
+        return Kind.CONFLICT
+    if at_commit:  # only the database's own refusal proves that nothing was committed
+        return Kind.EVENT if cause in (Cause.DUPLICATE, Cause.REJECTED) else Kind.UNKNOWN_COMMIT
+    if cause in (Cause.LOCKED, Cause.UNAVAILABLE) or isinstance(error, StoreUnavailable):
+        return Kind.UNAVAILABLE
+    return Kind.EVENT
+
+
+def decide(kind: Kind, failures: int, retry: Retry | None, *, can_park: bool, jitter: float) -> float | End:
+    """Return the delay in seconds before the next attempt, or what happens instead.
+
+    Args:
+        kind: The kind of the latest failure.
+        failures: The number of failures of that kind, including the latest.
+        retry: The argument of `run`.
+        can_park: Whether there is an event to park, and a dead-letter topic.
+        jitter: A random number from 0 to 1. It keeps conflicting transactions from meeting again.
+    """
+    rule = RULES[kind]
+    own_s = None if rule.at_least is None else rule.at_least.wait_s(failures)
+    if kind is Kind.CONFLICT and own_s is not None:
+        return own_s * (1 + jitter) / 2
+    if retry is not None and (wait_s := retry.wait_s(failures)) is not None:
+        return wait_s
+    if own_s is not None:
+        return own_s
+    return End.PARK if rule.may_park and can_park else End.RAISE
+
+
+@dataclass(frozen=True, kw_only=True)
+class FailurePolicy:
+    """The arguments `retry` and `park` of `run`."""
+
+    retry: Retry | None = None
+    park: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.retry is not None and not isinstance(self.retry, Retry):
+            raise SettingsError(f"retry is not a Retry: {self.retry!r}", remedy="Pass a totalorder.Retry, or omit it")

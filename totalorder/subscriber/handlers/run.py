@@ -1,0 +1,65 @@
+"""The entry point of `run`: validates its arguments, and runs the loop that they select."""
+
+import inspect
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+
+from totalorder.errors import SettingsError
+from totalorder.subscriber.handlers.concurrent_loop import ConcurrentLoop
+from totalorder.subscriber.handlers.feeder import WINDOW_EVENTS
+from totalorder.subscriber.handlers.host import Host
+from totalorder.subscriber.handlers.keys import KeysOf
+from totalorder.subscriber.handlers.lock_watch import watching_locks
+from totalorder.subscriber.handlers.policy import FailurePolicy
+from totalorder.subscriber.handlers.sequential_loop import SequentialLoop
+from totalorder.subscriber.handlers.signals import ended_by_signals
+from totalorder.subscriber.validation import check_count
+
+
+async def run_handlers(
+    host: Host,
+    handler: Callable[..., object],
+    plan: FailurePolicy,
+    concurrency: int | None,
+    keys: KeysOf | None,
+    *,
+    signals: bool,
+) -> None:
+    """See `Subscriber.run`."""
+    _check(concurrency, keys)
+    loop: SequentialLoop | ConcurrentLoop
+    if concurrency is None:
+        loop = SequentialLoop(host, handler, plan)
+    else:
+        loop = ConcurrentLoop(host, handler, plan, concurrency, keys)
+
+    async with AsyncExitStack() as stack:
+        if signals:
+            stack.enter_context(ended_by_signals(host.stop, loop.awaited, is_async=host.is_async))
+        await host.call(partial(host.prepare, plan.park))
+        if host.store is not None and host.store.is_postgresql:
+            stack.enter_context(watching_locks(host.store, loop.oldest))
+        if host.store is not None and host.is_async:
+            await stack.enter_async_context(host.store.reserved_in_loop())
+
+        before, host.source.oldest_unfinished = host.source.oldest_unfinished, loop.oldest
+        try:
+            await loop.run()
+        finally:
+            host.source.oldest_unfinished = before
+
+
+def _check(concurrency: int | None, keys: KeysOf | None) -> None:
+    if concurrency is None:
+        if keys is not None:
+            raise SettingsError("keys= needs concurrency=", remedy="Pass the number of handlers that may run at once")
+        return
+    check_count("concurrency", concurrency)
+    if concurrency > WINDOW_EVENTS:
+        raise SettingsError(f"concurrency = {concurrency} must be at most {WINDOW_EVENTS}, the size of the window")
+    if keys is not None and (not callable(keys) or inspect.iscoroutinefunction(keys)):
+        raise SettingsError(
+            f"keys = {keys!r:.100} is not a plain function",
+            remedy="Pass a function from an event to its keys, such as lambda event: [event.key]",
+        )

@@ -1,0 +1,113 @@
+"""The connections of SqlAlchemyPositions (docs/adr/0061).
+
+Requests that wait in `sync` may hold every connection of the application's pool. A subscriber therefore reserves a
+second pool with the same settings and listeners. Its connections still belong to the application's engine.
+"""
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+from sqlalchemy import Connection, Engine, Pool, QueuePool
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.util import greenlet_spawn
+
+T = TypeVar("T")
+
+
+class ConnectionFailed(SQLAlchemyError):
+    """Wraps an error that SQLAlchemy does not translate, such as asyncpg's while it connects."""
+
+
+class Connections:
+    """Connects through the reserved pool if there is one, and otherwise through the engine's."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._lock = threading.RLock()
+        self._pool: Pool | None = None
+        self._users = self._epoch = 0
+
+    @property
+    def limit(self) -> int | None:
+        """How many connections can be open at once, or None for any number."""
+        pool = self._engine.pool
+        if not isinstance(pool, QueuePool) or not pool.size() or pool._max_overflow < 0:
+            return None
+        return pool.size() + pool._max_overflow
+
+    def reserve(self) -> None:
+        """Use a separate pool until the matching `release`."""
+        with self._lock:
+            self._users += 1
+            if self._pool is None:
+                self._pool = self._engine.pool.recreate()
+
+    def release(self) -> None:
+        """Close the separate pool, unless it has another user."""
+        with self._lock:
+            self._users -= 1
+            if self._users or (pool := self._pool) is None:
+                return
+            self._pool = None
+        self.call(pool.dispose)
+
+    def renew(self) -> None:
+        """Replace each existing connection before its next use. Safe in any thread."""
+        self._epoch += 1
+
+    def connect(self) -> Connection:
+        """Return a connection. With an asyncio driver, this needs SQLAlchemy's greenlet."""
+        pool = self._pool or self._engine.pool
+        try:
+            while (pooled := pool.connect()).info.setdefault(self, self._epoch) < self._epoch:
+                pooled.invalidate()
+        except Exception as error:
+            raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
+        return Connection(self._engine, pooled)
+
+    @contextmanager
+    def usable(self) -> Iterator[None]:
+        """Allow `call` during a block."""
+        yield
+
+    def call(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function that uses a connection."""
+        return function(*arguments)
+
+
+class BridgedConnections(Connections):
+    """Lets blocking code in any thread use an asyncio driver, whose connections belong to a private event loop."""
+
+    def reserve(self) -> None:
+        """See Connections."""
+        with self._lock:
+            if not self._users:
+                self._loop = asyncio.SelectorEventLoop()
+                self._thread = threading.Thread(target=self._loop.run_forever, name="totalorder-store", daemon=True)
+                self._thread.start()
+            super().reserve()
+
+    def release(self) -> None:
+        """See Connections."""
+        with self._lock:
+            super().release()
+            if not self._users:
+                self._loop.call_soon_threadsafe(self._loop.stop)
+                self._thread.join()
+                self._loop.close()
+
+    @contextmanager
+    def usable(self) -> Iterator[None]:
+        """See Connections."""
+        self.reserve()
+        try:
+            yield
+        finally:
+            self.release()
+
+    def call(self, function: Callable[..., T], *arguments: Any) -> T:
+        """See Connections."""
+        return asyncio.run_coroutine_threadsafe(greenlet_spawn(function, *arguments), self._loop).result()
