@@ -17,11 +17,11 @@ import pyarrow as pa
 import zstandard
 
 from totalorder.errors import StateError, WireError
+from totalorder.sequencer.packing import pack, readable, unpack
 from totalorder.sequencer.state import EngineConfig, State, decode_cold, decode_hot
 from totalorder.sequencer.wire.arrays import differences, to_planes
 from totalorder.sequencer.wire.control import Answer, decode_answer
 from totalorder.sequencer.wire.limits import MAX_ANSWER_BYTES, MAX_RAW_PART_BYTES, MAX_STATE_UNITS
-from totalorder.sequencer.wire.packing import pack, readable, unpack
 from totalorder.sequencer.wire.position import SavedPosition, decode_saved
 from totalorder.sequencer.wire.receipts import METADATA, Receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
