@@ -191,7 +191,8 @@ def _restored(settings: Settings, facts: Facts, record: DomainRecord) -> Iterato
     is_same = all(name in facts.topics and facts.topics[name].topic_id == id_ for name, id_ in record.own_ids.items())
     if facts.last_cut is None or not is_same:
         return
-    newest = max([facts.last_cut, *(tail.cut for tail in facts.written.tails.values())])
+    begun = record.beginning.cut if record.beginning else 0  # An upgrade starts a checkpoint without writing a cut.
+    newest = max([begun, facts.last_cut, *(tail.cut for tail in facts.written.tails.values())])
     if newest < facts.checkpoint.committed_cut:
         yield (
             f"Kafka is older than the checkpoint: domain {settings.domain} ends at cut {newest}, but "

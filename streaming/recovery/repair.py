@@ -172,8 +172,8 @@ class Repair:
                     remedy=f"Give the first lost offset, which is at most {highest}",
                 )
             begin = max(given, self._record.starts.get(source, 0))
-            is_repeat = any((each.source, each.begin, each.cause) == (source, begin, "truncated") for each in recorded)
-            if source in first_lost or not is_repeat:
+            accepted = {(each.source, each.begin) for each in (*recorded, *pending) if each.cause == "truncated"}
+            if source in first_lost or (source, begin) not in accepted:
                 first_lost[source] = min(offset for offset in (given, first_lost.get(source)) if offset is not None)
 
         found = []

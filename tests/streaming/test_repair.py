@@ -5,6 +5,7 @@ import shutil
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from harness.damaged_shop import Shop
@@ -17,6 +18,7 @@ from waiting import wait_until
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python import clients
 from totalorder.local.broker import LocalBroker
+from totalorder.monitoring.damage import lost_histories
 from totalorder.streaming.checkpoint.directory import read_checkpoint
 from totalorder.streaming.driver import truncation_guard
 from totalorder.streaming.recovery import repair
@@ -138,6 +140,8 @@ def test_without_leader_epochs_the_operator_gives_the_offset(truncated):
 
     shop.repair(*named, "5")
     shop.publish(shop.orders, 1)
+    for _ in range(2):
+        shop.repair(*named, "5")
     run(job)
     assert "no new damage" in shop.repair(*named, "5")
     assert shop.order() == f"{TEN} 5-10 o11"
@@ -278,3 +282,10 @@ def test_after_a_restore_of_only_kafka_everyone_advises_a_recovery(tmp_path):
         assert "`totalorder recover`" in shop.losses_in_status()[0]
         assert "`totalorder recover`" in shop.repair(code=1)
         shop.recover(check=False)
+
+
+def test_status_reports_a_position_after_the_end_of_the_stamps():
+    positions = {"billing": SimpleNamespace(g=50, stamps={0: SimpleNamespace(offset=9)})}
+    assert not list(lost_histories(positions, {TopicPartition("shop.stamps", 0): 9}))
+    (sign,) = lost_histories(positions, {TopicPartition("shop.stamps", 0): 8})
+    assert "billing has saved g 50" in sign.what
