@@ -4,7 +4,7 @@ Each message states what happened and what to do about it. Catch `totalorder.Err
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from totalorder.sequencer.wire.stamps import Source
@@ -53,6 +53,21 @@ class StateError(Error):
 
 class TopicChanged(StateError):
     """A Kafka topic was deleted or recreated before the job had read all the offsets that it had planned to read."""
+
+
+class HistoryLost(StateError):
+    """A position belongs to a part of the order that Kafka no longer has, as after a restore from a backup.
+
+    Other events may now have the same numbers, so resuming from the position would skip them.
+
+    Attributes:
+        start: The value of `start` that continues without missing an event: a position, a time or "earliest". It is
+            None if only the message has the remedy.
+    """
+
+    def __init__(self, what: str, *, remedy: str = "", start: Any = None) -> None:
+        super().__init__(what, remedy=remedy)
+        self.start = start
 
 
 class WireError(Error):

@@ -137,6 +137,8 @@ class SavedPosition:
     position: Progress
     stored: bool = False
     anew: bool = False
+    witness: str = ""
+    """The newest batch that the process had seen. One that runs through a restore may save after it."""
 
     def __post_init__(self) -> None:
         if self.anew and not self.stored:
@@ -178,6 +180,8 @@ def encode_saved(saved: SavedPosition) -> bytes:
         "min_subscriptions": position.min_subscriptions,
         "topic_by": position.topic_by,
     } | {name: True for name, is_set in flags.items() if is_set}
+    if saved.witness:
+        record["witness"] = saved.witness
     if position.patterns:
         record["patterns"] = sorted(position.patterns.items())
     return json.dumps(record, separators=(",", ":"), sort_keys=True).encode()
@@ -248,5 +252,6 @@ def _saved(record: Mapping[str, Any]) -> SavedPosition:
         delivered_through=number(record["delivered_through"]),
         position=position,
         stored="stored" in record,
+        witness=text(record.get("witness", "")),
         anew="anew" in record,
     )

@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 from typing import Self
 
 from totalorder.errors import SettingsError
-from totalorder.subscriber.live_position import AnyPosition, parse_position
+from totalorder.subscriber.live_position import AnyPosition, newest_witness, parse_position, with_witness, witness_of
+from totalorder.subscriber.witness import Witness
 
 VERSION = 1
 
@@ -24,6 +25,10 @@ class Cursor:
 
     position: AnyPosition
     marks: Mapping[str, int] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if isinstance(self.position, AnyPosition):  # the marks reach beyond the position, so its own batch is too early
+            object.__setattr__(self, "position", with_witness(self.position, newest_witness(self.position)))
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -49,9 +54,11 @@ class Cursor:
                     remedy="Upgrade totalorder",
                 )
             case {"v": 1, "position": str(at), "marks": dict(marks)} if all(type(n) is int for n in marks.values()):
-                return cls(position=parse_position(at), marks=marks)
+                return cls(position=with_witness(parse_position(at), Witness.parse(fields.get("witness"))), marks=marks)
         raise SettingsError(f"Invalid cursor: {text!r:.400}", remedy="Use the whole text of a cursor")
 
     def __str__(self) -> str:
         fields = {"v": VERSION, "position": str(self.position), "marks": dict(sorted(self.marks.items()))}
+        if (witness := witness_of(self.position)) is not None:
+            fields["witness"] = str(witness)
         return json.dumps(fields, separators=(",", ":"))

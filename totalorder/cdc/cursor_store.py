@@ -24,14 +24,14 @@ CREATE TABLE IF NOT EXISTS totalorder_cursors (
     PRIMARY KEY (domain, subscriber)
 )
 """
-_READ = f"SELECT state, nonce FROM totalorder_cursors WHERE {_ID}"  # noqa: S608
+_READ = f"SELECT state, nonce, generation FROM totalorder_cursors WHERE {_ID}"  # noqa: S608
 _INSERT = """
 INSERT INTO totalorder_cursors (domain, subscriber, state, stamps_id, generation, nonce)
 VALUES (:domain, :id, :state, :stamps_id, :generation, :nonce)
 """
 _CLAIM = f"""
 UPDATE totalorder_cursors SET stamps_id = :stamps_id, generation = :generation, nonce = :nonce
-WHERE {_ID} AND (generation < :generation OR stamps_id <> :stamps_id)
+WHERE {_ID} AND (generation < :generation OR stamps_id <> :stamps_id OR nonce = :replaces)
 """  # noqa: S608
 _SWAP = f"UPDATE totalorder_cursors SET state = :state WHERE {_ID} AND nonce = :nonce AND state = :before"  # noqa: S608
 _NOT_STARTED = "Start again when the database is available. Nothing is lost"
@@ -46,6 +46,8 @@ class SqlCursors:
     def __init__(self, store: PositionStore, *, id: str, domain: str, nonce: str) -> None:  # noqa: A002
         self._store, self._id = StoreConnections(store), id
         self._values = {"id": id, "domain": domain, "nonce": nonce}
+        self._owner = "", 0
+        """The row's nonce and generation before this process requested its own."""
         self._committed = (0, "")
         """The number of the last item that is known to be committed, and the row's text then."""
         self._acked: deque[tuple[int, str]] = deque()
@@ -56,18 +58,22 @@ class SqlCursors:
         with self._store.wrapping_errors("be read", _NOT_STARTED):
             self._store.create_table(CURSORS_TABLE, _CREATE)
             row = self._read(waits=True)
-        return None if row is None else row[0]
+        if row is None:
+            return None
+        self._owner = row[1:]
+        return row[0]
 
-    def _read(self, *, waits: bool) -> tuple[str, str] | None:
+    def _read(self, *, waits: bool) -> tuple[str, str, int] | None:
         with self._store.own(waits=waits) as execute:
             return self._row(execute)
 
-    def _row(self, execute: Execute) -> tuple[str, str] | None:
-        return next(((row[0], row[1]) for row in execute(_READ, self._values)[1]), None)
+    def _row(self, execute: Execute) -> tuple[str, str, int] | None:
+        return next(((row[0], row[1], row[2]) for row in execute(_READ, self._values)[1]), None)
 
     def claim(self, start: Cursor, generation: int, *, resets: bool) -> Cursor:
         """Become the row's owner, and return its cursor, which a previous process may have advanced since `load`."""
         values = {**self._values, "state": str(start), "stamps_id": start.position.log, "generation": generation}
+        values["replaces"] = self._owner[0] if self._owner[1] >= generation else ""  # an owner from a lost history
         store = self._store
         with store.wrapping_errors("be claimed", _NOT_STARTED):
             if self._read(waits=True) is None:

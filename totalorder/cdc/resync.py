@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 from totalorder.cdc.assembly.progress import ANY_TIME
 from totalorder.cdc.errors import RESYNC
-from totalorder.errors import EventsLost, SettingsError
+from totalorder.errors import EventsLost, HistoryLost, SettingsError
 from totalorder.subscriber.start import Start, ms_of
 
 _EXAMPLE = "Give a time just before the new snapshot started, with its zone, such as 2026-05-04T09:30:00Z"
@@ -54,10 +54,13 @@ class Resync:
         self._required = [prefix for prefix in prefixes if is_required and f"{prefix}:snapshot" not in skip]
         self._prefixes, self._has_events = prefixes, has_events
 
-    def advise(self, lost: EventsLost) -> EventsLost:
+    def advise(self, lost: EventsLost | HistoryLost) -> EventsLost | HistoryLost:
         """Return the error with a remedy for a stream of transactions, which refuses those for a Subscriber."""
         also = ', and once with start="earliest" (--start earliest --reset), which repeats ordinary events'
-        return EventsLost(lost.what, remedy=RESYNC + also * self._has_events, gone=lost.gone)
+        remedy = RESYNC + also * self._has_events
+        if isinstance(lost, HistoryLost):
+            return HistoryLost(lost.what, remedy=remedy)
+        return EventsLost(lost.what, remedy=remedy, gone=lost.gone)
 
     def first_marks(self) -> dict[str, int]:
         """Return the marks of a new id."""

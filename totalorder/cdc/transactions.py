@@ -27,6 +27,7 @@ from totalorder.errors import (
     EventsLost,
     Fenced,
     ForeignEvent,
+    HistoryLost,
     LimitExceeded,
     SettingsError,
     StateError,
@@ -146,7 +147,7 @@ class Transactions:
         topics = subscribed(self._tables, exclude, also)
         try:
             subscriber = CursorSubscriber(topics, self._find_start, id=id, domain=domain, nonce=nonce, **options)
-        except EventsLost as lost:
+        except (EventsLost, HistoryLost) as lost:
             raise self._resync.advise(lost) from None
         self._started = subscriber  # the name under which SubscriberCollector finds it
         self._internals = StreamInternals(subscriber)
@@ -287,7 +288,7 @@ class Transactions:
     def _read(self, timeout_s: float) -> None:
         try:
             batch = self._started.poll_batch(_FEED, timeout_s)
-        except EventsLost as lost:
+        except (EventsLost, HistoryLost) as lost:
             self._internals.guard.failure = advised = self._resync.advise(lost)
             raise advised from None
         with self._internals.guard:

@@ -5,15 +5,15 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Any
 
-from totalorder.errors import EventsLost, SettingsError, StateError, StoreUnavailable, WireError
+from totalorder.errors import EventsLost, HistoryLost, SettingsError, StateError, StoreUnavailable, WireError
 from totalorder.export import records
 from totalorder.export.feed import BATCH_EVENTS, SAVED, Batch, Restart, subscriber_options
 from totalorder.export.integrity import NEW_TOPIC
 from totalorder.export.settings import ExportSettings
 from totalorder.export.sources import check_sources, is_live, parse_any_position
 from totalorder.export.topic import OrderedTopic
-from totalorder.kafka.losses import NeedsRepair
 from totalorder.kafka.producing.writer import TransactionLost
+from totalorder.kafka.transport import NeedsRepair
 from totalorder.subscriber import LivePosition, Position, Subscriber, parse_position
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.live_position import LiveMismatch, confirmed_of, scope_of
@@ -147,6 +147,12 @@ class EventFeed:
                 finally:
                     if store.current is not None:
                         store.current.close()
+        except HistoryLost as error:
+            remedy = (
+                f"{self._topic.name} may have events that the domain has lost. To keep them and continue, run this "
+                f"command once with `--reset --start {error.start}`. {NEW_TOPIC}"
+            )
+            raise HistoryLost(error.what, remedy=remedy, start=error.start) from None
         except EventsLost as error:
             if store.start != SAVED or isinstance(error, NeedsRepair):
                 raise
@@ -172,7 +178,7 @@ class EventFeed:
         except LiveMismatch as error:
             raise self._after_mismatch(error) from None
         except StateError as error:
-            if not topic.is_active or store.start != SAVED or isinstance(error, WireError):
+            if not topic.is_active or store.start != SAVED or isinstance(error, WireError | HistoryLost):
                 raise
             # The topic has passed its checks, so the subscription does not match the saved position.
             if topic.saved is None:

@@ -4,7 +4,7 @@ import logging
 import time
 from dataclasses import dataclass
 
-from totalorder.errors import EventsLost, SequencerUnavailable, SettingsError
+from totalorder.errors import EventsLost, HistoryLost, SequencerUnavailable, SettingsError
 from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.compacted import unread_yet
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
@@ -13,10 +13,12 @@ from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.control import Answer, Grant, Retired, decode_answer
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.spark.options import SourceOptions
+from totalorder.subscriber.fetch.history import HistoryCheck
 from totalorder.subscriber.fetch.seek import StartLocator
-from totalorder.subscriber.position import Position
+from totalorder.subscriber.position import Position, stamped_witness
 from totalorder.subscriber.reading.machine import losses_in
 from totalorder.subscriber.start import Start
+from totalorder.subscriber.witness import Witness
 
 _LOG = logging.getLogger("totalorder.spark")
 _NEVER = 2**63 - 1
@@ -46,6 +48,9 @@ class Bounds:
         )
         self._newest: tuple[object, int] = None, 0
         """The id and end offsets of the stamps topic, and the last g below them."""
+        self._newest_witness: Witness | None = None
+        self._checked: tuple[object, ...] = ()
+        """The last witness that was found, and `_newest` at that time."""
         self._heard_s = 0.0
         self._answers: dict[bytes | None, Answer] = {}
         """The grants topic, compacted, up to `_grants_end`."""
@@ -59,7 +64,34 @@ class Bounds:
         scanner, log = self._locator().log, self._transport.topic_id(self._stamps)
         if (ends := (log, scanner.ends)) != self._newest[0]:
             self._newest = ends, scanner.last_marks()[1]
+            self._newest_witness = scanner.witnesses.get(self._newest[1])
         return Position(self._options.domain, log, self._newest[1])
+
+    def witness_at(self, g: int) -> Witness | None:
+        """Returns the batch with a g that the last call of `newest` has reached."""
+        if 0 < g < self._newest[1]:
+            log = self._locator().log
+            found = log.search_in(0, log.ends[0], lambda probe: probe.g < g).first
+            if found is not None:
+                return Witness(found.g, found.time_ms)
+        return self._newest_witness if g else None
+
+    def check_history(self, position: Position, holder: str) -> None:
+        """Raises HistoryLost if the stamps at the last call of `newest` lack the position's witness."""
+        witness = stamped_witness(position)
+        if witness in (None, self._newest_witness) or (witness, self._newest) == self._checked:
+            return
+        if position.log == self._transport.topic_id(self._stamps):  # `check_reached` reports a recreated domain
+            self._heard_s = time.monotonic()
+            try:
+                HistoryCheck(self._transport, self._options.domain, self._polled).require(position, holder)
+            except HistoryLost as lost:
+                remedy = (
+                    f"Use startingOffsets={lost.start}, and for a stream a new checkpointLocation. First remove the "
+                    "results of the events after that point, or accept them"
+                )
+                raise HistoryLost(lost.what, remedy=remedy, start=lost.start) from None
+        self._checked = witness, self._newest
 
     def require_stamps(self) -> None:
         """Raises EventsLost if retention has deleted all stamps, so that the newest position is unknown."""
@@ -99,8 +131,10 @@ class Bounds:
         "earliest" takes only the events up to g `through` into account.
         """
         if isinstance(point, Position):
-            check_reached(point, self.newest())
-            return point
+            newest = self.newest()
+            self.check_history(point, "an option has")
+            check_reached(point, newest)
+            return newest.at(point.g)
         if point == "now":
             return self.newest()
         if point != "earliest":

@@ -21,7 +21,8 @@ from totalorder.spark.bounds import Bounds, check_reached
 from totalorder.spark.options import SourceOptions
 from totalorder.spark.tables import comment_clause, own_options
 from totalorder.spark.task import read_range, schema_of
-from totalorder.subscriber.position import Position
+from totalorder.subscriber.position import Position, witnessed
+from totalorder.subscriber.witness import Witness
 
 if TYPE_CHECKING or importlib.util.find_spec("pyspark.sql.streaming.datasource"):  # from Spark 4.2
     from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
@@ -130,7 +131,7 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
     initial offset is empty, and each later one has the start of its batch as well as the end.
 
     An offset also has the chosen topics, and under "idle" the g through which they have no event in its batch. Offsets
-    of release 0.4.0 have neither.
+    of release 0.4.0 have neither. Its "witness" identifies the history of its end.
     """
 
     _available: Position | None = None
@@ -163,6 +164,7 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
             return self._end
         begin = begin or self._first()
         newest = self._bounds.newest()
+        self._check_history(start)
         if newest.g or newest.log != begin.log:  # Retention may delete all stamps of an idle domain.
             check_reached(begin, newest)
         idle = self._bounds.idle_after(begin, target := (self._available or newest).g)
@@ -175,7 +177,8 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
             self._latest = start
             return start
         self._end = {"v": VERSION, "start": str(begin), "end": str(begin.at(end)), "idle": idle.g} | self._chosen
-        self._latest = self._end | {"end": str(begin.at(max(end, newest.g)))}
+        self._end |= self._witness(end)
+        self._latest = self._end | {"end": str(begin.at(max(end, newest.g)))} | self._witness(newest.g)
         return self._end
 
     def reportLatestOffset(self) -> Offset | None:  # noqa: N802
@@ -184,6 +187,14 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
     @property
     def _chosen(self) -> Offset:
         return {"topics": self._options.topics and sorted(self._options.topics), "pattern": self._options.pattern}
+
+    def _witness(self, g: int) -> Offset:
+        witness = self._bounds.witness_at(g)
+        return {} if witness is None else {"witness": str(witness)}
+
+    def _check_history(self, offset: Offset) -> None:
+        if (witness := Witness.parse(offset.get("witness"))) is not None:
+            self._bounds.check_history(witnessed(self._position(offset, "end"), witness), "the checkpoint has")
 
     def _first(self) -> Position:
         self._bounds.require_stamps()
@@ -195,9 +206,11 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
         offset: Offset = {"v": VERSION} | self._chosen
         with suppress(EventsLost):  # An expired start time does not matter to a query that has a checkpoint.
             offset["start"] = str(self._bounds.locate(self._options.start))
-        return offset | {"end": str(self._bounds.newest())}
+        newest = self._bounds.newest()
+        return offset | {"end": str(newest)} | self._witness(newest.g)
 
     def partitions(self, start: Offset, end: Offset) -> list[InputPartition]:
+        is_planned_here = end == self._end
         last, self._end = self._position(end, "end"), end
         if start:
             first = self._position(start, "end")
@@ -205,6 +218,9 @@ class StreamReader(_Ranges, DataSourceStreamReader, SupportsTriggerAvailableNow)
             first = self._position(end, "start") if "start" in end else self._first()
             if "_bounds" in vars(self):
                 self._bounds.warn_of_left_out()
+        self._check_history(start)
+        if not is_planned_here:  # A replay must have the same rows. If it cannot, a new query starts before them.
+            self._check_history(end | {"end": str(first)})
         options = self._options_of(end)
         if "topics" in start and start != self._warned:
             self._warned = start

@@ -178,6 +178,9 @@ class Lost(NamedTuple):
     - Stamps were deleted. The offsets refer to the domain's stamps topic, `topic` and `n` are None, and `passed_over`
       describes the events that were skipped because their order is unknown.
 
+    Corrupt records, and those that a truncated log has lost, count as deleted. The notice of a truncation covers all
+    reused offsets, also those whose former events were delivered.
+
     Attributes:
         topic: The pub/sub topic, if known.
         kafka_topic: The Kafka topic that held the lost records.

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from itertools import accumulate, repeat
 from typing import Literal, NamedTuple, Self, cast
@@ -13,12 +13,14 @@ import numpy.typing as npt
 
 from totalorder.errors import Contradiction, SettingsError
 from totalorder.sequencer.wire.limits import MAX_COUNT
-from totalorder.subscriber.position import Position
+from totalorder.subscriber.position import Position, stamped_witness, witnessed
+from totalorder.subscriber.witness import Witness, Witnesses
 
 VERSION = 1
 MAX_DOMAIN_CHARS = 100
 """With a longer domain name, the text might not fit into `MAX_TEXT_CHARS`."""
 MAX_TEXT_CHARS = 300
+_MAX_BOOKMARK_CHARS = MAX_TEXT_CHARS + 34
 UNBOUNDED = 0xFFFF_FFFF
 """The `span` of a window whose upper bound on g is unknown."""
 _Ints = npt.NDArray[np.int64]
@@ -104,7 +106,7 @@ class LivePosition:
         """Parse the text form of a live position.
 
         Args:
-            text: The result of `str(position)`.
+            text: The result of `str(position)` or `position.bookmark`.
 
         Returns:
             The position.
@@ -112,7 +114,7 @@ class LivePosition:
         Raises:
             SettingsError: The text is not a live position, or a later release wrote it.
         """
-        is_text = isinstance(text, str) and len(text) <= MAX_TEXT_CHARS
+        is_text = isinstance(text, str) and len(text) <= _MAX_BOOKMARK_CHARS
         if is_text and (version := _VERSION.fullmatch(text)) is not None and int(version[1]) > VERSION:
             raise SettingsError(
                 f"Unsupported position: {text!r} has version {version[1]}, but this release reads version {VERSION}",
@@ -135,6 +137,11 @@ class LivePosition:
         if self.window is not None:
             parts.append("{:x}.{:x}.{:08x}.{:08x}".format(*self.window))
         return "~".join(parts)
+
+    @property
+    def bookmark(self) -> str:
+        """The text to store, as for a Position. It has at most 334 characters."""
+        return f"{self.confirmed.bookmark}~{str(self).partition('~')[2]}"
 
     def __repr__(self) -> str:
         return f"LivePosition.parse({str(self)!r})"
@@ -259,7 +266,7 @@ def parse_position(text: str) -> AnyPosition:
     """Parse the text form of a Position or a LivePosition.
 
     Args:
-        text: The result of `str(position)`.
+        text: The result of `str(position)` or `position.bookmark`.
 
     Returns:
         The position.
@@ -273,6 +280,22 @@ def parse_position(text: str) -> AnyPosition:
 def confirmed_of(position: AnyPosition) -> Position:
     """Return the last stamped position that is known not to follow this one."""
     return position.confirmed if isinstance(position, LivePosition) else position
+
+
+def witness_of(position: object) -> Witness | None:
+    """Return the batch that identifies the history of a position of either kind, if one is known."""
+    return stamped_witness(confirmed_of(position)) if isinstance(position, AnyPosition) else None
+
+
+def with_witness(position: AnyPosition, history: Witness | Witnesses | None) -> AnyPosition:
+    """Like `witnessed`, for positions of either kind."""
+    confirmed = witnessed(confirmed_of(position), history)
+    return replace(position, confirmed=confirmed) if isinstance(position, LivePosition) else confirmed
+
+
+def newest_witness(position: AnyPosition) -> Witness | None:
+    """Return the last batch that the position's reader has seen by now, or else the position's own witness."""
+    return stamped_witness(confirmed_of(position).at(MAX_COUNT))
 
 
 def compare(one: AnyPosition, other: AnyPosition) -> int | None:

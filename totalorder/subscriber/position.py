@@ -3,17 +3,18 @@
 import re
 from dataclasses import dataclass
 from numbers import Real
-from typing import Self, cast
+from typing import Any, Self, cast
 
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.subscriber.witness import WITNESS_FORM, Witness, Witnesses
 
-_FORM = re.compile(r"([^/]+)/([A-Za-z0-9_-]{1,64})/(0|[1-9][0-9]{0,18})", re.ASCII)
+_FORM = re.compile(rf"([^/]+)/([A-Za-z0-9_-]{{1,64}})/(0|[1-9][0-9]{{0,18}})(?:_({WITNESS_FORM}))?", re.ASCII)
 _LIVE_TEXT = "This is the position of a live event. totalorder.parse_position reads positions of both kinds"
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class Position:
     """A point in a domain's total order: just after the event at `g`, across all topics.
 
@@ -25,11 +26,15 @@ class Position:
     compare by `g`. For positions in different orders, `<` raises SettingsError and `==` is false. A position also
     compares with an int, converts to one and can be added to or subtracted from one. All of these use `g`.
 
+    To resume later, store `bookmark`. Unlike `str`, it lets a reader detect that Kafka was restored from a backup.
+
     Attributes:
         domain: The name of the domain.
         log: Kafka's id of the domain's stamps topic. A recreated domain has a new id and counts from 1 again.
         g: The global sequence number of the last event before this position.
     """
+
+    __slots__ = ("_history", "domain", "g", "log")  # see `witnessed` for the first, which is not a field
 
     domain: str
     log: str
@@ -45,7 +50,7 @@ class Position:
         """Parse the text form of a position.
 
         Args:
-            text: The result of `str(position)`.
+            text: The result of `str(position)` or `position.bookmark`.
 
         Returns:
             The position.
@@ -58,15 +63,38 @@ class Position:
             is_live = isinstance(text, str) and _FORM.fullmatch(text.partition("~")[0]) is not None
             remedy = _LIVE_TEXT if is_live else "Use the text of event.position: DOMAIN/LOG/G"
             raise SettingsError(f"Invalid position: {text!r}", remedy=remedy)
-        domain, log, g = found.groups()
-        return cls(domain, log, int(g))
+        domain, log, g, witness = found.groups()
+        position = cls(domain, log, int(g))
+        object.__setattr__(position, "_history", Witness.parse(witness))
+        return position
 
     def __str__(self) -> str:
         return f"{self.domain}/{self.log}/{self.g}"
 
+    @property
+    def bookmark(self) -> str:
+        """The text to store. `parse` reads it, and a start from it raises HistoryLost if Kafka has lost its history.
+
+        Equal positions may have different bookmarks. Releases up to 0.5.0 cannot read them.
+        """
+        witness = stamped_witness(self)
+        return str(self) if witness is None else f"{self}_{witness}"
+
+    def __getstate__(self) -> list[object]:
+        witness = stamped_witness(self)  # earlier releases ignore a fourth item
+        return [self.domain, self.log, self.g, *([str(witness)] if witness else [])]
+
+    def __setstate__(self, state: list[Any]) -> None:
+        values = *state[:3], *map(Witness.parse, state[3:4])
+        for name, value in zip(("domain", "log", "g", "_history"), values, strict=False):
+            object.__setattr__(self, name, value)
+
     def at(self, g: int) -> Self:
         """Return the position at global sequence number `g` in the same order."""
-        return type(self)(self.domain, self.log, g)
+        position, history = type(self)(self.domain, self.log, g), getattr(self, "_history", None)
+        if isinstance(history, Witnesses) or g >= self.g:
+            object.__setattr__(position, "_history", history)
+        return position
 
     def check_order(self, order: "Position") -> None:
         """Check that two positions belong to the same order.
@@ -131,3 +159,16 @@ class Position:
             other.check_order(self)
             return other.g
         return cast("int", other)
+
+
+def witnessed(position: Position, history: Witness | Witnesses | None) -> Position:
+    """Return an equal position with its witness, or with a reader's witnesses, which `at` passes on."""
+    copy = Position(position.domain, position.log, position.g)
+    object.__setattr__(copy, "_history", history)
+    return copy
+
+
+def stamped_witness(position: Position) -> Witness | None:
+    """Return the batch that identifies a position's history, if one is known."""
+    history: Witness | Witnesses | None = getattr(position, "_history", None)
+    return history.at(position.g) if isinstance(history, Witnesses) else history

@@ -201,7 +201,7 @@ class SimLinks:
         self.calls[site].append((request, result := Future()))
         return result
 
-    def follow(self, site, log, topics, g, within):
+    def follow(self, site, log, topics, g, within, cursor=None):
         self.used.add(site)
         self.followers.append(SimFollower(self.network.sites[site], topics, g, within, self.live, self.network.rng))
         return self.followers[-1]

@@ -12,7 +12,9 @@ from totalorder.subscriber.batch import RowBatch
 from totalorder.subscriber.event import Handed
 from totalorder.subscriber.live.events import LiveBatch
 from totalorder.subscriber.live.places import PositionParts
-from totalorder.subscriber.live_position import AnyPosition, confirmed_of
+from totalorder.subscriber.live_position import AnyPosition, confirmed_of, witness_of
+from totalorder.subscriber.position import witnessed
+from totalorder.subscriber.witness import Witnesses
 
 
 class Inbox:
@@ -36,7 +38,9 @@ class Inbox:
         on_room: Callable[[], None],
     ) -> None:
         self.updates: deque[Update] = deque()
-        self.origin, self._until = confirmed_of(start).at(0), None if until is None else until.g
+        self._witnesses = Witnesses()
+        self.origin = witnessed(confirmed_of(start).at(0), self._witnesses)
+        self._until = None if until is None else until.g
         self._skips_lost, self._is_live, self._on_room = skips_lost, is_live, on_room
         self._key = start.key if isinstance(start, LivePosition) else START
         """A lower bound on the sort keys of the events to come."""
@@ -45,6 +49,11 @@ class Inbox:
         self._taken: tuple[Update | None, int] = None, 0
         """An update and the number of its delivered entries, in one value so that no interrupt can separate them."""
         self.delivered = self.losses = self.delivered_live = 0
+
+    def add(self, update: Update) -> None:
+        """Append the next update."""
+        self._witnesses.add(witness_of(update.position))
+        self.updates.append(update)
 
     def _between(self, position: AnyPosition) -> AnyPosition:
         """Return a point between events as the kind of position that the application gets."""

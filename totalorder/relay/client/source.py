@@ -101,7 +101,7 @@ class RelaySource(ReadingSource):
                         update.position, until, skips_lost=skips, is_live=options.live, on_room=on_room
                     )
                 else:
-                    self._opened.updates.append(update)
+                    self._opened.add(update)
                 self._wake()
                 if until is not None and update.position >= until:
                     return
@@ -243,5 +243,7 @@ class RelaySource(ReadingSource):
 
 def _text(start: Start) -> str:
     if isinstance(start, LivePosition) and start.window is None:
-        return str(start.confirmed)  # It is the same point, in the form that relays of all releases accept.
+        return start.confirmed.bookmark  # It is the same point, and relays without live positions accept it.
+    if isinstance(start, AnyPosition):
+        return start.bookmark
     return start.isoformat() if isinstance(start, datetime) else str(start)

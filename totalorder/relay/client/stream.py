@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from totalorder.errors import Contradiction, Error, EventsLost, SettingsError, WireError
+from totalorder.errors import Contradiction, Error, EventsLost, HistoryLost, SettingsError, WireError
 from totalorder.relay.core.errors import AccessDenied, RelayUnavailable
 from totalorder.relay.core.frames import (
     PART_PREFIX,
@@ -29,7 +29,8 @@ from totalorder.relay.core.frames import (
 )
 from totalorder.relay.core.spans import Entry
 from totalorder.subscriber import Position
-from totalorder.subscriber.live_position import AnyPosition, parse_position
+from totalorder.subscriber.live_position import AnyPosition, parse_position, with_witness, witness_of
+from totalorder.subscriber.witness import Witness, without_witness
 
 MAX_LAG_S = 5
 """A client that has a choice leaves a relay that reports this much lag."""
@@ -49,6 +50,7 @@ _ERRORS: dict[str, type[Error]] = {
     "position_expired": EventsLost,
     "contradiction": Contradiction,
 }
+_ADVISED_START = re.compile(r"\(--start (\S+)\)")
 _UNKNOWN_FIELD = re.compile(r"unknown field `(parts|live)`")
 
 
@@ -126,6 +128,7 @@ async def follow(
         AccessDenied: The token is invalid or does not allow the request.
         EventsLost: The position has expired.
         Contradiction: The events before a live position are not those of the order.
+        HistoryLost: Kafka was restored, and the position is from after the backup.
         SettingsError: The request is invalid.
     """
     relays = random.sample(list(connector.relays), len(connector.relays))
@@ -137,13 +140,15 @@ async def follow(
         while True:
             request = ReadRequest(None if topics is None else list(topics), where, start, await connector.token())
             request.parts, request.live = "parts" not in unknown, live and "live" not in unknown
+            if "witness" in unknown:
+                request.start = without_witness(start)
             remedy = "Check the addresses, and that `totalorder relay` is running"
             # A relay that cannot send parts may need longer for a frame, so each failed round doubles the timeout.
             served, timeout_factor = -1, 2 ** min(failures // len(relays), 3)
             try:
                 async with aclosing(_connection(http, connector, relays[0], request, timeout_factor)) as updates:
                     async for update in updates:
-                        start, timeout_s, served = str(update.position), connector.outage_timeout_s, served + 1
+                        start, timeout_s, served = update.position.bookmark, connector.outage_timeout_s, served + 1
                         yield update
             except _FieldUnknown as error:
                 unknown.update(error.args)
@@ -189,6 +194,8 @@ async def _connection(
             position = parse_position(start.position) if request.live else Position.parse(start.position)
         except SettingsError:
             raise _Retry("the first frame has an invalid position") from None
+        if "/" in request.start:
+            position = with_witness(position, witness_of(parse_position(request.start)))
         update = Update(position, (), relay, start.where, start.heartbeat_s, is_live=start.live)
         yield update
         connected_at = time.monotonic()
@@ -204,16 +211,19 @@ async def _connection(
 
 
 async def _receive_start(ws: aiohttp.ClientWebSocketResponse, request: ReadRequest) -> StartFrame:
+    plain = without_witness(request.start)
     try:
         start = await _receive(ws, _START_S)
     except SettingsError as error:
         if (unknown := _UNKNOWN_FIELD.search(error.what)) is not None and getattr(request, unknown[1]):
             raise _FieldUnknown(unknown[1]) from None
+        if request.start != plain and error.what.startswith("Invalid start"):
+            raise _FieldUnknown("witness") from None
         if "~" in request.start and error.what.startswith("Invalid start"):
             raise _Retry("its release does not know live positions and must be upgraded") from None
         raise
     if not isinstance(start, StartFrame) or (
-        "/" in request.start and request.start != (start.resolved_from or start.position)
+        "/" in plain and plain != without_witness(start.resolved_from or start.position)
     ):
         raise _Retry("the first frame does not confirm the requested start")
     return start
@@ -224,9 +234,11 @@ def _following(last: Update, frame: Frame, *, is_live: bool) -> Update:
     at = last.position
     if is_live and isinstance(frame, LiveFrame) and frame.after == str(at):
         entries, positions, through = frame.decode(at)
+        through = with_witness(through, Witness.parse(frame.witness) or witness_of(at))
         return last._replace(position=through, entries=entries, lag_s=frame.lag_s, positions=positions)
     if not is_live and isinstance(frame, EventsFrame) and isinstance(at, Position) and frame.after == at.g:
-        return last._replace(position=at.at(frame.through), entries=frame.entries(), lag_s=frame.lag_s)
+        through = with_witness(at.at(frame.through), Witness.parse(frame.witness) or witness_of(at))
+        return last._replace(position=through, entries=frame.entries(), lag_s=frame.lag_s)
     raise _Retry(f"a frame does not follow {at}")
 
 
@@ -251,6 +263,9 @@ async def _receive(ws: aiohttp.ClientWebSocketResponse, timeout_s: float) -> Fra
         what, remedy = printable(frame.message), printable(frame.remedy)
         if frame.retry:
             raise _Retry(what)
+        if frame.code == "history_lost":
+            start = found[1] if (found := _ADVISED_START.search(remedy)) else None
+            raise HistoryLost(what, remedy=remedy, start=parse_position(start) if start and "/" in start else start)
         kind = WrongOrder if frame.code == "wrong_order" else _ERRORS.get(frame.code, SettingsError)
         raise kind(what, remedy=remedy)
     return frame

@@ -12,6 +12,7 @@ Code = Literal[
     "wrong_order",
     "position_expired",
     "contradiction",
+    "history_lost",
     "too_large",
     "token_expired",
     "busy",
@@ -35,6 +36,7 @@ CODES: dict[Code, CodeInfo] = {
     "wrong_order": CodeInfo(409, retry=False),
     "position_expired": CodeInfo(410, retry=False),
     "contradiction": CodeInfo(409, retry=False),
+    "history_lost": CodeInfo(409, retry=False),
     "too_large": CodeInfo(413, retry=False),
     "token_expired": CodeInfo(401, retry=True),
     "busy": CodeInfo(503, retry=True),
@@ -60,7 +62,7 @@ class RelayUnavailable(Error):
 
 
 class DomainRecreated(Error):
-    """The domain was deleted and created again while the relay was running, so its positions mean something else."""
+    """The domain was recreated or restored while the relay was running, so its positions mean something else."""
 
 
 def quoted(text: str, limit: int = 80) -> str:

@@ -2,7 +2,7 @@
 
 import base64
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 from typing import Annotated, Literal
 
@@ -92,6 +92,7 @@ class EventsFrame(msgspec.Struct, tag="events"):
     through: _Count
     events: list[_Event]
     lag_s: float = 0
+    witness: str = ""
 
     def entries(self) -> list[Entry]:
         """Return the events with the exact bytes that they have in Kafka.
@@ -120,6 +121,7 @@ class LiveFrame(msgspec.Struct, tag="live"):
     through: str
     events: list[_Event]
     lag_s: float = 0
+    witness: str = ""
 
     def decode(self, after: AnyPosition) -> tuple[list[Entry], list[AnyPosition], AnyPosition]:
         """Return the entries, their positions and the frame's end. An event has n = 0, and g = 0 before its stamp.
@@ -301,17 +303,17 @@ def _entry_of(e: _Event, g: int | msgspec.UnsetType, n: int | msgspec.UnsetType 
 class FrameEncoder:
     """Builds the frames of one order. Recent events are cached, so that views with other filters share them."""
 
-    def __init__(self, order: str) -> None:
-        """`order` is a position without its last part: `DOMAIN/LOG`."""
-        self._order = order.encode()
+    def __init__(self, order: str, witness_at: Callable[[int], object] = lambda _: None) -> None:
+        """`order` is a position without its last part: `DOMAIN/LOG`. `witness_at` returns a g's witness or None."""
+        self._order, self._witness_at = order.encode(), witness_at
         self._cache: dict[object, bytes] = {}
         self._cached_bytes = 0
 
     def websocket(self, after: int, through: int, entries: Sequence[Entry], lag_s: int = 0) -> bytes:
         """Return an events frame."""
-        lag = b',"lag_s":%d' % lag_s if lag_s else b""
+        rest = self._optional(through, lag_s)
         events = b",".join(map(self._encoded, entries))
-        return b'{"type":"events","after":%d,"through":%d,"events":[%b]%b}' % (after, through, events, lag)
+        return b'{"type":"events","after":%d,"through":%d,"events":[%b]%b}' % (after, through, events, rest)
 
     def sse(self, through: int, entries: Sequence[Entry], lag_s: int = 0) -> bytes:
         """Return one server-sent event for each entry or, without entries, one that moves the position."""
@@ -319,9 +321,13 @@ class FrameEncoder:
 
     def live_websocket(self, after: str, page: LivePage, lag_s: int = 0) -> bytes:
         """Return a live frame."""
-        lag = b',"lag_s":%d' % lag_s if lag_s else b""
+        rest = self._optional(page.through, lag_s)
         bounds = b'"after":"%b","through":"%b"' % (after.encode(), self.end_of(page).encode())
-        return b'{"type":"live",%b,"events":[%b]%b}' % (bounds, b",".join(self._live_events(page)), lag)
+        return b'{"type":"live",%b,"events":[%b]%b}' % (bounds, b",".join(self._live_events(page)), rest)
+
+    def _optional(self, through: int, lag_s: int) -> bytes:
+        lag, witness = b',"lag_s":%d' % lag_s if lag_s else b"", self._witness_at(through)
+        return lag if witness is None else lag + f',"witness":"{witness}"'.encode()
 
     def live_sse(self, page: LivePage, lag_s: int = 0) -> bytes:
         """Like `sse`, for a live client."""

@@ -2,13 +2,14 @@
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 
-from totalorder.errors import Contradiction, Error, EventsLost, SequencerUnavailable, SettingsError
+from totalorder.errors import Contradiction, Error, EventsLost, HistoryLost, SequencerUnavailable, SettingsError
 from totalorder.relay.core.errors import Refusal, quoted
 from totalorder.relay.core.frames import ReadRequest
 from totalorder.relay.core.lanes import Lane, Lead, LossInLead, contradiction
@@ -20,17 +21,20 @@ from totalorder.relay.server.replays import Replays, position_expired
 from totalorder.relay.server.settings import RelaySettings
 from totalorder.relay.server.trees import TreeTable
 from totalorder.relay.tokens import Permissions
+from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.names import valid_topic
 from totalorder.subscriber import LivePosition, Position
 from totalorder.subscriber.filters import EventFields, Filter, Headers
-from totalorder.subscriber.live_position import MAX_DOMAIN_CHARS, confirmed_of, parse_position, scope_of
+from totalorder.subscriber.live_position import MAX_DOMAIN_CHARS, confirmed_of, parse_position, scope_of, witness_of
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS
+from totalorder.subscriber.witness import Witness
 
 MAX_TOPICS = 100
 """The most topics that one client may name."""
 
 _LOG = logging.getLogger("totalorder.relay")
 _LOOKUPS = 2
+_CHECKED_WITNESSES = 256
 _AHEAD_S = 1.0
 _SHARED_VALUE_BYTES = 2_048
 _parse_filter = lru_cache(maxsize=1024)(Filter.parse)
@@ -68,6 +72,7 @@ class Admission:
         self._timeout_s = settings.start_timeout_s
         self._slots = asyncio.Semaphore(_LOOKUPS)
         self._lookups: set[asyncio.Task[int | Exception]] = set()
+        self._checked: deque[Witness] = deque(maxlen=_CHECKED_WITNESSES)
 
     def view(self, request: ReadRequest, permissions: Permissions) -> tuple[View, str | None]:
         """Return the client's view and the text of its filter, which includes the token's filter."""
@@ -124,7 +129,7 @@ class Admission:
                         f"The position belongs to another order: {quoted(text)}; this relay serves {self._origin}",
                         remedy="Check the domain. If it was recreated, load a new snapshot",
                     )
-                return position if isinstance(position, LivePosition) else position.g
+                return position if isinstance(position, LivePosition) or witness_of(position) else position.g
             time = datetime.fromisoformat(text)
             if time.tzinfo is not None and time.year >= 1970:
                 if time > datetime.now(UTC):
@@ -142,6 +147,10 @@ class Admission:
         """Return the g after which the client's events start, and its lead. The view's trees must be acquired."""
         try:
             async with asyncio.timeout(self._timeout_s):
+                if isinstance(start, Position | LivePosition):
+                    await self._check_history(view, confirmed_of(start))
+                if isinstance(start, Position):
+                    start = start.g
                 if isinstance(start, LivePosition):
                     cursor, lead = await self._resume(view, start)
                 else:
@@ -156,7 +165,34 @@ class Admission:
             self._replays.check(view.trees, cursor)
         return cursor, lead
 
+    async def _check_history(self, view: View, start: Position) -> None:
+        """Raise HistoryLost for a bookmark from a lost history. The feed is searched only for an unknown witness."""
+        if (witness := witness_of(start)) is None:
+            return
+        await self._await_g(start.g)
+
+        def is_known() -> bool:
+            return witness == witness_of(self._origin.at(min(witness.g, MAX_COUNT))) or witness in self._checked
+
+        async def check() -> int:
+            if not is_known():  # The clients of a failed relay arrive together, with the same few witnesses.
+                with suppress(EventsLost):  # The rings may still have the position.
+                    await locate(self._feed, view.trees, start)
+                self._checked.append(witness)
+            return 0
+
+        if not is_known():
+            await self._look_up(check)
+
+    async def _await_g(self, g: int) -> None:
+        """Wait briefly for a g, because a client may come from a relay that was a little ahead."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_AHEAD_S):
+                await self._trees.wait_for(lambda: g <= self._trees.highest)
+
     def _refusal(self, start: FeedStart, error: Exception) -> Refusal:
+        if isinstance(error, HistoryLost):
+            return Refusal("history_lost", error.what, remedy=error.remedy)
         if isinstance(start, LivePosition) and (refusal := _live_refusal(start, error)) is not None:
             return refusal
         if isinstance(error, TimeoutError):
@@ -195,11 +231,8 @@ class Admission:
             return 0 if bounds is None else max(bounds)  # Without bounds there is a failure, and the caller refuses.
         if not isinstance(start, int):
             return await self._look_up(partial(locate, self._feed, view.trees, start))
-        # A client may come from a relay that was a little ahead. A position that the order has not reached must be
-        # refused, because the client would silently skip the events up to it.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_AHEAD_S):
-                await trees.wait_for(lambda: start <= trees.highest)
+        # A position that the order has not reached must be refused, or the client would skip the events up to it.
+        await self._await_g(start)
 
         async def confirm() -> int:  # An earlier lookup may have confirmed it meanwhile.
             return start if start <= trees.highest else await locate(self._feed, view.trees, start)

@@ -10,9 +10,10 @@ from totalorder.relay.core.frames import FrameEncoder
 from totalorder.relay.core.lanes import MAX_UNCONFIRMED, Lane, Lead, LivePage, LossInLead, live_page
 from totalorder.relay.core.rings import Ring
 from totalorder.relay.core.views import Page, View
-from totalorder.relay.server.sessions import SOCKET_BYTES, Session, WireFormat, send_progress
+from totalorder.relay.server.sessions import SOCKET_BYTES, Session, WireFormat, abort_sessions, send_progress
 from totalorder.relay.server.trees import LAG_S, TreeTable
 from totalorder.subscriber import Position
+from totalorder.subscriber.live_position import witness_of
 
 POLL_S = 0.02
 """How often full sockets are checked for room."""
@@ -28,6 +29,8 @@ class Fanout:
     A session is in one of four states. It is *current* when it has all that the relay has; these are served
     first whenever a ring advances. It is *behind* when more pages are ready; these sessions take turns in short time
     slices. It is *blocked* while its socket is full, and *replaying* while the rings do not reach back to its cursor.
+
+    One callback serves many sessions, so each loop over them confines an error to the session or view that caused it.
     """
 
     def __init__(self, trees: TreeTable, origin: Position, *, heartbeat_s: float, stall_timeout_s: float) -> None:
@@ -35,7 +38,8 @@ class Fanout:
         """The sessions that need a replay, with the one that has waited longest first."""
         self.on_replay_needed: Callable[[], None] = lambda: None
         self.counters = Counter[str]()
-        self._trees, self._origin, self._encoder = trees, origin, FrameEncoder(f"{origin.domain}/{origin.log}")
+        self._trees, self._origin = trees, origin
+        self._encoder = FrameEncoder(f"{origin.domain}/{origin.log}", lambda g: witness_of(origin.at(g)))
         self._lanes: dict[View, Lane] = {}
         self._heartbeat_s, self._stall_timeout_s = heartbeat_s, stall_timeout_s
         self._loop = asyncio.get_running_loop()
@@ -114,15 +118,21 @@ class Fanout:
         advanced_live, self._advanced_live = self._advanced_live, set()
         if advanced or advanced_live:
             for view, current in self._current.items():
-                if current and (not view.trees.isdisjoint(advanced) or self._has_live_events(view, advanced_live)):
-                    self._serve_current(view, current)
+                try:
+                    if current and (not view.trees.isdisjoint(advanced) or self._has_live_events(view, advanced_live)):
+                        self._serve_current(view, current)
+                except Exception as error:
+                    abort_sessions(current, error)
             self._round_s = time.monotonic() - started
         deadline = time.monotonic() + _SLICE_S
         while self._behind and time.monotonic() < deadline:
             session = next(iter(self._behind))
             del self._behind[session]
-            self.send_pages(session.view, self._trees.rings, [session])
-            self._classify(session)
+            try:
+                self.send_pages(session.view, self._trees.rings, [session])
+                self._classify(session)
+            except Exception as error:
+                abort_sessions([session], error)
         if self._behind:
             self._schedule()
 
@@ -144,7 +154,10 @@ class Fanout:
             if session.cursor < head or not session.caught_up or (lane and lane.has_more(session.cursor, session.lead))
         ]:
             current.remove(session)
-            self._classify(session)
+            try:
+                self._classify(session)
+            except Exception as error:
+                abort_sessions([session], error)
 
     def _classify(self, session: Session) -> None:
         bounds = session.view.bounds(self._trees.rings)
@@ -191,25 +204,28 @@ class Fanout:
         pages: dict[int, Page | None] = {}
         frames: dict[tuple[int, int, WireFormat], bytes] = {}
         for session in sessions:
-            cursor, transport = session.cursor, session.transport
-            if transport.is_closing() or transport.get_write_buffer_size() >= SOCKET_BYTES:
-                continue
-            if cursor not in pages:
-                pages[cursor] = view.page(rings, cursor)
-            page = pages[cursor]
-            if page is None:
-                continue
-            through, entries = page
-            session.cursor, moved = through, True
-            if entries:
-                key = (cursor, session.sent, session.format)
-                frame = frames.get(key)
-                if frame is None:
-                    frame = frames[key] = self._frame(session, page, now)
-                transport.write(frame)
-                session.sent, session.written_at = through, now
-                frames_sent += 1
-                events_sent += len(entries)
+            try:
+                cursor, transport = session.cursor, session.transport
+                if session.is_ending or transport.is_closing() or transport.get_write_buffer_size() >= SOCKET_BYTES:
+                    continue
+                if cursor not in pages:
+                    pages[cursor] = view.page(rings, cursor)
+                page = pages[cursor]
+                if page is None:
+                    continue
+                through, entries = page
+                session.cursor, moved = through, True
+                if entries:
+                    key = (cursor, session.sent, session.format)
+                    frame = frames.get(key)
+                    if frame is None:
+                        frame = frames[key] = self._frame(session, page, now)
+                    transport.write(frame)
+                    session.sent, session.written_at = through, now
+                    frames_sent += 1
+                    events_sent += len(entries)
+            except Exception as error:
+                abort_sessions([session], error)
         self.counters["frames"] += frames_sent
         self.counters["events"] += events_sent
         return moved
@@ -222,25 +238,28 @@ class Fanout:
         for session in sessions:
             if not session.writable:
                 continue
-            resume_point = (session.cursor, session.lead)
-            if resume_point not in pages:
-                pages[resume_point] = _live_page(view.page(rings, session.cursor), lane, *resume_point)
-            page = pages[resume_point]
-            if isinstance(page, Refusal):
-                session.is_ending = True
-                self._loop.call_soon(self.end, session, page)  # The caller is iterating over the sessions.
-                continue
-            moved |= page.through > session.cursor
-            session.cursor, session.lead = page.through, page.lead
-            if page.stamped or page.live:
-                key = (*resume_point, session.position, session.format)
-                if key not in frames:
-                    frames[key] = self._live_frame(session, page, now)
-                session.transport.write(frames[key])
-                session.position, session.written_at = self._encoder.end_of(page), now
-                self.counters["frames"] += 1
-                self.counters["events"] += len(page.stamped) + len(page.live)
-                self.counters["live_events"] += len(page.live)
+            try:
+                resume_point = (session.cursor, session.lead)
+                if resume_point not in pages:
+                    pages[resume_point] = _live_page(view.page(rings, session.cursor), lane, *resume_point)
+                page = pages[resume_point]
+                if isinstance(page, Refusal):
+                    session.is_ending = True
+                    self._loop.call_soon(self.end, session, page)  # The caller is iterating over the sessions.
+                    continue
+                moved |= page.through > session.cursor
+                session.cursor, session.lead = page.through, page.lead
+                if page.stamped or page.live:
+                    key = (*resume_point, session.position, session.format)
+                    if key not in frames:
+                        frames[key] = self._live_frame(session, page, now)
+                    session.transport.write(frames[key])
+                    session.position, session.written_at = self._encoder.end_of(page), now
+                    self.counters["frames"] += 1
+                    self.counters["events"] += len(page.stamped) + len(page.live)
+                    self.counters["live_events"] += len(page.live)
+            except Exception as error:
+                abort_sessions([session], error)
         return moved
 
     def _live_frame(self, session: Session, page: LivePage, now: float) -> bytes:
@@ -280,14 +299,20 @@ class Fanout:
             self._round_s = 0.0
         self._lanes = {view: lane for view, lane in self._lanes.items() if view in self._sessions}
         for session in self:
-            if wall_time >= session.expires_at:
-                self.end(session, Refusal("token_expired", "The token has expired", remedy="Reconnect with a new one"))
-            elif not session.writable:
-                self._check_stall(session, now)
-            else:
-                self._unsent.pop(session, None)
-                if now - session.written_at >= self._heartbeat_s:
-                    self._send_heartbeat(session, now)
+            try:
+                self._tick_session(session, now, wall_time)
+            except Exception as error:
+                abort_sessions([session], error)
+
+    def _tick_session(self, session: Session, now: float, wall_time: float) -> None:
+        if wall_time >= session.expires_at:
+            self.end(session, Refusal("token_expired", "The token has expired", remedy="Reconnect with a new one"))
+        elif not session.writable:
+            self._check_stall(session, now)
+        else:
+            self._unsent.pop(session, None)
+            if now - session.written_at >= self._heartbeat_s:
+                self._send_heartbeat(session, now)
 
     def _check_stall(self, session: Session, now: float) -> None:
         progress = send_progress(session.transport)

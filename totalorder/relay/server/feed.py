@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple, Protocol
 from totalorder.relay.core.spans import Entry, LiveSpan
 from totalorder.subscriber import LivePosition, Position
 
-FeedStart = int | LivePosition | datetime | Literal["earliest", "now"]
+FeedStart = int | Position | LivePosition | datetime | Literal["earliest", "now"]
 """Where reading starts, as for a Reader. A number is the g of a position in the feed's order."""
 
 
@@ -28,7 +28,7 @@ class Feed(Protocol):
     """Reads one order."""
 
     async def open(self) -> Position:
-        """Connect, and return the position with g = 0, which identifies the order."""
+        """Connect, and return the position with g = 0, which identifies the order and has its witnesses."""
 
     def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk, None]:
         """Yield consecutive chunks, at least one a second. The first is empty and marks where reading starts.
@@ -37,6 +37,7 @@ class Feed(Protocol):
             EventsLost: The order is no longer known from `start` on.
             SettingsError: `start` is in the future.
             Contradiction: `start` is a live position that the stamps contradict.
+            HistoryLost: `start` is a position, not a number, from a lost history.
             DomainRecreated: The domain now has another order.
             Error: Reading failed for another reason, which may be transient.
         """

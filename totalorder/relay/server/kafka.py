@@ -6,8 +6,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Literal
 
-from totalorder.errors import Error, SettingsError
-from totalorder.kafka.losses import NeedsRepair
+from totalorder.errors import Error, HistoryLost, SettingsError
+from totalorder.kafka.transport import NeedsRepair
 from totalorder.relay.core.errors import DomainRecreated
 from totalorder.relay.core.spans import WHOLE_DOMAIN, Entry, EventEntry, LiveSpan, LossEntry
 from totalorder.relay.live.chunks import LiveChunker
@@ -15,7 +15,9 @@ from totalorder.relay.server.feed import Chunk, FeedStart, locate
 from totalorder.subscriber import AsyncReader, Event, LivePosition, Lost, Position
 from totalorder.subscriber.batch import EventBatch, bytes_of, columns_of
 from totalorder.subscriber.delivery.budget import BATCH_BYTES
+from totalorder.subscriber.position import stamped_witness, witnessed
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS
+from totalorder.subscriber.witness import Witnesses
 
 _BATCH_EVENTS = 1_000
 _POLL_S = 0.25
@@ -35,6 +37,7 @@ class KafkaFeed:
     ) -> None:
         self._domain, self._servers, self._client, self._kafka = domain, bootstrap_servers, client, kafka
         self._origin: Position | None = None
+        self._witnesses = Witnesses()
 
     async def open(self) -> Position:
         """See Feed."""
@@ -45,12 +48,18 @@ class KafkaFeed:
 
     async def read(self, trees: frozenset[str], start: FeedStart) -> AsyncGenerator[Chunk, None]:
         """See Feed."""
-        async with self._reading(trees, start, on_lost="skip") as reader, aclosing(_chunks(reader)) as chunks:
-            try:
+        try:
+            async with self._reading(trees, start, on_lost="skip") as reader, aclosing(_chunks(reader)) as chunks:
                 async for chunk in chunks:
+                    if chunk.through > chunk.after or self._witnesses.newest is None:
+                        self._witnesses.add(stamped_witness(reader.frontier))
                     yield chunk
-            except NeedsRepair as error:  # EventsLost would mean that the clients' positions have expired.
-                raise Error(error.what, remedy=error.remedy) from error
+        except NeedsRepair as error:  # EventsLost would mean that the clients' positions have expired.
+            raise Error(error.what, remedy=error.remedy) from error
+        except HistoryLost as error:
+            if isinstance(start, Position | LivePosition):
+                raise
+            raise DomainRecreated(error.what, remedy="Restart the relay, whose memory has the lost events") from None
 
     async def read_live(self, trees: frozenset[str]) -> AsyncGenerator[LiveSpan, None]:
         """See Feed. A loss is an error here, because its notice may come after events that follow it."""
@@ -88,7 +97,7 @@ class KafkaFeed:
             raise
         try:
             origin = reader.position.at(0)
-            self._origin = self._origin or origin
+            self._origin = self._origin or witnessed(origin, self._witnesses)
             if origin != self._origin:
                 raise DomainRecreated(
                     f"The domain was recreated: {self._domain!r} had the id {self._origin.log} and now has "

@@ -9,7 +9,7 @@ from contextlib import aclosing
 from datetime import datetime
 from pathlib import Path
 
-from totalorder.errors import SettingsError
+from totalorder.errors import HistoryLost, SettingsError
 from totalorder.relay.client.stream import Connector, Update, WrongOrder, endpoint, follow
 from totalorder.relay.core.errors import AccessDenied, DomainRecreated
 from totalorder.relay.core.spans import WHOLE_DOMAIN, LiveSpan
@@ -17,7 +17,9 @@ from totalorder.relay.live.chunks import LiveChunker
 from totalorder.relay.server.feed import Chunk, FeedStart, locate
 from totalorder.subscriber import Position
 from totalorder.subscriber.filters import Filter
-from totalorder.subscriber.live_position import confirmed_of
+from totalorder.subscriber.live_position import AnyPosition, confirmed_of, witness_of
+from totalorder.subscriber.position import witnessed
+from totalorder.subscriber.witness import Witnesses
 
 _LOG = logging.getLogger("totalorder.relay")
 _IDLE_S = 0.5
@@ -54,6 +56,7 @@ class UpstreamFeed:
         self._trees, self._token_file = trees, token_file
         self._where = None if where is None else Filter.parse(where)
         self._origin: Position | None = None
+        self._witnesses = Witnesses()
 
     async def _token(self) -> str | None:
         try:
@@ -72,7 +75,9 @@ class UpstreamFeed:
         """See Feed."""
         if isinstance(start, int):
             assert self._origin is not None, "the feed is not open"
-            start_text = str(self._origin.at(start))
+            start_text = self._origin.at(start).bookmark
+        elif isinstance(start, AnyPosition):
+            start_text = start.bookmark
         else:
             start_text = start.isoformat() if isinstance(start, datetime) else str(start)
         updates = self._follow(trees, start_text)
@@ -87,10 +92,15 @@ class UpstreamFeed:
                 if pending.done():
                     last, heard_at = self._checked(pending.result()), time.monotonic()
                     pending = asyncio.ensure_future(anext(updates))
+                    self._witnesses.add(witness_of(last.position))
                     yield Chunk(after, _g(last), last.entries, lagging=last.lag_s > 0)
                 else:
                     reachable = time.monotonic() - heard_at < last.heartbeat_s + 1
                     yield Chunk(after, after, lagging=last.lag_s > 0, reachable=reachable)
+        except HistoryLost as error:
+            if isinstance(start, AnyPosition):
+                raise
+            raise DomainRecreated(error.what, remedy="Restart the relay") from None
         except WrongOrder as error:
             raise DomainRecreated(f"The upstream relay serves another order: {error.what}") from None
         finally:
@@ -118,7 +128,7 @@ class UpstreamFeed:
 
     def _checked(self, update: Update) -> Update:
         origin = confirmed_of(update.position).at(0)
-        self._origin = self._origin or origin
+        self._origin = self._origin or witnessed(origin, self._witnesses)
         if origin != self._origin:
             raise WrongOrder(f"it has {origin}, and this relay has {self._origin}")
         # A filter in the leaf's token would remove events that the leaf's clients expect.

@@ -16,6 +16,9 @@ const SILENT_HEARTBEATS = 2.5;
 const MAX_BUFFERED_CHARS = 8 * 2 ** 20;
 const MAX_FRAME_CHARS = 256 * 2 ** 20;
 const POSITION = /^([^/]+\/[^/]+)\/\d+(~[^/]+)?$/;
+// A bookmark is a position with a witness, which lets a relay detect that Kafka was restored from a backup.
+const WITNESS = /_([0-9a-f]+\.[0-9a-f]+)(?=~|$)/;
+const bookmarkOf = (position, witness) => (witness ? position.replace(/~|$/, (rest) => `_${witness}${rest}`) : position);
 
 /** An error that ends a stream. `code` is one of the protocol's error codes, or "events_lost". */
 export class RelayError extends Error {
@@ -146,6 +149,8 @@ class Stream {
   #order = null; // a position without its last part
   #delivered = null; // the position up to which the application has all events
   #received = null; // the position up to which the buffer has all events
+  #deliveredWitness;
+  #receivedWitness;
   #frames = [];
   #bufferedChars = 0;
   #failure = null;
@@ -177,6 +182,11 @@ class Stream {
   /** The position from which a new stream would continue, or null until the first relay has responded. */
   get position() {
     return this.#delivered;
+  }
+
+  /** The text to store for `start`. Unlike `position`, it is refused if a restore of Kafka has lost its history. */
+  get bookmark() {
+    return bookmarkOf(this.#delivered, this.#deliveredWitness);
   }
 
   /** Continues from the current position with other topics or another filter. `null` removes the restriction. */
@@ -240,6 +250,7 @@ class Stream {
     // Several losses may share a g. The position stays before it until all of them are delivered.
     const isShared = frame.events[frame.next]?.position === event.position;
     this.#delivered = isShared ? `${this.#order}/${event.g - 1}` : event.position;
+    this.#deliveredWitness = frame.witness;
     if (this.#options.live && !event.lost) for (const name of ["g", "n"]) delete event[name]; // from an earlier release
     if (frame.next === frame.events.length) {
       this.#frames.shift();
@@ -315,6 +326,7 @@ class Stream {
       return { reason: `the token function failed: ${error?.message ?? error}` };
     }
     const fields = this.#options.live ? { parts: true, live: true } : { parts: true };
+    fields.witness = true;
     while (!this.#closed) {
       const outcome = await this.#connect(relay, token, timeoutFactor, fields);
       if (!outcome.unknownField) return outcome;
@@ -338,10 +350,12 @@ class Stream {
   }
 
   /** Reads from one relay, and resolves with the reason when the connection is over. */
-  #connect(relay, token, timeoutFactor, fields) {
+  #connect(relay, token, timeoutFactor, { witness, ...fields }) {
     return new Promise((resolve) => {
       const { topics, where, WebSocket } = this.#options;
-      const start = this.#received ?? this.#options.start ?? "now";
+      const bookmark = this.#received ? bookmarkOf(this.#received, this.#receivedWitness) : (this.#options.start ?? "now");
+      const plain = String(bookmark).replace(WITNESS, "");
+      const start = witness ? bookmark : plain;
       const socket = new WebSocket(endpoint(relay));
       let timer, heartbeatMs, connectedAt;
       let silenceMs = START_MS;
@@ -366,6 +380,7 @@ class Stream {
         if (frame.type === "error") {
           const unknownField = Object.keys(fields).find((name) => frame.message.includes(`unknown field \`${name}\``));
           if (unknownField) return end({ unknownField });
+          if (start !== plain && frame.message.startsWith("Invalid start")) return end({ unknownField: "witness" });
           if (this.#received?.includes("~") && frame.message.startsWith("Invalid start")) {
             return end({ reason: "its release does not know live positions and must be upgraded" });
           }
@@ -374,24 +389,25 @@ class Stream {
         }
         if (heartbeatMs === undefined) {
           const match = frame.type === "start" && POSITION.exec(frame.position);
-          if (!match || (start.includes("/") && (frame.resolved_from ?? frame.position) !== start)) {
+          if (!match || (start.includes("/") && (frame.resolved_from ?? frame.position).replace(WITNESS, "") !== plain)) {
             return end({ reason: "the first frame does not confirm the requested start" });
           }
           [this.#order, this.#received] = [match[1], frame.position];
-          this.#delivered ??= frame.position;
+          this.#receivedWitness = WITNESS.exec(bookmark)?.[1];
+          if (this.#delivered === null) [this.#delivered, this.#deliveredWitness] = [frame.position, this.#receivedWitness];
           [heartbeatMs, connectedAt] = [frame.heartbeat_s * 1000, performance.now()];
           silenceMs = (heartbeatMs * SILENT_HEARTBEATS + 1_000) * timeoutFactor;
         } else {
           const through = follow(frame, this.#received, this.#order);
           if (!through) return end({ reason: `a frame does not follow ${this.#received}` });
           served = true;
-          this.#received = through;
+          [this.#received, this.#receivedWitness] = [through, frame.witness ?? this.#receivedWitness];
           if (frame.events.length) {
-            this.#frames.push({ events: frame.events, next: 0, json });
+            this.#frames.push({ events: frame.events, next: 0, json, witness: this.#receivedWitness });
             this.#bufferedChars += json.length;
             this.#wake();
           } else if (!this.#frames.length) {
-            this.#delivered = through;
+            [this.#delivered, this.#deliveredWitness] = [through, this.#receivedWitness];
           }
         }
         const lagS = frame.lag_s ?? 0;

@@ -3,12 +3,12 @@
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Literal
 
 import numpy as np
 
-from totalorder.errors import Contradiction, EventsLost, SequencerUnavailable, SettingsError
+from totalorder.errors import Contradiction, EventsLost, HistoryLost, SequencerUnavailable, SettingsError
 from totalorder.kafka.compacted import read_compacted_to_end
 from totalorder.kafka.factory import Client, transport_of
 from totalorder.kafka.scan import read_range
@@ -17,10 +17,11 @@ from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import ADVANCE, SampleRecord, encode_record
 from totalorder.sequencer.wire.stamps_codec import WireRecord
-from totalorder.sites.core.position import Within
+from totalorder.sites.core.position import Cursor, Within
 from totalorder.sites.federation import Site
 from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber.api.domain_reading import DomainReadingSource
+from totalorder.subscriber.fetch.history import HistoryCheck
 from totalorder.subscriber.live_position import UNBOUNDED, LivePosition, RecordRef, Window
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
@@ -91,6 +92,20 @@ class KafkaSiteClient:
         source = DomainReadingSource(Options(topics=topics, start=start, **self.reader_arguments()))
         source.close(None)
         return int(source.position.g)
+
+    def check_history(self, cursor: Cursor) -> None:
+        """Raise HistoryLost if the cursor's last event is from a history that the site has lost."""
+        check = HistoryCheck(self.transport, self.site.domain, lambda *_: None)
+        if check.is_slice_lost(cursor.g, cursor.last_ms, cursor.through_ms):
+            shared = check.last_shared(cursor.g, cursor.last_ms)
+            start = datetime.fromtimestamp(shared.time_ms / 1000, UTC) if shared and shared.g else "earliest"
+            raise HistoryLost(
+                f"Position is from a lost history: site {self.site.name!r} no longer has the slice of its last "
+                f"delivered event, with time {cursor.last_ms}. Its Kafka was restored from a backup",
+                remedy=f"Start once at {str(start).replace(' ', 'T')} (start=, --start). That misses no event that "
+                "Kafka has, and repeats the events of all sites since then",
+                start=start,
+            )
 
     def stamp_of(self, log: str, g: int, event: Within) -> int:
         """Return the g of a live event that follows `g`. Raises SequencerUnavailable if it is not stamped soon."""

@@ -199,7 +199,9 @@ class MergedStream:
             if feed.error is not None or now < feed.retry_at:
                 return
             start = lane.start if lane else (UNKNOWN_G, None)
-            feed.follower = self._links.follow(site, self._log(site), feed.topics, *start)
+            feed.follower = self._links.follow(
+                site, self._log(site), feed.topics, *start, lane.cursor if lane else None
+            )
         try:
             while (lane is None or self._has_room(lane)) and (update := feed.follower.take()) is not None:
                 feed.moved_at = now

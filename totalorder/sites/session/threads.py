@@ -18,7 +18,7 @@ from totalorder.errors import BrokerUnavailable, Contradiction, EventsLost, Sequ
 from totalorder.kafka.factory import Client
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core.merge import Item
-from totalorder.sites.core.position import UNKNOWN_G, Within
+from totalorder.sites.core.position import UNKNOWN_G, Cursor, Within
 from totalorder.sites.core.stamps import AwaitedStamps
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.client import KafkaSiteClient, reader_arguments
@@ -140,16 +140,26 @@ class KafkaLinks:
         self._requests[site].queue.put((request, result))
         return result
 
-    def follow(self, site: str, log: str, topics: frozenset[str], g: int, within: Within | None) -> ThreadFollower:
+    def follow(
+        self, site: str, log: str, topics: frozenset[str], g: int, within: Within | None, cursor: Cursor | None = None
+    ) -> ThreadFollower:
         """Start a stream of the events after `g` of the stamps topic `log`. Without topics it has only a frontier.
 
-        With `within`, the stream waits for that event's stamp and starts after it.
+        With `within`, the stream waits for that event's stamp and starts after it. It fails with HistoryLost if
+        `cursor`, which has the delivered events, is from a lost history.
         """
         where = self._federation.site(site)
         updates = self._events(where, log, topics, g, within) if topics else self._times(where)
+        if topics and cursor is not None and cursor.last_ms:
+            updates = self._checked(where, cursor, updates)
         follower = ThreadFollower(f"totalorder-{site}-stream", updates, self._max_buffered, self._news)
         self._followers = [*(other for other in self._followers if other.thread.is_alive()), follower]
         return follower
+
+    def _checked(self, site: Site, cursor: Cursor, updates: Iterator[Update | None]) -> Iterator[Update | None]:
+        with closing(KafkaSiteClient(site, self._client)) as client:
+            client.check_history(cursor)
+        yield from updates
 
     def _times(self, site: Site) -> Iterator[Update | None]:
         last_ms = 0

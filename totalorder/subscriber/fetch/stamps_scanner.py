@@ -22,6 +22,7 @@ from totalorder.subscriber.delivery.effects import (
 from totalorder.subscriber.reading.search import Search, StampsProbe
 from totalorder.subscriber.reading.stamps import UNKNOWN, Batches, CompleteBatch
 from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.witness import Witness
 
 Others = Callable[[list[Record], bool], None]
 _WAIT_S = 0.2
@@ -74,6 +75,8 @@ class StampsScanner:
         """`Batches.restarts` of the last scan."""
         self.control_g = 0
         """The g of the last response that the scanned batches announce."""
+        self.witnesses: dict[int, Witness] = {}
+        """The batches that searches have found, by their last g."""
         self._walked: set[int] = set()
         """The partitions that scans have read, including any created by a split since construction."""
         self._firsts: dict[tuple[int, int, int], StampsProbe | None] = {}
@@ -106,6 +109,26 @@ class StampsScanner:
         """Find the last record that satisfies `before` in each searched partition."""
         return self._carried_out({at: Search(self.begins[at], self.ends[at], before) for at in self.searched})
 
+    def search_in(self, number: int, end: int, before: Callable[[StampsProbe], bool]) -> Search:
+        """Do the same in one partition, below offset `end`."""
+        try:
+            return self._carried_out({number: Search(self.begins[number], end, before)})[number]
+        finally:
+            self._transport.stop(self._partitions[number])
+
+    def probes(self, number: int, begin: int, end: int) -> list[StampsProbe]:
+        """Return the records that a partition has at the offsets `begin:end`."""
+        at, found = self._partitions[number], list[StampsProbe]()
+        begin, end = max(begin, self.begins[number]), min(end, self.ends[number])
+        if begin < end:
+            self._transport.read(at, begin)
+            try:
+                while self._transport.position(at) < end:
+                    found += (probe_of(record, self._domain) for record in self._poll() if record.offset < end)
+            finally:
+                self._transport.stop(at)
+        return found
+
     def _carried_out(self, searches: dict[int, Search]) -> dict[int, Search]:
         requested: dict[int, int] = {}
         while any(search.offset is not None for search in searches.values()):
@@ -117,7 +140,12 @@ class StampsScanner:
                 self._transport.stop(Partition(self._topic, number))
                 del requested[number]
                 searches[number].found(probe)
+                self._note(probe)
         return searches
+
+    def _note(self, probe: StampsProbe | None) -> None:
+        if probe is not None and probe.g:
+            self.witnesses[probe.g] = Witness(probe.g, probe.time_ms)
 
     def _probes(
         self, searches: Mapping[int, Search], requested: Mapping[int, int]
@@ -193,6 +221,7 @@ class StampsScanner:
             for number in [number for number in reading if self._is_through(number)]:
                 self._transport.stop(Partition(self._topic, number))
                 del reading[number]
+        self._note(newest)
         return newest
 
     def require_there(self, marks: Mapping[int, StampsMark]) -> None:

@@ -241,6 +241,10 @@ class KafkaPositions(PositionStore):
         self._take_over(holder, position)
         return super().reset(holder, position)
 
+    def _peek(self, holder: Holder) -> PositionRow | None:
+        with self._lock, self._wrapping_errors("be claimed", "Create a new Subscriber; nothing is lost"):
+            return next(iter(_rows(self._checked(self._writer.read(), holder))), None)
+
     def _take_over(self, holder: Holder, order: Position | None) -> None:
         """Fence the previous process, unless it is a later one. Generation 0 only reads the row."""
         with self._lock, self._wrapping_errors("be claimed", "Create a new Subscriber; nothing is lost"):
@@ -248,7 +252,7 @@ class KafkaPositions(PositionStore):
                 return
             row = self._row = self._checked(self._writer.read(), holder)
             is_same_order = row is not None and (order is None or _is_in(row, store._pattern(order)))
-            if holder.generation > (row["generation"] if row is not None and is_same_order else 0):
+            if holder.generation and (row is None or not is_same_order or _is_older(row, vars(holder))):
                 self._open = self._nonce = None
                 self._row, self._nonce = self._checked(self._writer.take_over(), holder), holder.nonce
                 self._taken_over()
@@ -348,22 +352,31 @@ def _is_in(row: State, pattern: object) -> bool:
     return bool(row["position"].startswith(str(pattern).removesuffix("%")))
 
 
+def _is_older(row: State, values: Mapping[str, Any]) -> bool:
+    """Return whether the process in `values` may take the row from its owner."""
+    return bool(row["generation"] < values["generation"] or store.split_note(row["nonce"])[0] == values["replaces"])
+
+
+def _is_held(row: State, values: Mapping[str, Any]) -> bool:
+    return (row["generation"], store.split_note(row["nonce"])[0]) == (values["generation"], values["nonce"])
+
+
 def _changed(row: State | None, statement: str, values: Mapping[str, Any]) -> State | None:
     """Return the row after one of PositionStore's statements, or None if the statement does not change it."""
-    holder = {name: values.get(name) for name in ("domain", "id", "generation", "nonce")}
+    holder = {name: values.get(name) for name in ("domain", "id", "generation")} | {"nonce": values.get("noted")}
     if row is None:
         return {**holder, "position": values["place"]} if statement == store._INSERT else None
     if (row["domain"], row["id"]) != (values["domain"], values["id"]):
         return None
     match statement:
-        case store._CLAIM if row["generation"] < values["generation"] and _is_in(row, values["order"]):
+        case store._CLAIM if _is_older(row, values) and _is_in(row, values["order"]):
             return row | holder
-        case store._RESET if row["generation"] < values["generation"] or not _is_in(row, values["order"]):
+        case store._RESET if _is_older(row, values) or not _is_in(row, values["order"]):
             return row | holder | {"position": values["place"]}
-        case store._MOVE if row == holder | {"position": values["before"]}:
-            return row | {"position": values["place"]}
+        case store._MOVE if row["position"] == values["before"] and _is_held(row, values):
+            return row | holder | {"position": values["place"]}
         case store._REPAIR if row["position"] == values["before"]:
-            return row | {"position": values["place"]}
+            return row | holder | {"position": values["place"]}
     return None
 
 

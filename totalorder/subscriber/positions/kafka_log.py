@@ -6,6 +6,7 @@ from totalorder.errors import WireError
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved, encode_saved
+from totalorder.subscriber.witness import Witnesses
 
 _MAX_DIGITS = len(str(MAX_COUNT))
 """The maximum length of a generation in a key. Another client could write a longer one."""
@@ -26,8 +27,11 @@ class KafkaPositionLog:
         id: str,  # noqa: A002
         nonce: str,
         stored: bool,
+        witnesses: Witnesses | None = None,
     ) -> None:
-        self.partition = partition
+        self.partition, self._witnesses = partition, witnesses or Witnesses()
+        self._obsolete: dict[bytes, int] = {}
+        """For some keys, the offset through which their records do not show a takeover."""
         self._transport, self._id, self._nonce, self._stored = transport, id, nonce, stored
         self.saved: Progress | None = None
         """The last position that this process saved."""
@@ -48,7 +52,7 @@ class KafkaPositionLog:
                 values.pop(record.key, None)
                 if record.value is not None:
                     values[record.key] = record.value
-        self._keys = set(values)
+        self._keys.update(values)
         saves: list[SavedPosition] = []
         generations = {key: _generation(key[len(prefix) :]) for key in values}
         last = max(generations.values(), default=0)
@@ -61,13 +65,24 @@ class KafkaPositionLog:
         reserved_g = max((saved.delivered_through for saved in saves), default=0)
         return max(saves, key=lambda saved: saved.age, default=None), reserved_g
 
+    def discard(self, record: Record) -> None:
+        """Ignore a key's records up to this one, and have `save` delete it. A lost history can have any generation."""
+        assert record.key is not None
+        self._obsolete[record.key] = record.offset
+        if record.value is not None:
+            self._keys.add(record.key)
+
     def later(self, records: Iterable[Record], generation: int) -> int | None:
         """Return the id's newest generation in `records` if it is later than `generation`, otherwise None.
 
         A generation's record is deleted only after a later generation has saved, so no takeover is missed.
         """
         prefix = f"{self._id}/".encode()
-        keys = (record.key for record in records if record.key is not None and record.key.startswith(prefix))
+        keys = (
+            record.key
+            for record in records
+            if record.key and record.key.startswith(prefix) and record.offset > self._obsolete.get(record.key, -1)
+        )
         newest = max((_generation(key[len(prefix) :]) for key in keys), default=0)
         return newest if newest > generation else None
 
@@ -93,11 +108,12 @@ class KafkaPositionLog:
             position=position,
             stored=self._stored,
             anew=resets_store,
+            witness=str(self._witnesses.newest or ""),
         )
         self._transport.send(self.partition, saved.key, encode_saved(saved), headers=headers, timeout_s=timeout_s)
         self.saved, self.reserved_g = position, through
         for key in sorted(self._keys - {saved.key}):
-            self._transport.send(self.partition, key, None, timeout_s=timeout_s)
+            self._obsolete[key] = self._transport.send(self.partition, key, None, timeout_s=timeout_s)
         self._keys = {saved.key}
 
 

@@ -8,13 +8,28 @@ The row may hold a LivePosition. It is replaced by a Position once its stamp is 
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from totalorder.errors import AlreadyDone, NotCommitted, SettingsError, StateError, StoreUnavailable
-from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare, confirmed_of, parse_position
+from totalorder.subscriber.live_position import (
+    AnyPosition,
+    LivePosition,
+    compare,
+    confirmed_of,
+    parse_position,
+    witness_of,
+)
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.marks import Marks
-from totalorder.subscriber.positions.store import Holder, PositionRow, PositionStore, already_done, check_held
+from totalorder.subscriber.positions.store import (
+    Holder,
+    PositionRow,
+    PositionStore,
+    already_done,
+    check_held,
+    split_note,
+)
 
 MISSING = "Stored position is missing"
 _START_NOW = 'start="now" (--start now) discards all pending events and starts with new ones'
@@ -34,8 +49,10 @@ class StoreSync:
     """One process's view of a position store. Call `begin` first, and again at each grant."""
 
     def __init__(self, store: PositionStore, *, id: str, domain: str, nonce: str, start: object = "saved") -> None:  # noqa: A002
-        self._store, self._id, self._domain, self._nonce, self._start = store, id, domain, nonce, start
-        self.marks = Marks(store, Holder(id=id, domain=domain, generation=0, nonce=nonce))
+        self._store, self._id, self._nonce, self._start = store, id, nonce, start
+        self._process = Holder(id=id, domain=domain, generation=0, nonce=nonce)
+        self.marks = Marks(store, self._process)
+        self._peeked = PositionRow("", 0, "")
         self._holder: Holder | None = None
         self.done: Position | None = None
         """The last position known to be committed. While `_is_unconfirmed`, it is a lower bound."""
@@ -54,10 +71,29 @@ class StoreSync:
         self._acked: deque[tuple[int, AnyPosition]] = deque()
         """Later acknowledgements, made in the application's transactions, as pairs of delivery number and position."""
 
+    def __str__(self) -> str:
+        return str(self._store)
+
+    def peek(self, origin: Position) -> tuple[AnyPosition | None, str]:
+        """Return the row's position and note if it is in this order. Call it before the first request for a grant."""
+        self._peeked = self._store._peek(self._process) or self._peeked
+        with suppress(SettingsError):  # `begin` reports it, unless it resets the row
+            position = parse_position(self._peeked.position)
+            position.check_order(origin)
+            return position, split_note(self._peeked.nonce)[1]
+        return None, ""
+
+    def _holder_at(self, generation: int) -> Holder:
+        """A row that had this generation or a later one before the request is from a lost history, not a successor."""
+        nonce, note = split_note(self._peeked.nonce)
+        if (witness := witness_of(self.done)) is not None:
+            note = f"/{witness}"
+        replaces = nonce if self._peeked.generation >= generation else ""
+        return replace(self._process, generation=generation, note=note, replaces=replaces)
+
     def claim_live(self, generation: int, granted: Position) -> LivePosition | None:
         """Claim the row, and return its position if that is a live one. `begin` reports anything wrong with the row."""
-        holder = Holder(id=self._id, domain=self._domain, generation=generation, nonce=self._nonce)
-        row = self._store.claim(holder, granted)
+        row = self._store.claim(self._holder_at(generation), granted)
         if row is None or (row.generation, row.nonce) != (generation, self._nonce):
             return None
         position = parse_position(row.position)
@@ -74,17 +110,18 @@ class StoreSync:
 
     def begin(self, *, generation: int, kafka: Position, delivered_g: int, granted_g: int, resets_store: bool) -> None:
         """Claim the id for a generation of this process, and determine where it resumes."""
-        holder = Holder(id=self._id, domain=self._domain, generation=generation, nonce=self._nonce)
+        holder = self._holder_at(generation)
         if self._holder is not None:
             self.end_transaction()
             check_held(holder, self._store.claim(holder, kafka))
         elif resets_store:
+            holder, self._peeked = replace(holder, note=""), PositionRow("", 0, "")
             self.done, discards = kafka, not self.marks.is_at(self._start)
             if not self._store.reset(holder, kafka) and not self._store.begin(holder, kafka):
                 self._store.reset(holder, kafka)
             self.marks.take_over(discards=discards)  # after a crash before this, the next process repeats the reset
         else:
-            self.done = self._claimed(holder, kafka, delivered_g, granted_g)
+            self.done = kafka.at(self._claimed(holder, kafka, delivered_g, granted_g).g)  # with the session's witnesses
             self.marks.take_over(discards=False)
         self._holder = holder
 

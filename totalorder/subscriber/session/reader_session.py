@@ -15,14 +15,15 @@ from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effe
 from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.fetch.history import HistoryCheck
 from totalorder.subscriber.fetch.losses import READER_SKIP_REMEDY
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import StampsScanner
-from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare
+from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare, witness_of
 from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.position import Position
+from totalorder.subscriber.position import Position, witnessed
 from totalorder.subscriber.reading.machine import ReaderMachine
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.stamped import StampedSession
@@ -63,10 +64,15 @@ class ReaderSession(StampedSession[ReaderMachine]):
                 f"Domain not found: {options.domain!r} has no topic {self._names.stamps} on this broker",
                 remedy="Check domain and bootstrap_servers. `totalorder sequence` creates a domain's topics",
             )
-        self.ready.origin = Position(options.domain, self._transport.topic_id(self._names.stamps), 0)
+        origin = Position(options.domain, self._transport.topic_id(self._names.stamps), 0)
+        self._origin = self.ready.origin = witnessed(origin, self.witnesses)
         self._check_bounds()
         self._received_at = self._clock()
         start, until = options.start, options.until
+        history = HistoryCheck(self._transport, options.domain, self._meanwhile)
+        for name, bound in (("start", start), ("until", until)):
+            if isinstance(bound, AnyPosition):
+                history.require(bound, f"{name} is")
         if has_live := isinstance(start, LivePosition) or isinstance(until, LivePosition):
             self._read_grants()
         start = self._resolve(start) if isinstance(start, LivePosition) else start
@@ -84,7 +90,9 @@ class ReaderSession(StampedSession[ReaderMachine]):
             self.newest = newest.g, newest.cut
         self._ends = {Partition(self._names.stamps, number): end for number, end in log.ends.items()}
         self._ends |= self._transport.end_offsets([self._grants])
-        self.delivered_g = after
+        self.delivered_g = self.witnesses.first_g = after
+        self.witnesses.add(witness_of(options.start))
+        self.witnesses.add(log.witnesses.get(after))
         self._machine = ReaderMachine(
             domain=options.domain,
             partitions=locator.partitions,
@@ -130,7 +138,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
         is_known = present > 0 or not any(log.ends.values())
         if is_known and start.g > present:
             raise SettingsError(
-                f"start = {start} is after the latest stamp, at g {present}", remedy='Use start="now" to start there'
+                f"start = {start} is after the latest stamp, at g {present}",
+                remedy='Use start="now" to start there. If Kafka was restored from a backup, start at its time',
             )
 
     def _read_grants(self) -> None:
@@ -240,6 +249,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self.observer.take_stamps(batch)
         self.watcher.take_stamps(batch)
         self._apply(self.machine.stamped(batch))
+        self._note_batch(batch)
 
     def take_events(self, blocks: list[EventBlock], /) -> None:
         """See FetchListener."""

@@ -7,9 +7,10 @@ delivered. Nothing runs in the background: the caller that waits for events call
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
-from totalorder.errors import BrokerUnavailable, EventsLost
+from totalorder.errors import BrokerUnavailable, Error, EventsLost
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
@@ -95,7 +96,7 @@ class Session(StampedSession[DeliveryMachine]):
         self.subscription = SubscriptionManager(transport, options, self.reporter, self._await)
         self._waiting = RequestDeadline(transport, options, self._fetcher, self.reporter)
         self._takeover: Takeover | None = Takeover(
-            transport, options, self.subscription, self._waiting, self._receipt_log, self.stored
+            transport, options, self.subscription, self._waiting, self._receipt_log, self.stored, self.witnesses
         )
         """Set only until this process has its own delivery machine."""
         self._save_at = self._pump_at = 0.0
@@ -507,6 +508,7 @@ class Session(StampedSession[DeliveryMachine]):
         self.observer.take_stamps(batch)
         self.watcher.take_stamps(batch)
         self._apply(self._machine.stamped(batch, offset=offsets.start, next_offset=offsets.stop))
+        self._note_batch(batch)
 
     def take_events(self, blocks: list[EventBlock], /) -> None:
         """See FetchListener."""
@@ -597,6 +599,18 @@ class Session(StampedSession[DeliveryMachine]):
                 self._committer.save(self._reservations.next_g, always=always, timeout_s=timeout_s, carries=carries)
         finally:
             self._save_at = self._clock() + interval  # from the end, so that slow saves do not run back to back
+
+    def _stop_reading(self) -> None:
+        super()._stop_reading()
+        self._transport.stop(Partition(self._names.cuts, 0))
+        self._transport.stop(self._positions.partition)
+
+    def _resume_g(self) -> int:
+        if self.stored is None or self.stored.done is None:
+            return self._machine.acknowledged_g
+        with suppress(Error):
+            self.stored.committed()
+        return self.stored.done.g
 
     def lag(self) -> tuple[int, float]:
         """Return the number of known undelivered events and the age of the oldest, in seconds."""

@@ -18,7 +18,7 @@ from totalorder.subscriber.delivery.topic_set_change import if_all_match
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.live_position import AnyPosition, LivePosition
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.position import Position
+from totalorder.subscriber.position import Position, witnessed
 from totalorder.subscriber.positions.carried_receipts import carried_in
 from totalorder.subscriber.positions.committer import PositionCommitter, PreviousProgress
 from totalorder.subscriber.positions.kafka_log import KafkaPositionLog
@@ -27,8 +27,10 @@ from totalorder.subscriber.positions.store_sync import StoreSync, without_store
 from totalorder.subscriber.reading.topic_filter import NO_TOPIC, TopicFilter
 from totalorder.subscriber.session.deadline import RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
+from totalorder.subscriber.session.inheritance import InheritanceCheck
 from totalorder.subscriber.session.subscription import SubscriptionManager
 from totalorder.subscriber.start import check_start_point
+from totalorder.subscriber.witness import Witnesses
 from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
@@ -67,7 +69,9 @@ class Takeover:
         waiting: RequestDeadline,
         receipt_log: ReceiptLog,
         stored: StoreSync | None,
+        witnesses: Witnesses,
     ) -> None:
+        self._witnesses, self._inheritance = witnesses, InheritanceCheck(transport, options, waiting, stored, witnesses)
         self._transport, self._options, self._nonce, self._stored = transport, options, options.nonce, stored
         self._subscription, self._waiting, self._receipt_log = subscription, waiting, receipt_log
         self._history = GrantHistory(id=options.id, nonce=options.nonce)
@@ -94,6 +98,7 @@ class Takeover:
         count = self._waiting.partitions(names.stamps)
         origin = Position(self._options.domain, self._transport.topic_id(names.stamps), 0)
         check_start_point(self._options.start, origin, now_ms=round(self._options.wall_clock() * 1000))
+        self._inheritance.before_request(origin)
         self._ends = self._subscription.stamps_ends(count)
         grants = Partition(names.grants, 0)
         positions = KafkaPositionLog(
@@ -102,6 +107,7 @@ class Takeover:
             id=self._options.id,
             nonce=self._nonce,
             stored=self._stored is not None,
+            witnesses=self._witnesses,
         )
         # Positions are needed only after the grant. Assigned then, they would wait for a fetch of grants to time out.
         for partition, offset in self._transport.beginning_offsets([grants, positions.partition]).items():
@@ -109,7 +115,7 @@ class Takeover:
         self._waiting.read_through(grants)
         if self._options.receipts:
             self._receipt_log.open(self._waiting.partition_of_id(names.receipts, _RECEIPTS_REMEDY))
-        return origin, positions
+        return witnessed(origin, self._witnesses), positions
 
     def take_over(self, choice: TopicFilter, origin: Position, positions: KafkaPositionLog) -> StartupState:
         """Subscribe to the chosen topics and find where previous processes stopped."""
@@ -121,6 +127,8 @@ class Takeover:
         is_initial = start == "saved" and saved is None and self._options.initial != "now"
         name, point = ("initial", self._options.initial) if is_initial else ("start", start)
         check_start_point(point, origin, now_ms=round(self._options.wall_clock() * 1000), name=name)
+        if is_initial and isinstance(point, AnyPosition):
+            self._inheritance.check_point(name, point)
         progress = None if point in ("saved", "now") else self._progress_at(name, point, grant, choice)
         answers = history.answers if progress is None else history.without_former(grant)
         position, resets_store = progress, self._stored is not None and start != "saved"
@@ -136,6 +144,7 @@ class Takeover:
                 position = Progress.at(granted, if_all_match(choice.pattern, granted.topics))
         resumed = point if isinstance(point, LivePosition) else None
         if self._stored is not None and not resets_store and grant.min_subscriptions == 1:
+            self._inheritance.check_row(position, reserved_g, grant, history.answers)
             resumed = self._resolve_stored(self._stored, origin.at(grant.g), grant, position) or resumed
         if start == "saved" and saved is not None:
             position = self._with_new_topics(saved.position, grant, choice)
@@ -183,7 +192,7 @@ class Takeover:
         self._waiting.restart()
         self._waiting.read_through(positions.partition)
         self._transport.stop(positions.partition)
-        records = list(self._position_records.values())
+        records = self._inheritance.without_lost(self._position_records.values(), positions)
         for receipts in carried_in(records, self._options.domain, self._options.id):
             topic = DomainTopics(domain=self._options.domain).receipts
             self._receipt_log.forward(receipts, self._waiting.partition_of_id(topic, _RECEIPTS_REMEDY))

@@ -1,0 +1,198 @@
+"""A real broker's data directory goes back to a backup, together with the sequencer's state."""
+
+import copy
+import shutil
+import sqlite3
+import threading
+from contextlib import ExitStack, closing, contextmanager
+from types import SimpleNamespace
+
+import pytest
+from harness.thread_sequencer import ThreadSequencer
+from relay_server.node import node  # noqa: F401
+from relay_server.running import RunningRelay, take
+from waiting import BOUND_S
+
+from totalorder.errors import HistoryLost
+from totalorder.kafka.kafka_python import clients
+from totalorder.local.broker import LocalBroker
+from totalorder.relay import RelayReader
+from totalorder.relay.server.kafka import KafkaFeed
+from totalorder.relay.server.upstream import UpstreamFeed
+from totalorder.sites.core.position import Cursor
+from totalorder.sites.federation import Site
+from totalorder.sites.session.client import KafkaSiteClient
+from totalorder.sites.session.timed_reader import TimedReader
+from totalorder.spark.source import OrderSource
+from totalorder.subscriber import Reader, SqlitePositions, Subscriber, parse_position
+
+pytestmark = [pytest.mark.broker, pytest.mark.slow, pytest.mark.timeout(900)]
+TOPICS = ["orders"]
+NEW = list(range(50, 150))
+
+
+class RestartableSequencer(ThreadSequencer):
+    _state = None
+
+    def _sequence(self, state, consumer, producer):
+        self._state = super()._sequence(self._state or state, consumer, producer)
+        return self._state
+
+    def checkpoint(self):
+        names = "_state", "_next", "_author", "_log", "_slices", "_fetched", "_written"
+        return copy.deepcopy({name: getattr(self, name) for name in names})
+
+    @contextmanager
+    def running_from(self, checkpoint):
+        vars(self).update(copy.deepcopy(checkpoint))
+        self._stop.clear()
+        self._thread = threading.Thread(target=self._guarded)
+        self._thread.start()
+        try:
+            yield
+        finally:
+            self.__exit__(None, None, None)
+
+
+class Shop:
+    def __init__(self, servers, folder):
+        self.servers, self.database = servers, folder / "billing.db"
+        self.where = {"domain": "shop", "bootstrap_servers": servers}
+
+    def publish(self, numbers):
+        with clients.producer(self.servers) as producer:
+            for number in numbers:
+                producer.send("orders", value=b"%d" % number)
+            producer.flush(BOUND_S)
+
+    def bill(self, count, **settings):
+        store = SqlitePositions(self.database)
+        with Subscriber(TOPICS, id="billing", positions=store, initial="earliest", **self.where, **settings) as billing:
+            events = take(billing, count)
+            with closing(sqlite3.connect(self.database)) as connection, connection:
+                billing.ack(events[-1], within=connection)
+        return numbers_of(events)
+
+    @contextmanager
+    def relay(self, feed=None):
+        relay = RunningRelay(feed or KafkaFeed("shop", bootstrap_servers=self.servers), topics=("orders",))
+        try:
+            yield relay
+        finally:
+            relay.stop()
+
+    @contextmanager
+    def stream(self, **options):
+        options |= {"kafka.bootstrap.servers": self.servers, "domain": "shop", "subscribe": "orders"}
+        stream = OrderSource(options).streamReader(None)
+        try:
+            yield stream
+        finally:
+            stream.stop()
+
+
+def numbers_of(events):
+    return [int(event.value) for event in events]
+
+
+def refused_start(call):
+    with pytest.raises(HistoryLost, match="restored from a backup") as caught:
+        call()
+    return caught.value.start
+
+
+def hold_positions(shop, stack):
+    """Let each kind of consumer read all 50 events, and return what they hold."""
+    held = SimpleNamespace(running=stack.enter_context(Reader(TOPICS, **shop.where, outage_timeout_s=600)))
+    take(held.running, 50)
+    held.relay = stack.enter_context(shop.relay())
+    with RelayReader(TOPICS, relays=held.relay.url, start="earliest") as reader:
+        held.bookmark = take(reader, 50)[-1].position.bookmark
+    with shop.stream(startingOffsets="earliest") as stream:
+        held.offset = stream.latestOffset({})
+    with TimedReader(TOPICS, start=held.running.position.at(held.running.position - 1), **shop.where) as reader:
+        ((time_ms, event),) = next(filter(None, (reader.poll_timed(BOUND_S) for _ in range(100))))
+        held.cursor = Cursor("eu", "", event.g, time_ms, time_ms)
+    return held
+
+
+def test_every_holder_of_a_lost_position_is_refused_and_can_continue(tmp_path, node):  # noqa: F811
+    with LocalBroker(data_dir=tmp_path / "kafka") as broker, ExitStack() as stack:
+        shop = Shop(broker.bootstrap_servers, tmp_path)
+        with clients.admin(shop.servers) as admin:
+            admin.create_topics({"orders": {"num_partitions": 1}})
+            admin.wait_for_topics(TOPICS)
+        with RestartableSequencer(shop.servers, "shop", TOPICS) as sequencer:
+            shop.publish(range(20))
+            assert shop.bill(20) == list(range(20))
+
+        broker.stop()
+        checkpoint = sequencer.checkpoint()
+        shutil.copytree(broker.data_dir, tmp_path / "backup")
+        broker.start()
+        with sequencer.running_from(checkpoint):
+            shop.publish(range(20, 50))
+            assert shop.bill(30, live=True) == list(range(20, 50))
+            held = hold_positions(shop, stack)
+
+        broker.kill()
+        shutil.rmtree(broker.data_dir)
+        (tmp_path / "backup").rename(broker.data_dir)
+        broker.start()
+        with sequencer.running_from(checkpoint):
+            shop.publish(NEW)
+            start = check_subscribers(shop, held)
+            check_relays(shop, held, start, node)
+            check_dataframes(shop, held, start)
+            check_site(shop, held)
+
+
+def check_subscribers(shop, held):
+    start = refused_start(lambda: shop.bill(1))
+    assert refused_start(lambda: shop.bill(1, live=True)) == start
+    assert shop.bill(100, start=start) == NEW
+    assert refused_start(lambda: held.running.poll(BOUND_S)) == start
+    return start
+
+
+def check_relays(shop, held, start, run_node):
+    held.relay.join()
+    assert "restored from a backup" in str(held.relay.failure)
+
+    with shop.relay() as root, shop.relay(UpstreamFeed([root.url], trees=frozenset(TOPICS))) as leaf:
+        assert refused_start(lambda: RelayReader(TOPICS, relays=leaf.url, start=parse_position(held.bookmark))) == start
+        with RelayReader(TOPICS, relays=leaf.url, start=start) as reader:
+            events = take(reader, 100)
+        assert numbers_of(events) == NEW
+        with RelayReader(TOPICS, relays=root.url, start=parse_position(events[0].position.bookmark)) as reader:
+            assert numbers_of(take(reader, 99)) == NEW[1:]
+
+        script = """
+            const from = (start) => read(input.relay, { topics: ["orders"], start });
+            say(await from(input.lost).next().catch((error) => error.code));
+            const first = from(input.start);
+            await take(first, 10);
+            first.close();
+            const second = from(first.bookmark);
+            say([first.bookmark.startsWith(`${first.position}_`), (await second.next()).value.value]);
+            second.close();
+        """
+        with run_node(script, {"relay": root.url, "lost": held.bookmark, "start": str(start)}) as (result, _):
+            assert result() == "history_lost"
+            assert result() == [True, NEW[10]]
+
+
+def check_dataframes(shop, held, start):
+    with shop.stream() as stream:
+        assert refused_start(lambda: stream.latestOffset(held.offset)) == start
+        assert refused_start(lambda: stream.partitions(held.offset, stream.latestOffset())) == start  # Spark 4.1
+    with shop.stream(startingOffsets=str(start)) as stream:
+        (task,) = stream.partitions({}, stream.latestOffset({}))
+        assert [int(value) for rows in stream.read(task) for value in rows["value"].to_pylist()] == NEW
+
+
+def check_site(shop, held):
+    with closing(KafkaSiteClient(Site(name="eu", rank=0, **shop.where))) as client:
+        time = refused_start(lambda: client.check_history(held.cursor))
+    with Reader(TOPICS, start=time, until="now", **shop.where) as reader:
+        assert numbers_of(reader)[-100:] == NEW
