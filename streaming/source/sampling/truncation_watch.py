@@ -25,7 +25,7 @@ class TruncationWatch:
 
     def poll(self, sources: Sequence[Source]) -> bool:
         """Returns whether all partitions are confirmed or known to be truncated. Raises the sampler's other errors."""
-        if (sources, self.truncated.keys()) != self._watched:
+        if (sources, set(self.truncated)) != self._watched:
             self.close()
             self._watched = sources, set(self.truncated)
 
