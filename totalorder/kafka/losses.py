@@ -22,10 +22,6 @@ class CorruptRecords(EventsLost):
     offsets: range
 
 
-class NeedsRepair(EventsLost):
-    """An event partition seems truncated, and no repair is recorded. Positions stay valid, so do not discard them."""
-
-
 def corrupt(at: Partition, offsets: range, reason: str) -> CorruptRecords:
     """Returns the error for a corrupt batch."""
     error = CorruptRecords(

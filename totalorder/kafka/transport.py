@@ -7,7 +7,12 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import repeat
 from typing import NamedTuple, Protocol, Self
 
+from totalorder.errors import EventsLost
 from totalorder.sequencer.wire.stamps import Source
+
+
+class NeedsRepair(EventsLost):
+    """An event partition seems truncated, and no repair is recorded. Positions stay valid, so do not discard them."""
 
 
 class Partition(NamedTuple):

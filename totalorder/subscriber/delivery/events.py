@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from totalorder.errors import Contradiction
 from totalorder.kafka.block import RecordBlock
-from totalorder.kafka.losses import NeedsRepair
+from totalorder.kafka.transport import NeedsRepair
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.damage import Cause, Damage, damage_in, repair_command, reported_ranges
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source

@@ -10,8 +10,8 @@ from totalorder.errors import BrokerUnavailable, EventsLost
 from totalorder.kafka.block import Fetched, blocks_of, poll_blocks
 from totalorder.kafka.compacted import read_compacted_to_end
 from totalorder.kafka.live import truncated_by
-from totalorder.kafka.losses import CorruptRecords, NeedsRepair
-from totalorder.kafka.transport import Partition, Record, Transport, headers_of
+from totalorder.kafka.losses import CorruptRecords
+from totalorder.kafka.transport import NeedsRepair, Partition, Record, Transport, headers_of
 from totalorder.sequencer.wire.control import Answer, decode_answer
 from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.names import DomainTopics

@@ -7,6 +7,7 @@ from totalorder.errors import EventsLost, SequencerUnavailable, SettingsError
 from totalorder.kafka.scan import read_range
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer, Retired, Skipped
+from totalorder.sequencer.wire.damage import damage_in
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, Slice, SliceLog, find_key, slice_order_with_tau
 from totalorder.sequencer.wire.slices.records import topic_ref
@@ -53,6 +54,8 @@ class PositionResolver:
         self._deadline = 0.0
         self._scanned_g = 0
         """The end of the last batch that did not have the position."""
+        self._has_record = False
+        """Whether a scanned batch has passed the position's record."""
 
     def resolve(self, position: LivePosition, choices: Sequence[TopicFilter]) -> Position:
         """Return the Position that has the same events of the chosen topics before it, waiting for their stamps.
@@ -92,7 +95,7 @@ class PositionResolver:
     def _scan(
         self, position: LivePosition, scanned: TopicFilter, choice: TopicFilter
     ) -> Iterator[Iterator[CompleteBatch]]:
-        self._scanned_g = position.confirmed.g
+        self._scanned_g, self._has_record = position.confirmed.g, False
         partitions = self._transport.partitions(DomainTopics(domain=position.domain).stamps)
         locator = StartLocator(
             self._transport, position.domain, scanned, partitions, lambda *given: self._waited(position, choice, *given)
@@ -114,6 +117,7 @@ class PositionResolver:
         marks, _ = locator.find(position.confirmed, self._answers)
         log, partitions = locator.log, locator.partitions
         for whole in log.walk(marks, scanned, partitions=partitions, after=after, through_batch=_ALL_BATCHES):
+            self._has_record |= _has_passed(whole, position)
             yield whole
             self._scanned_g = max(self._scanned_g, whole.g)
             if whole.g <= present:  # new batches do not extend the wait, or a busy domain could do so for ever
@@ -122,10 +126,18 @@ class PositionResolver:
                 self._read_grants()
                 self._check_losses(position, choice, whole.g)
                 raise _differs(position, "the stamps have passed its event: Kafka removed it before the job read it")
-            if position.kind == "p" and _has_passed(whole, position):
+            if position.kind == "p" and self._ends_slice(whole):
                 raise _differs(position, "the stamps have fewer events before it")
             if whole.g >= present:  # in a busy domain, no poll comes back empty
                 self._check_removed(position, choice)
+
+    def _ends_slice(self, whole: CompleteBatch) -> bool:
+        """Return whether the slice of the position's record is stamped completely with this batch.
+
+        A repair splits a slice: one batch takes its start, the next skips the damage, and a later one takes the rest.
+        """
+        repairs = (one for one in self._answers if isinstance(one, Skipped) and one.lost and damage_in(one))
+        return self._has_record and not any(one.batch - 1 <= whole.batch <= one.batch for one in repairs)
 
     def _by_window(self, position: LivePosition, batches: Iterator[CompleteBatch]) -> int:
         """Return the g of the window's last event. Raises Contradiction unless the stamps have the same events."""
@@ -165,7 +177,7 @@ class PositionResolver:
                         return found
                     elif offset < ends[source] and any(_may_select(one, piece, source.topic) for one in choices):
                         stamps[source, offset] = g
-                if position.kind == "p" and _has_passed(whole, position):
+                if position.kind == "p" and self._ends_slice(whole):
                     return found
         return max([found, *self._before_key(position, piece, stamps)])
 
@@ -182,7 +194,8 @@ class PositionResolver:
                 f"No response from the sequencer of domain {position.domain!r} within {self._timeout_s:g} s: position "
                 f"{position} is not stamped yet",
                 remedy="Check that `totalorder sequence` is running and keeps up, and start again. If it does, the "
-                "position is from the future, or its event was deleted before the job read it",
+                "position is from the future, its event was deleted before the job read it, or Kafka was restored "
+                f"from a backup. Then use {_instead(position)}",
             )
         self._others(records, received)
         if not received:
@@ -309,9 +322,9 @@ def _instead(position: LivePosition) -> str:
 def _differs(position: LivePosition, what: str) -> LiveMismatch:
     return LiveMismatch(
         f"Live delivery differs from the stamps: at position {position}, {what}",
-        remedy="Check whether the slices topic was deleted, or Kafka removed records, before the job had read them. "
-        f"The stamps decide. {_instead(position)} delivers the events that were unconfirmed again, in their stamped "
-        "order, so first undo their effects or prepare to skip them",
+        remedy="Check whether Kafka was restored from a backup, or lost slices or records before the job had read "
+        f"them. The stamps decide. {_instead(position)} delivers the events that were unconfirmed again, in their "
+        "stamped order, so first undo their effects or prepare to skip them",
     )
 
 

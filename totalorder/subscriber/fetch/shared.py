@@ -275,6 +275,7 @@ class SharedReader:
         if end is not None and end >= needed:
             if cursor.offset is None:
                 self._transport.stop(partition)
+                self._fetched.skip(cursor.source, offset)  # Only the live side can notice a truncation now.
             cursor.offset, cursor.deadline = offset, None
             return end > offset
         if end is not None:
