@@ -201,7 +201,7 @@ async def get_readiness() -> JSONResponse:
 @app.exception_handler(to.Error)
 @app.exception_handler(KafkaError)
 @app.exception_handler(SQLAlchemyError)
-@app.exception_handler(TimeoutError)
+@app.exception_handler(OSError)  # includes TimeoutError
 async def unavailable(request: Request, error: Exception) -> JSONResponse:
     log.warning("%s %s failed: %r", request.method, request.url.path, error)
     return JSONResponse({"detail": "Temporarily unavailable. Repeat the request, with the same payment id."}, 503)
