@@ -17,7 +17,7 @@ from two_replicas import follow
 
 import totalorder as to
 
-PLACE = "SELECT place FROM totalorder_positions WHERE subscriber = ?"
+PLACE = "SELECT place, nonce FROM totalorder_positions WHERE subscriber = ?"
 
 
 def copied(source: str, path: str) -> None:
@@ -33,8 +33,10 @@ def main(source: str, name: str, path: str, servers: str) -> None:
         copied(source, path)
     with closing(sqlite3.connect(path)) as database:
         own = database.execute(PLACE, (f"replica-{name}",)).fetchone()
-        (place,) = database.execute(PLACE, ("replica-one",)).fetchone()
-    follow(name, path, servers, start="saved" if own else to.Position.parse(place))
+        place, nonce = database.execute(PLACE, ("replica-one",)).fetchone()
+    witness = nonce.partition("/")[2]  # with it, the start fails if a restore of Kafka has lost the copy's events
+    bookmark = f"{place}_{witness}" if witness else place
+    follow(name, path, servers, start="saved" if own else to.Position.parse(bookmark))
 
 
 if __name__ == "__main__":

@@ -1,16 +1,20 @@
 """A real broker's data directory goes back to a backup, together with the sequencer's state."""
 
 import copy
+import json
 import shutil
 import sqlite3
+import subprocess
+import sys
 import threading
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from harness.thread_sequencer import ThreadSequencer
 from relay_server.node import node  # noqa: F401
-from relay_server.running import RunningRelay, take
+from relay_server.running import RunningRelay, sse_messages, take
 from waiting import BOUND_S
 
 from totalorder.errors import HistoryLost
@@ -65,6 +69,19 @@ class Shop:
                 producer.send("orders", value=b"%d" % number)
             producer.flush(BOUND_S)
 
+    def read(self, *flags):
+        command = [
+            Path(sys.executable).with_name("totalorder"),
+            "read",
+            "orders",
+            "-d",
+            "shop",
+            "-b",
+            self.servers,
+            *flags,
+        ]
+        return subprocess.run(command, capture_output=True, text=True, timeout=2 * BOUND_S, check=False)
+
     def bill(self, count, **settings):
         store = SqlitePositions(self.database)
         with Subscriber(TOPICS, id="billing", positions=store, initial="earliest", **self.where, **settings) as billing:
@@ -108,6 +125,9 @@ def hold_positions(shop, stack):
     held.relay = stack.enter_context(shop.relay())
     with RelayReader(TOPICS, relays=held.relay.url, start="earliest") as reader:
         held.bookmark = take(reader, 50)[-1].position.bookmark
+    with held.relay.request("/v1/events?topic=orders&start=earliest&bookmarks=true") as response:
+        held.sse_id = next(one["id"] for one in sse_messages(response) if one["data"].get("value") == 49)
+    held.printed = json.loads(shop.read("--json", "--bookmarks").stdout.splitlines()[-1])["position"]
     with shop.stream(startingOffsets="earliest") as stream:
         held.offset = stream.latestOffset({})
     with TimedReader(TOPICS, start=held.running.position.at(held.running.position - 1), **shop.where) as reader:
@@ -151,7 +171,14 @@ def check_subscribers(shop, held):
     start = refused_start(lambda: shop.bill(1))
     assert refused_start(lambda: shop.bill(1, live=True)) == start
     assert shop.bill(100, start=start) == NEW
-    assert refused_start(lambda: held.running.poll(BOUND_S)) == start
+    assert f"--start {start}" in shop.read("--start", held.printed).stderr
+
+    def poll_running():
+        for _ in range(2):  # If the stamps happen to end at its offset again, only another batch shows the restore.
+            Subscriber(TOPICS, id="other", **shop.where).close()
+            assert held.running.poll(BOUND_S / 4) is None
+
+    assert refused_start(poll_running) == start
     return start
 
 
@@ -166,6 +193,9 @@ def check_relays(shop, held, start, run_node):
         assert numbers_of(events) == NEW
         with RelayReader(TOPICS, relays=root.url, start=parse_position(events[0].position.bookmark)) as reader:
             assert numbers_of(take(reader, 99)) == NEW[1:]
+
+        status, body = root.json("/v1/events?topic=orders", headers={"Last-Event-ID": held.sse_id})
+        assert (status, body["code"]) == (409, "history_lost")
 
         script = """
             const from = (start) => read(input.relay, { topics: ["orders"], start });

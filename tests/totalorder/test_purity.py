@@ -30,7 +30,7 @@ PACKAGES = {
     },
     "totalorder/relay/core": {
         *("totalorder.errors", "totalorder.relay.core", "totalorder.sequencer.wire"),
-        *("totalorder.subscriber.position", "totalorder.subscriber.live_position"),
+        *("totalorder.subscriber.position", "totalorder.subscriber.live_position", "totalorder.subscriber.witness"),
     },
     "totalorder/relay/overlay": {"totalorder.errors", "totalorder.relay.core", "totalorder.relay.overlay"},
     "totalorder/sites/core": {"totalorder.errors", "totalorder.sequencer.wire", "totalorder.sites.core"},

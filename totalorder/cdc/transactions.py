@@ -38,7 +38,7 @@ from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.batch import bytes_of
 from totalorder.subscriber.delivery.budget import BATCH_BYTES
 from totalorder.subscriber.event import Event, with_payload
-from totalorder.subscriber.live_position import AnyPosition, compare
+from totalorder.subscriber.live_position import AnyPosition, compare, newest_witness, with_witness
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.start import Start
@@ -188,6 +188,8 @@ class Transactions:
         """The last point that is known to be saved."""
         self._floor: tuple[int, AnyPosition] = (0, first.position)
         """A `sequence`, and a position between that event and the next one. It advances while the topics are idle."""
+        self._start_position = subscriber.position
+        """Unlike a loaded position, it leads to the witnesses that the subscriber collects."""
         self._passed = 0
         """The `sequence` of the last event that was acknowledged to the subscriber."""
         self._check_at = self._save_at = self._idle_save_at = self._options.clock()
@@ -331,7 +333,9 @@ class Transactions:
     def _cursor(self, point: Point) -> Cursor:
         event, marks = point
         sequence, floor = self._floor
-        return Cursor(position=floor if event is None or event.sequence <= sequence else event.position, marks=marks)
+        if event is not None and event.sequence > sequence:
+            return Cursor(position=event.position, marks=marks)
+        return Cursor(position=with_witness(floor, newest_witness(self._start_position)), marks=marks)
 
     def cursor_after(self, item: Transaction | Event) -> Cursor:
         """Return the cursor after an item, for an application that stores it and passes it as `start`.

@@ -24,7 +24,7 @@ from totalorder.cli.options import (
     kafka_settings,
     notice_if_slow,
 )
-from totalorder.cli.subscribe import ENDS, KafkaTopics, Live, print_events, printing_warnings
+from totalorder.cli.subscribe import ENDS, Bookmarks, KafkaTopics, Live, print_events, printing_warnings
 from totalorder.errors import SettingsError
 from totalorder.user_input import split_mark, user_path
 
@@ -102,6 +102,7 @@ def run(
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
     as_json: Json = False,
+    bookmarks: Bookmarks = False,
 ) -> None:
     """Print the events, then write the last position to stderr. This needs no job and writes nothing to Kafka."""
     settings = kafka_settings(kafka)
@@ -148,10 +149,10 @@ def run(
         with reader:
             signal.signal(signal.SIGTERM, lambda *_: reader.stop())
             try:
-                print_events(reader, end, max_events, timeout_s, as_json=as_json)
+                print_events(reader, end, max_events, timeout_s, as_json=as_json, bookmarks=bookmarks)
             finally:
                 sys.stdout.flush()
-                position = str(reader.position)
+                position = reader.position.bookmark if bookmarks else str(reader.position)
                 print(json.dumps({"position": position}) if as_json else f"read through {position}", file=sys.stderr)
 
 

@@ -47,6 +47,13 @@ _LOG = logging.getLogger("totalorder.subscriber")
 _POLL_S = 0.5
 _MAX_NAMED = 10
 _OFFSETS = ("kafka_topic", "topic_id", "partition", "first_offset", "last_offset")
+Bookmarks = Annotated[
+    bool,
+    typer.Option(
+        "--bookmarks",
+        help="Print positions as bookmarks. --start refuses a bookmark whose events a restore of Kafka has lost.",
+    ),
+]
 Live = Annotated[
     bool,
     typer.Option(
@@ -134,6 +141,7 @@ def run(
     kafka: Kafka = None,
     control_key_file: ControlKeyFile = None,
     as_json: Json = False,
+    bookmarks: Bookmarks = False,
 ) -> None:
     """Runs until `--max`, `--timeout` or a signal. Stopping loses no event and prints none twice."""
     if new and start.strip().lower() not in ("saved", "now"):
@@ -175,7 +183,9 @@ def run(
             signal.signal(signal.SIGTERM, lambda *_: subscriber.stop())
             if federation is None:
                 _print_start(subscriber, as_json=as_json)
-            print_events(subscriber, None, max_events, timeout_s, as_json=as_json, on_printed=subscriber.ack)
+            print_events(
+                subscriber, None, max_events, timeout_s, as_json=as_json, bookmarks=bookmarks, on_printed=subscriber.ack
+            )
             if end:
                 subscriber.unsubscribe(drain=False)
 
@@ -227,6 +237,7 @@ def print_events(
     timeout_s: float | None,
     *,
     as_json: bool,
+    bookmarks: bool = False,
     on_printed: Callable[[Any], object] = lambda _: None,
 ) -> None:
     """Prints events until a limit is reached. Raises Error if none arrives for `timeout_s` before the end."""
@@ -234,7 +245,7 @@ def print_events(
     while (max_events is None or printed < max_events) and not reader.stopped:
         event = reader.poll(_POLL_S if timeout_s is None else min(_POLL_S, timeout_s))
         if event is not None:
-            print(event_line(event, as_json=as_json), flush=end not in ENDS)
+            print(event_line(event, as_json=as_json, bookmarks=bookmarks), flush=end not in ENDS)
             on_printed(event)
             printed, last = printed + 1, time.monotonic()
             continue
@@ -251,14 +262,14 @@ def print_events(
             _LOG.info("waiting for new events until the order reaches %s … (Ctrl-C stops)", end)
 
 
-def event_line(event: "Event | Lost", *, as_json: bool) -> str:
+def event_line(event: "Event | Lost", *, as_json: bool, bookmarks: bool = False) -> str:
     """Formats a delivered event or loss notice as one line."""
     from totalorder.subscriber import Lost
 
     if isinstance(event, Lost):
-        line = lost_json_line(event) if as_json else lost_line(event)
+        line = lost_json_line(event, bookmarks=bookmarks) if as_json else lost_line(event)
     else:
-        line = json_line(event) if as_json else text_line(event)
+        line = json_line(event, bookmarks=bookmarks) if as_json else text_line(event)
     return with_site(line, event, as_json=as_json)
 
 
@@ -285,19 +296,20 @@ def _passed_over(lost: "Lost") -> str:
     return f"  events of {names} after g {after_g} through g {lost.g} have no order, and are left out{within}"
 
 
-def lost_json_line(lost: "Lost") -> str:
+def lost_json_line(lost: "Lost", *, bookmarks: bool = False) -> str:
     """Formats a loss notice as JSON."""
     fields = {name: value for name, value in lost._asdict().items() if name not in ("origin", "passed_over")}
     if (passed := lost.passed_over) is not None:
         offsets = [dict(zip(_OFFSETS, (*source, *ends), strict=True)) for source, ends in passed.offsets.items()]
         fields["passed_over"] = {"after_g": passed.after_g, "topics": passed.topics, "offsets": offsets}
-    return json.dumps({"lost": True, **fields, "position": _position(lost)}, ensure_ascii=False)
+    return json.dumps({"lost": True, **fields, "position": _position(lost, bookmarks=bookmarks)}, ensure_ascii=False)
 
 
-def _position(event: "Event | Lost") -> str | None:
+def _position(event: "Event | Lost", *, bookmarks: bool) -> str | None:
     """Returns the position for resuming after the event, or None if it has none, as with min_subscriptions = 2."""
     with suppress(Error):
-        return None if event.origin is None else str(event.position)
+        if event.origin is not None:
+            return event.position.bookmark if bookmarks else str(event.position)
     return None
 
 
@@ -311,7 +323,7 @@ def text_line(event: "Event") -> str:
     return f"{g:>8}  {printable(event.topic.encode())}{number}  {place}  {key}{value}{mark}"
 
 
-def json_line(event: "Event") -> str:
+def json_line(event: "Event", *, bookmarks: bool = False) -> str:
     """Formats an event as JSON. Bytes that are not UTF-8 appear under `…_base64`."""
     record: dict[str, object] = {
         "g": event.g if event.is_stamped else None,
@@ -324,7 +336,7 @@ def json_line(event: "Event") -> str:
         "timestamp_ms": event.timestamp_ms,
         "entries": dict(event.entries) if event.is_stamped else None,
         "tag": event.tag,
-        "position": _position(event),
+        "position": _position(event, bookmarks=bookmarks),
         **bytes_field("key", event.key),
         **bytes_field("value", event.value),
         "headers": [{"name": name, **bytes_field("value", value)} for name, value in event.headers],

@@ -14,7 +14,7 @@ import numpy.typing as npt
 from totalorder.errors import Contradiction, SettingsError
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.subscriber.position import Position, stamped_witness, witnessed
-from totalorder.subscriber.witness import Witness, Witnesses
+from totalorder.subscriber.witness import Witness, Witnesses, bookmark_of
 
 VERSION = 1
 MAX_DOMAIN_CHARS = 100
@@ -141,7 +141,7 @@ class LivePosition:
     @property
     def bookmark(self) -> str:
         """The text to store, as for a Position. It has at most 334 characters."""
-        return f"{self.confirmed.bookmark}~{str(self).partition('~')[2]}"
+        return bookmark_of(str(self), witness_of(self))
 
     def __repr__(self) -> str:
         return f"LivePosition.parse({str(self)!r})"

@@ -8,7 +8,7 @@ from typing import Any, Self, cast
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.subscriber.witness import WITNESS_FORM, Witness, Witnesses
+from totalorder.subscriber.witness import WITNESS_FORM, Witness, Witnesses, bookmark_of
 
 _FORM = re.compile(rf"([^/]+)/([A-Za-z0-9_-]{{1,64}})/(0|[1-9][0-9]{{0,18}})(?:_({WITNESS_FORM}))?", re.ASCII)
 _LIVE_TEXT = "This is the position of a live event. totalorder.parse_position reads positions of both kinds"
@@ -77,8 +77,7 @@ class Position:
 
         Equal positions may have different bookmarks. Releases up to 0.5.0 cannot read them.
         """
-        witness = stamped_witness(self)
-        return str(self) if witness is None else f"{self}_{witness}"
+        return bookmark_of(str(self), stamped_witness(self))
 
     def __getstate__(self) -> list[object]:
         witness = stamped_witness(self)  # earlier releases ignore a fourth item
@@ -166,6 +165,12 @@ def witnessed(position: Position, history: Witness | Witnesses | None) -> Positi
     copy = Position(position.domain, position.log, position.g)
     object.__setattr__(copy, "_history", history)
     return copy
+
+
+def add_witness(origin: Position, witness: Witness | None) -> None:
+    """Add to the witnesses that a position passes on, if it has any."""
+    if isinstance(history := getattr(origin, "_history", None), Witnesses):
+        history.add(witness)
 
 
 def stamped_witness(position: Position) -> Witness | None:

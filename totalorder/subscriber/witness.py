@@ -28,6 +28,12 @@ class Witness(NamedTuple):
         return f"{self.g:x}.{self.time_ms:x}"
 
 
+def bookmark_of(text: str, witness: Witness | None) -> str:
+    """Return the bookmark for the plain text of a position of either kind."""
+    stamped, separator, live = text.partition("~")
+    return text if witness is None else f"{stamped}_{witness}{separator}{live}"
+
+
 def without_witness(bookmark: str) -> str:
     """Return the plain text of a bookmark's position."""
     return _IN_BOOKMARK.sub("", bookmark)

@@ -13,6 +13,7 @@ from totalorder.relay.core.errors import CODES, Refusal
 from totalorder.relay.core.lanes import LivePage
 from totalorder.relay.core.spans import Entry, EventEntry, LossEntry
 from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare, confirmed_of, parse_position
+from totalorder.subscriber.witness import Witness, bookmark_of
 
 MAX_REQUEST_BYTES = 64 * 1024
 MAX_VALUE_DEPTH = 64
@@ -303,7 +304,7 @@ def _entry_of(e: _Event, g: int | msgspec.UnsetType, n: int | msgspec.UnsetType 
 class FrameEncoder:
     """Builds the frames of one order. Recent events are cached, so that views with other filters share them."""
 
-    def __init__(self, order: str, witness_at: Callable[[int], object] = lambda _: None) -> None:
+    def __init__(self, order: str, witness_at: Callable[[int], Witness | None] = lambda _: None) -> None:
         """`order` is a position without its last part: `DOMAIN/LOG`. `witness_at` returns a g's witness or None."""
         self._order, self._witness_at = order.encode(), witness_at
         self._cache: dict[object, bytes] = {}
@@ -315,9 +316,10 @@ class FrameEncoder:
         events = b",".join(map(self._encoded, entries))
         return b'{"type":"events","after":%d,"through":%d,"events":[%b]%b}' % (after, through, events, rest)
 
-    def sse(self, through: int, entries: Sequence[Entry], lag_s: int = 0) -> bytes:
+    def sse(self, through: int, entries: Sequence[Entry], lag_s: int = 0, *, bookmarks: bool = False) -> bytes:
         """Return one server-sent event for each entry or, without entries, one that moves the position."""
-        return _sse(list(zip(map(self._encoded, entries), self._ids(entries), strict=True)), self._at(through), lag_s)
+        events = list(zip(map(self._encoded, entries), self._ids(entries), strict=True))
+        return _sse(events, self._at(through), lag_s, self._witness_at(through) if bookmarks else None)
 
     def live_websocket(self, after: str, page: LivePage, lag_s: int = 0) -> bytes:
         """Return a live frame."""
@@ -329,10 +331,11 @@ class FrameEncoder:
         lag, witness = b',"lag_s":%d' % lag_s if lag_s else b"", self._witness_at(through)
         return lag if witness is None else lag + f',"witness":"{witness}"'.encode()
 
-    def live_sse(self, page: LivePage, lag_s: int = 0) -> bytes:
+    def live_sse(self, page: LivePage, lag_s: int = 0, *, bookmarks: bool = False) -> bytes:
         """Like `sse`, for a live client."""
         ids = [*self._ids(page.stamped), *(position.encode() for position, _ in page.live)]
-        return _sse(list(zip(self._live_events(page), ids, strict=True)), self.end_of(page).encode(), lag_s)
+        events = list(zip(self._live_events(page), ids, strict=True))
+        return _sse(events, self.end_of(page).encode(), lag_s, self._witness_at(page.through) if bookmarks else None)
 
     def end_of(self, page: LivePage) -> str:
         """Return the position of a live client after a page."""
@@ -364,9 +367,12 @@ class FrameEncoder:
         return encoded
 
 
-def _sse(events: Sequence[tuple[bytes, bytes]], end: bytes, lag_s: int) -> bytes:
+def _sse(events: Sequence[tuple[bytes, bytes]], end: bytes, lag_s: int, witness: Witness | None) -> bytes:
     """Return a message for each pair of data and id or, if there are none, one that moves the position to `end`."""
     if not events:
-        return b'event: position\nid: %b\ndata: {"position":"%b","lag_s":%d}\n\n' % (end, end, lag_s)
+        end_id = bookmark_of(end.decode(), witness).encode()
+        return b'event: position\nid: %b\ndata: {"position":"%b","lag_s":%d}\n\n' % (end_id, end, lag_s)
+    if witness is not None:
+        events = [(data, bookmark_of(at.decode(), witness).encode()) for data, at in events]
     # Some libraries store an id as soon as they read it. If it came first, a cut would skip the event.
     return b"".join(b"data: %b\nid: %b\n\n" % event for event in events)

@@ -41,6 +41,7 @@ class View:
         where: The content filter. It never removes a loss, because the content of a lost event is unknown.
         live: Whether events are also delivered before their stamps.
         scope: The number that stands for the topics and the filter in a live position.
+        bookmarks: Whether the ids of server-sent events are bookmarks.
     """
 
     trees: frozenset[str]
@@ -48,6 +49,7 @@ class View:
     where: Predicate | None = None
     live: bool = False
     scope: int = 0
+    bookmarks: bool = False
 
     def bounds(self, rings: Mapping[str, Ring]) -> tuple[int, int] | None:
         """Return the earliest cursor that all rings can serve and the position that all have reached.

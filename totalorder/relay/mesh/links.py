@@ -10,7 +10,7 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -79,6 +79,8 @@ class Links:
 
     def __init__(self, listener: socket.socket, node: OverlayNode, order: str, tls: TlsContexts | None) -> None:
         self._listener, self._node, self._order, self._tls = listener, node, order, tls
+        self.on_message: Callable[[Message], None] = lambda _: None
+        """Sees each received message before the node does."""
         self._hello = wire.encode(wire.Hello(wire.VERSION, order, node.me))
         self._outbound: dict[str, _Outbound] = {}
         self._accepted: dict[asyncio.Task[None], float] = {}  # when each last received data
@@ -256,7 +258,9 @@ class Links:
             while True:
                 self._accepted[task] = time.monotonic()
                 body = await wire.read_frame(reader, wire.MAX_MESSAGE_BYTES, on_progress)
-                self._node.receive(peer, wire.decode_message(body), time.monotonic())
+                message = wire.decode_message(body)
+                self.on_message(message)
+                self._node.receive(peer, message, time.monotonic())
         except (WireError, ssl.SSLError) as error:
             self._warn(f"{origin} {type(error)}", f"Refused a link from {origin}: {self._explain(error)}")
         except _FAILURES:

@@ -14,11 +14,13 @@ from totalorder.relay.core.spans import LiveSpan, Span
 from totalorder.relay.mesh.links import Links, bind
 from totalorder.relay.mesh.settings import MeshSettings, split_address
 from totalorder.relay.mesh.tls import load_contexts
-from totalorder.relay.overlay.messages import Message, Peer
+from totalorder.relay.overlay.messages import Data, Message, Peer
 from totalorder.relay.overlay.node import OverlayNode
 from totalorder.relay.overlay.tuning import Tuning
 from totalorder.relay.server.feed import Feed
 from totalorder.relay.server.root import RootReader
+from totalorder.subscriber.position import add_witness, stamped_witness
+from totalorder.subscriber.witness import Witness
 from totalorder.user_input import format_address
 
 _LOG = logging.getLogger("totalorder.relay.mesh")
@@ -60,7 +62,7 @@ class MeshSource:
             address = format_address(split_address("--peer-advertise", settings.advertise))
         self.peer = Peer(settings.replaces or secrets.token_hex(16), address, time.time_ns() // 1000)
         """This relay's id and address."""
-        self._store = store
+        self._store, self._origin = store, origin
         self._root = RootReader(self._feed, self, is_live=store.rings.is_live)
         self._node = OverlayNode(
             self.peer,
@@ -72,6 +74,7 @@ class MeshSource:
             tuning=self._tuning,
         )
         self._links = Links(listener, self._node, order, self._tls)
+        self._links.on_message = self._note_witness
         self._ticker = asyncio.create_task(self._keep_ticking())
         _LOG.info("Listening for relays on %s with id %s", address, self.peer.hex_id)
 
@@ -95,6 +98,10 @@ class MeshSource:
         await self._links.close()
         await self._root.close()
 
+    def _note_witness(self, message: Message) -> None:
+        if isinstance(message, Data):
+            add_witness(self._origin, Witness.parse(message.witness))
+
     def _soon(self, call: Callable[[], None]) -> None:
         # The server may call while the node is delivering a span to it.
         asyncio.get_running_loop().call_soon(lambda: None if self._ticker.cancelling() else call())
@@ -114,6 +121,8 @@ class MeshSource:
 
     def send(self, address: str, message: Message) -> None:
         """See Host."""
+        if isinstance(message, Data) and (witness := stamped_witness(self._origin.at(message.span.through))):
+            message = Data(message.span, message.oldest, str(witness))
         self._links.send(address, message)
 
     def has_room(self, address: str) -> bool:

@@ -95,10 +95,14 @@ class Leave(_Message, frozen=True, tag=8):
 
 
 class Data(_Message, frozen=True, tag=9):
-    """A span for a child. `oldest` means that the sender's ring starts where the span starts."""
+    """A span for a child. `oldest` means that the sender's ring starts where the span starts.
+
+    `witness` identifies the history of the span's end. Earlier releases ignore it.
+    """
 
     span: Span
     oldest: bool
+    witness: str = ""
 
 
 class Beat(_Message, frozen=True, tag=10):

@@ -267,7 +267,7 @@ class Fanout:
         self.counters["frames_built"] += 1
         if session.format.is_websocket:
             return session.format.wrap(self._encoder.live_websocket(session.position, page, lag_s))
-        return session.format.wrap(self._encoder.live_sse(page, lag_s))
+        return session.format.wrap(self._encoder.live_sse(page, lag_s, bookmarks=session.view.bookmarks))
 
     def _lag_s(self, session: Session, now: float) -> int:
         return max(self._trees.lag_s(now, session.view.trees), self.overload_s)
@@ -277,7 +277,9 @@ class Fanout:
         self.counters["frames_built"] += 1
         if session.format.is_websocket:
             return session.format.wrap(self._encoder.websocket(session.sent, page.through, page.entries, lag_s))
-        return session.format.wrap(self._encoder.sse(page.through, page.entries, lag_s))
+        return session.format.wrap(
+            self._encoder.sse(page.through, page.entries, lag_s, bookmarks=session.view.bookmarks)
+        )
 
     def _send_heartbeat(self, session: Session, now: float) -> None:
         if session.writable and session.view.live:

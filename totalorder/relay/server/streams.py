@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
 from typing import NamedTuple
 
 from aiohttp import HttpVersion11, WSCloseCode, WSMsgType, web
@@ -26,6 +27,8 @@ from totalorder.relay.server.settings import RelaySettings
 from totalorder.relay.server.trees import TreeTable
 from totalorder.relay.tokens import Permissions
 from totalorder.subscriber import LivePosition, Position
+from totalorder.subscriber.live_position import witness_of
+from totalorder.subscriber.witness import bookmark_of
 
 Authorize = Callable[[web.Request, str | None], Permissions]
 
@@ -33,7 +36,7 @@ _CLOSE_S = 2.0
 _TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
 """Pythons that are built for old Linux systems, such as conda's, lack the name."""
 _SSE_HEADERS = {"Content-Type": "text/event-stream", "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-_SSE_PARAMETERS = ("topic", "where", "start", "live", "lastEventId", "r")
+_SSE_PARAMETERS = ("topic", "where", "start", "live", "bookmarks", "lastEventId", "r")
 """The EventSource polyfills add the last two. `r` is a random number that defeats caches."""
 STOPPING = Refusal("stopping", "The relay is stopping", remedy="Resume at another relay")
 
@@ -116,19 +119,18 @@ class Streams:
         check_parameters(request, _SSE_PARAMETERS, repeatable="topic")
         query = request.query
         start = request.headers.get("Last-Event-ID") or query.get("lastEventId") or query.get("start", "now")
-        if (live := query.get("live", "false")) not in ("true", "false"):
-            raise Refusal("bad_request", f"Invalid live: {quoted(live)}", remedy="Use live=true or live=false")
-        read = ReadRequest(query.getall("topic", None), query.get("where"), start, live=live == "true")
+        live, bookmarks = _flag(request, "live"), _flag(request, "bookmarks")
+        read = ReadRequest(query.getall("topic", None), query.get("where"), start, live=live)
         response = web.StreamResponse(headers=_SSE_HEADERS)
         response.force_close()
         try:
             with self._counted():
-                async with self._admitted(request, read) as admitted:
+                async with self._admitted(request, read, bookmarks=bookmarks) as admitted:
                     frame = admitted.start_frame
+                    witness = witness_of(self._origin.at(admitted.cursor)) if bookmarks else None
+                    start_id = bookmark_of(frame.position, witness).encode()
                     await response.prepare(request)
-                    await response.write(
-                        b"retry: 1000\nevent: start\nid: %b\ndata: %b\n\n" % (frame.position.encode(), encode(frame))
-                    )
+                    await response.write(b"retry: 1000\nevent: start\nid: %b\ndata: %b\n\n" % (start_id, encode(frame)))
                     chunked = request.version >= HttpVersion11
                     wire_format = WireFormat.SSE_CHUNKED if chunked else WireFormat.SSE_PLAIN
                     async with self._session(request, admitted, wire_format):
@@ -159,9 +161,12 @@ class Streams:
             self._clients -= 1
 
     @asynccontextmanager
-    async def _admitted(self, request: web.Request, read: ReadRequest) -> AsyncIterator[_Admitted]:
+    async def _admitted(
+        self, request: web.Request, read: ReadRequest, *, bookmarks: bool = False
+    ) -> AsyncIterator[_Admitted]:
         permissions = self._authorize(request, read.token)
         view, where = self._admission.view(read, permissions)
+        view = replace(view, bookmarks=bookmarks)
         start = self._admission.parse_start(read.start)
         self._trees.acquire(view.trees)
         try:
@@ -209,6 +214,12 @@ class Streams:
             self._fanout.remove(session)
             if transport.get_write_buffer_size():  # A graceful close would wait for ever for a client that never reads.
                 asyncio.get_running_loop().call_later(_CLOSE_S, transport.abort)
+
+
+def _flag(request: web.Request, name: str) -> bool:
+    if (value := request.query.get(name, "false")) not in ("true", "false"):
+        raise Refusal("bad_request", f"Invalid {name}: {quoted(value)}", remedy=f"Use {name}=true or {name}=false")
+    return value == "true"
 
 
 def check_parameters(request: web.Request, allowed: tuple[str, ...], *, repeatable: str = "") -> None:

@@ -88,7 +88,7 @@ function chosenTopics() {
 }
 
 function disconnect() {
-  position = stream?.position ?? position;
+  position = stream?.bookmark ?? position;
   stream?.close();
   stream = undefined;
 }

@@ -122,6 +122,11 @@ class FederationPosition:
         head = f"{self.federation}@{version}.{self.time_ms:x}.{self.rank:x}.{self.g:x}.{self.complete_ms:x}"
         return "/".join([head, *map(str, self.cursors)])
 
+    @property
+    def bookmark(self) -> str:
+        """The text to store, as for a Position. It equals `str`, whose slice times identify each site's history."""
+        return str(self)
+
     def after(self, site: str, g: int) -> Self:
         """Return the position after a later event in the same slice of `site`."""
         cursors = tuple(c._replace(g=g, within=None) if c.site == site else c for c in self.cursors)

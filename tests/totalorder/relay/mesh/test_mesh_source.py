@@ -20,6 +20,8 @@ from totalorder.relay.overlay.ids import format_id
 from totalorder.relay.overlay.messages import Data, Peer, Peers, Want
 from totalorder.relay.overlay.trees import tree_key
 from totalorder.relay.overlay.tuning import Tuning
+from totalorder.subscriber.position import witnessed
+from totalorder.subscriber.witness import Witness, Witnesses
 
 pytestmark = pytest.mark.slow
 
@@ -331,5 +333,19 @@ def test_an_idle_link_closes_without_a_failure_and_opens_again(run, monkeypatch)
 
     def outbound(member):
         return member.source._links._outbound
+
+    run(scenario)
+
+
+def test_a_child_gets_the_witnesses_of_the_root(run):
+    async def scenario(mesh):
+        witnesses = {await mesh.start(tuning=PATIENT): Witnesses() for _ in range(2)}
+        for member, own in witnesses.items():
+            member.source._origin = witnessed(member.source._origin, own)
+        await mesh.follow("orders")
+        witnesses[mesh.readers("orders")[0]].add(Witness(9, 1_000))
+        mesh.order.publish("orders")
+        await mesh.complete("orders")
+        assert [own.newest for own in witnesses.values()] == [Witness(9, 1_000)] * 2
 
     run(scenario)

@@ -52,7 +52,7 @@ VERSION_1 = [
     (Replaced(PEER), [6, [ID, "relay-1:8471", 7]]),
     (Want("orders", None), [7, "orders", None, False, False]),
     (Leave("*"), [8, "*"]),
-    (Data(Span("orders", 3, 6, [EVENT, LOSS]), True), [9, ["orders", 3, 6, ENTRIES], True]),
+    (Data(Span("orders", 3, 6, [EVENT, LOSS]), True, "6.a"), [9, ["orders", 3, 6, ENTRIES], True, "6.a"]),
     (Beat("orders", ID, 1, 6, 5, True), [10, "orders", ID, 1, 6, 5, True]),
     (LiveData(LiveSpan("orders", 3, (8,), (10,), [LIVE])), [11, ["orders", 3, [8], [10], [LIVE_FIELDS]]]),
 ]

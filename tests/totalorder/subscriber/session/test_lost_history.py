@@ -13,7 +13,8 @@ from sim.restores import Consumer, RestorableDomain
 from totalorder.cdc import Cursor
 from totalorder.errors import HistoryLost, SettingsError
 from totalorder.kafka.transport import Partition
-from totalorder.subscriber import KafkaPositions, Position, SqlitePositions, parse_position
+from totalorder.subscriber import Position, SqlitePositions, parse_position
+from totalorder.subscriber.positions.kafka import KafkaPositions
 
 both_modes = pytest.mark.parametrize("live", [False, True], ids=["stamps", "live"])
 
