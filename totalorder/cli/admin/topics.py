@@ -34,7 +34,7 @@ def register(app: typer.Typer) -> None:
     group.callback(invoke_without_command=True)(run)
     retire.register(group)
     repair.register(group)
-    app.add_typer(group, name="topics", help="List or create Kafka topics, or repair or retire one in a domain.")
+    app.add_typer(group, name="topics", help="List, create, repair or retire Kafka topics.")
 
 
 def run(
