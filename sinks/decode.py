@@ -487,6 +487,11 @@ def decode_receipt(domain: str, record: LogRecord) -> Receipts:
     return receipts
 
 
+def has_federation_notice(receipts: Receipts) -> bool:
+    """Returns whether a federation's subscriber reports a loss that is not a stamped event."""
+    return receipts.nonce.startswith("sites") and not receipts.n.all()
+
+
 def receipts_bytes(receipts: Receipts) -> int:
     """Returns the approximate memory of the receipts' rows in `deliveries`."""
     row = _ROW_BYTES + len(receipts.domain) + len(receipts.id) + len(receipts.nonce)

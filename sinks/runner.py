@@ -210,7 +210,8 @@ class Lineage:
         self._tables = opened
         opened.open()
         log = EventLog(settings, facts, self._damage)
-        self._writer = LineageWriter(settings.domain, opened, log.filled, Executors(spark, settings, opened, log))
+        executors = Executors(spark, settings, opened, log)
+        self._writer = LineageWriter(settings.domain, opened, log.filled, executors, self._damage.located)
         self._history = HistoryGuard(settings.domain, opened, self._writer.marks)
         check_floor(ProgressFiles(files_of(settings.root, lambda: spark)), self._writer.marks)
 

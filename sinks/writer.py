@@ -129,9 +129,18 @@ class LineageWriter:
     """Writes one domain's records to its tables. Each partition's records must arrive in log order.
 
     Large amounts of rows go to `bulk`, unless some of them must be compared with rows that the tables have.
+    `located` is `AcceptedDamage.located`.
     """
 
-    def __init__(self, domain: str, tables: Tables, read_events: ReadEvents, bulk: Bulk | None = None) -> None:
+    def __init__(
+        self,
+        domain: str,
+        tables: Tables,
+        read_events: ReadEvents,
+        bulk: Bulk | None = None,
+        located: Callable[[Receipts], Receipts] = lambda receipts: receipts,
+    ) -> None:
+        self._located = located
         self._bulk = bulk
         self._domain = domain
         self._tables = tables
@@ -289,7 +298,7 @@ class LineageWriter:
         planned = (ReceiptsPlan.of(*one) for one in usable)
         for plans in chunking.chunks(planned, lambda one: one.held_bytes, chunking.AT_ONCE_BYTES):
             lasts = self._lasts_if_new(plans)
-            if lasts is None or not self._bulk.append_deliveries(plans):
+            if lasts is None or any(one.needs_driver for one in plans) or not self._bulk.append_deliveries(plans):
                 self._write_receipts_here(self._usable((one.record for one in plans), written), written)
                 continue
             self._deliveries |= lasts
@@ -311,7 +320,8 @@ class LineageWriter:
     def _usable(self, records: Iterable[LogRecord], written: RowCounts) -> Iterator[tuple[LogRecord, Receipts]]:
         for record in records:
             try:
-                yield record, decode.decode_receipt(self._domain, record)
+                receipts = decode.decode_receipt(self._domain, record)
+                yield record, self._located(receipts) if decode.has_federation_notice(receipts) else receipts
             except WireError as error:
                 written.unusable += 1
                 self._log_unusable(record, error.what)

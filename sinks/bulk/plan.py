@@ -72,6 +72,7 @@ class ReceiptsPlan:
     last: int
     deliveries: int
     row_bytes: int
+    needs_driver: bool
 
     @classmethod
     def of(cls, record: LogRecord, receipts: Receipts) -> "ReceiptsPlan":
@@ -83,6 +84,7 @@ class ReceiptsPlan:
             last=int(receipts.sequence[-1]),
             deliveries=len(receipts),
             row_bytes=decode.receipts_bytes(receipts),
+            needs_driver=decode.has_federation_notice(receipts),
         )
 
     @property

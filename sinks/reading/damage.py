@@ -1,15 +1,18 @@
 """Handles damaged event partitions: the job reads around accepted damage, and names the repair for any other."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import structlog
 
 from totalorder.errors import EventsLost
-from totalorder.sequencer.wire.control import decode_answer
-from totalorder.sequencer.wire.damage import Damage, damage_in, repair_command
+from totalorder.sequencer.wire.control import Skipped, decode_answer
+from totalorder.sequencer.wire.damage import Damage, damage_in, repair_command, reported_ranges
 from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks.decode import event_ranges
 from totalorder.sinks.reading.history import Log
@@ -27,6 +30,7 @@ class AcceptedDamage:
         self._grants = DomainTopics(domain=domain).grants
         self._next_offset = 0
         self._ranges: dict[Source, set[tuple[int, int]]] = {}
+        self._responses: dict[int, Skipped] = {}
 
     def refresh(self, log: Log) -> None:
         """Reads the new responses."""
@@ -34,7 +38,9 @@ class AcceptedDamage:
         for record in log.records({at: (max(earliest, self._next_offset), end)}, trimmed=True):
             value = record.value or b""
             # The search saves decoding the grants, which can be large.
-            if b'"skipped"' in value and (damage := damage_in(decode_answer(value))):
+            answer = decode_answer(value) if b'"skipped"' in value else None
+            if isinstance(answer, Skipped) and (damage := damage_in(answer)):
+                self._responses[answer.g] = answer
                 self._ranges.setdefault(damage.source, set()).add((damage.begin, damage.end))
         self._next_offset = end
 
@@ -48,12 +54,25 @@ class AcceptedDamage:
         if first < end:
             yield first, end
 
+    def located(self, receipts: Receipts) -> Receipts:
+        """Moves the notices of truncations to their first unstamped offset, by which the audits identify them.
+
+        A federation's subscriber knows only the first reused offset, which already identifies an event.
+        """
+        offsets = receipts.offset.copy()
+        for row in np.flatnonzero(receipts.n == 0).tolist():
+            answer = self._responses.get(int(receipts.g[row]))
+            partition = receipts.sources[receipts.source[row]].partition
+            if answer and partition in answer.lost and offsets[row] == reported_ranges(answer)[partition][0]:
+                offsets[row] = answer.lost[partition][0]
+        return replace(receipts, offset=offsets)
+
 
 def unrepaired(damage: Damage) -> EventsLost:
     """Returns the error for damage that nobody has accepted."""
     return EventsLost(
         f"{_CAUSES[damage.cause]}: the lineage job cannot read {damage}",
-        remedy=f"Nothing was skipped. To accept the loss, {_repair(damage.source)}. Then start this job again",
+        remedy=f"Nothing was skipped. To accept the loss, {_repair(damage.source)}. Then start the lineage job again",
     )
 
 

@@ -256,8 +256,8 @@ def read_blocks(
             except CorruptRecords as error:
                 raise unrepaired(Damage(error.source, error.offsets.start, error.offsets.stop, "corrupt")) from error
             except EventsLost as error:
-                if not error.gone:
-                    raise
+                if not error.gone:  # The client's own remedy is for subscribers.
+                    raise EventsLost(error.what, remedy="Nothing was skipped. Start the lineage job again") from error
                 for source, begin in error.gone.items():
                     transport.read(Partition.of(source), begin)
             vanished = transport.vanished()

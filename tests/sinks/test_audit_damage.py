@@ -1,16 +1,22 @@
 """The audits after accepted damage, and after the tables were restored."""
 
+from dataclasses import replace
+from unittest.mock import Mock
+
 import pytest
 from builders.audit_tables import World
 from builders.growing_tables import DeltaTables, no_spark
-from builders.lineage_log import DomainWorld, MemoryTables, run_once
+from builders.lineage_log import DomainWorld, MemoryLog, MemoryTables, run_once
 from deltalake import DeltaTable
 from models.reference import Change
 from sim.audits import DuckAuditor, ask_all
 
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.incremental import audit_incrementally
+from totalorder.sinks.bulk import plan
+from totalorder.sinks.reading.damage import AcceptedDamage
 from totalorder.sinks.schema import TABLES
+from totalorder.sinks.writer import LineageWriter, RowCounts
 
 
 def ten_events():
@@ -67,6 +73,24 @@ def test_losses_shows_each_range_once_and_corruption_excuses_no_other_value():
         ("in a corrupt batch", None, "a", "id-a", 0, 11, 12, 2, 16),
     )
     assert violations(results.values()) == {"content": 1}
+
+
+@pytest.mark.parametrize(("offset", "expected"), [(5, {}), (10, {}), (6, {"published": 1, "duplicates": 1})])
+def test_a_federation_may_report_a_truncation_at_its_first_reused_offset(monkeypatch, offset, expected):
+    world, tables, damage = ten_events(), MemoryTables(), AcceptedDamage("d")
+    (answer,) = world.repair("a", 5, 11, "truncated").answers
+    run_once(world, tables)
+    receipts = replace(world.deliver("s@world", "a"), nonce="sites:n")
+    for column, value in {"offset": offset, "n": 0, "g": answer.g, "lost": True}.items():
+        getattr(receipts, column)[-1] = value
+    world.report(receipts)
+
+    damage.refresh(MemoryLog(world.logs))
+    monkeypatch.setattr(plan, "BULK_BYTES", 1)
+    writer = LineageWriter("d", tables, None, Mock(spec=[]), damage.located)
+    writer.write_receipts(world.logs["receipts"][-1:], RowCounts())
+    with DuckAuditor({name: tables.rows(name) for name in TABLES}) as auditor:
+        assert violations(ask_all(auditor, ["published", "duplicates"])) == expected
 
 
 @pytest.mark.slow

@@ -5,33 +5,15 @@ from dataclasses import replace
 
 import pytest
 from builders.growing_tables import MemoryFiles
-from builders.lineage_log import MemoryTables, busy_world, run_once
+from builders.lineage_log import MemoryLog, MemoryTables, busy_world, run_once
 from models.reference import Change
 
 from totalorder.errors import StateError
-from totalorder.kafka.transport import Record
 from totalorder.sinks.audit.progress import Checkpoint, Progress, ProgressFiles
 from totalorder.sinks.audit.window import Boundary
 from totalorder.sinks.reading.history import HistoryGuard, check_floor
 
 KINDS = ("cuts", "stamps", "grants", "receipts")
-
-
-class MemoryLog:
-    def __init__(self, logs, earliest=0):
-        self._earliest = earliest
-        self._records = [
-            Record(f"d.{kind}", one.partition, one.offset, None, one.value, tuple(one.headers.items()), one.time_ms)
-            for kind, records in logs.items()
-            for one in records
-        ]
-
-    def held(self, _partitions):
-        return {record[:2]: (self._earliest, record.offset + 1) for record in self._records}
-
-    def records(self, ranges, **_):
-        assert all(begin >= self._earliest for begin, _ in ranges.values())
-        return (record for record in self._records if record.offset in range(*ranges.get(record[:2], (0, 0))))
 
 
 def continued(world, topic, batches):

@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 from builders.engine_input import Requests
 from models.reference import Change
 
+from totalorder.kafka.transport import Record
 from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import Effects, EngineConfig, initial_state, step
 from totalorder.sequencer.wire.control import Retire, encode_answer, encode_request
@@ -207,6 +208,27 @@ class DomainWorld:
                 numbers = (rows.offset.tolist(), rows.n.tolist(), rows.g.tolist())
                 found += zip(names, sources, *numbers, strict=True)
         return sorted(found, key=lambda row: row[-1])
+
+
+class MemoryLog:
+    """A `LogReader` for the logs of a `DomainWorld`."""
+
+    def __init__(self, logs, earliest=0):
+        self._earliest = earliest
+        self._records = [
+            Record(f"d.{kind}", one.partition, one.offset, None, one.value, tuple(one.headers.items()), one.time_ms)
+            for kind, records in logs.items()
+            for one in records
+        ]
+
+    def held(self, partitions):
+        return {
+            record[:2]: (self._earliest, record.offset + 1) for record in self._records if record.topic in partitions
+        }
+
+    def records(self, ranges, **_):
+        assert all(begin >= self._earliest for begin, _ in ranges.values())
+        return (record for record in self._records if record.offset in range(*ranges.get(record[:2], (0, 0))))
 
 
 class CrashedHere(Exception):
