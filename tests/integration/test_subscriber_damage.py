@@ -7,6 +7,7 @@ import pytest
 from builders.event_topics import World
 from harness.log_damage import flip_bit, stored_batches, truncate
 from harness.thread_sequencer import ThreadSequencer
+from ordered_topics.shop import Shop, values
 from waiting import wait_until
 
 from totalorder.errors import Error, EventsLost
@@ -17,6 +18,8 @@ from totalorder.relay.server.kafka import KafkaFeed
 from totalorder.sequencer.wire.control import encode_request
 from totalorder.sequencer.wire.damage import Damage, skip_of
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.spark.options import SourceOptions
+from totalorder.spark.task import read_range
 from totalorder.subscriber import Lost, Reader, Subscriber
 
 pytestmark = pytest.mark.broker
@@ -35,7 +38,8 @@ def write(broker, topic, batches, value=b"equal"):
 def take(stream, count):
     items = []
     for _ in range(count):
-        assert (item := stream.poll(60)) is not None, items
+        item = stream.poll(60)
+        assert item is not None, items
         items.append((item.first_offset, item.last_offset) if isinstance(item, Lost) else item.offset)
         if isinstance(stream, Subscriber):
             stream.ack(item)
@@ -80,6 +84,29 @@ def test_a_corrupt_batch_costs_only_its_records(broker, new_topic, unique_name, 
         with Subscriber([topic], id="s", on_lost="skip", live=live, **where) as subscriber:
             assert take(subscriber, 6) == [(4, 4), (5, 5), 6, 7, 8, 9]
         assert asyncio.run(relayed_losses(topic, 10, where)) == [4, 5]
+
+
+@pytest.mark.long
+def test_exports_and_dataframes_stop_at_a_corrupt_batch_and_continue_as_advised(broker, unique_name):
+    with Shop(broker.bootstrap_servers, unique_name("shop")) as shop:
+        for value in (b"before", b"corrupt", b"after"):
+            shop.send(shop.orders, value, partition=0)
+        end = shop.order(3)[-1].position
+        flip_bit(broker, shop.orders, 1)
+
+        with pytest.raises(EventsLost, match="is corrupt") as caught:
+            shop.run()
+        assert "--on-lost skip" in caught.value.remedy
+        with shop.exporting(on_lost="skip") as running:
+            running.wait(lambda: b"after" in values(shop.exported()), "the last event is exported")
+        before, _marker, after = values(shop.exported())
+        assert (before, after) == (b"before", b"after")
+
+        given = {"domain": shop.domain, "kafka.bootstrap.servers": shop.servers, "subscribe": shop.orders}
+        with pytest.raises(EventsLost, match="failOnDataLoss=false"):
+            list(read_range(SourceOptions.parse(given, is_stream=False), end.at(0), end))
+        options = SourceOptions.parse(given | {"failOnDataLoss": "false"}, is_stream=False)
+        assert [at for batch in read_range(options, end.at(0), end) for at in batch["offset"].to_pylist()] == [0, 2]
 
 
 @pytest.mark.long

@@ -24,9 +24,8 @@ class CorruptRecords(EventsLost):
 
 def corrupt(at: Partition, offsets: range, reason: str) -> CorruptRecords:
     """Returns the error for a corrupt batch."""
-    error = CorruptRecords(
-        f"Corrupt records: {_place(at, offsets.start)} to {offsets[-1]} cannot be read: {reason}", remedy=_OTHER_REPLICA
-    )
+    where = _place(at, offsets.start) + (f" to {offsets[-1]}" if len(offsets) > 1 else "")
+    error = CorruptRecords(f"Corrupt records: {where} cannot be read: {reason}", remedy=_OTHER_REPLICA)
     error.source, error.offsets = at.source, offsets
     return error
 

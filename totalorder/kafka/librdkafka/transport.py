@@ -249,7 +249,7 @@ class LibrdkafkaTransport(KafkaTransport):
         (partition,) = self._named({failed.at: failed.offset})
         unread = range(failed.offset, self.end_offsets([partition])[partition])
         if (found := corruption_at(self._servers, self._kafka, partition, unread)) is not None:
-            raise losses.corrupt(partition, found.offsets, found.reason) from failed.error
+            raise losses.corrupt(partition, found.offsets, f"{found.reason} ({failed.error})") from failed.error
 
     def _is_there(self, failed: FailedPartition) -> bool:
         """Returns whether the log has the offset that was reported missing, and has had it all along.
