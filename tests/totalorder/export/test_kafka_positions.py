@@ -154,5 +154,6 @@ def test_run_parks_only_while_kafka_accepts_its_position(shop):
         old._guard.failure = to.Fenced("close at once")
     assert shop.partitions(parked) == [[]]
     successors[0].run(stop, park=parked, signals=False)
-    assert values(shop.partitions(parked)[0]) == values(shop.order(1))
+    # The successor first deletes any record that its predecessor may have left.
+    assert values(shop.partitions(parked)[0]) == [None, *values(shop.order(1))]
     successors[0].close()

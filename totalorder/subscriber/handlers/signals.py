@@ -66,12 +66,12 @@ class _Handler:
         return handler.previous(number) if isinstance(handler, _Handler) and not handler.is_active else handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        if not self.is_active and signal.getsignal(number) is self:  # a server has put it back after `run` ended
-            self.restore()
+        is_stale = not self.is_active and signal.getsignal(number) is self  # a server put it back after `run` ended
+        self.restore()
+        if is_stale:
             signal.raise_signal(number)
             return
 
-        self.restore()
         self._stop()
         if what := self._awaited():
             name = signal.Signals(number).name

@@ -151,7 +151,7 @@ class SqlAlchemyPositions(PositionStore):
         finally:
             await greenlet_spawn(self._in_loop.release)
 
-    def _reconnect(self) -> None:
+    def _renew_connections(self) -> None:
         self._blocking.renew()
         if self._in_loop is not None:
             self._in_loop.renew()
@@ -184,7 +184,7 @@ class SqlAlchemyPositions(PositionStore):
         try:
             return _configured(connection, waits=waits)
         except ConnectionFailed:  # it may have broken while it was in the pool
-            self._reconnect()
+            self._renew_connections()
         return _configured(self._blocking.connect(), waits=waits)
 
     # --- the application's transactions -------------------------------------------------------------------------------

@@ -5,10 +5,12 @@ second pool with the same settings and listeners. Its connections still belong t
 """
 
 import asyncio
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, Pool, QueuePool
 from sqlalchemy.exc import SQLAlchemyError
@@ -26,6 +28,10 @@ class Connections:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self._reset()
+        _instances.add(self)
+
+    def _reset(self) -> None:
         self._lock = threading.RLock()
         self._pool: Pool | None = None
         self._users = self._epoch = 0
@@ -76,6 +82,18 @@ class Connections:
     def call(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function that uses a connection."""
         return function(*arguments)
+
+
+_instances = WeakSet[Connections]()
+
+
+def _after_fork() -> None:
+    """Forget the parent's pools, which the application's `engine.dispose(close=False)` does not reach."""
+    for connections in _instances:
+        connections._reset()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 class BridgedConnections(Connections):

@@ -133,7 +133,7 @@ class PositionStore(ABC):
         """Do the same for the handlers in the running event loop."""
         return nullcontext()
 
-    def _reconnect(self) -> None:  # noqa: B027
+    def _renew_connections(self) -> None:  # noqa: B027
         """Use new connections for all later transactions. Safe in any thread."""
 
     def _is_lost(self, connection: Any) -> bool:  # noqa: ARG002
@@ -404,7 +404,8 @@ class StoreConnections:
         self.own, self.within, self.wrapping_errors = store._own, store._within, store._wrapping_errors
         self.own_connection, self.flush = store._own_connection, store._flush
         self.max_transactions, self.reserved_in_loop = store._max_transactions, store._reserved_in_loop
-        self.reconnect, self.is_lost, self.is_postgresql = store._reconnect, store._is_lost, store._is_postgresql
+        self.reconnect, self.is_lost = store._renew_connections, store._is_lost
+        self.is_postgresql = store._is_postgresql
 
     def transaction(self, *, is_async: bool) -> Transaction | Awaitable[Transaction]:
         """Open a connection and a transaction for a handler."""

@@ -4,12 +4,15 @@ import asyncio
 import signal
 import sqlite3
 import sys
-from contextlib import asynccontextmanager
+import threading
+from contextlib import asynccontextmanager, closing
 
 import pytest
 from harness.concurrent_runs import System, number
+from harness.database_runs import Service
 from harness.logs import by_us
-from waiting import BOUND_S
+from sqlalchemy.ext.asyncio import create_async_engine
+from waiting import BOUND_S, wait_until
 
 import totalorder as to
 from totalorder.kafka.transport import Partition
@@ -118,3 +121,19 @@ def test_an_outage_parks_nothing_without_a_store_either(system, tmp_path, option
     with pytest.raises(to.HandlerFailed, match=r"the database was unavailable on .* at attempt 2"):
         system.run(handle, park="parked", **options)
     assert (system.parked, len(system.rest())) == (0, 2)
+
+
+@pytest.mark.parametrize("mode", ["asyncio", "tasks"])
+def test_an_async_engine_alone_serves_the_store_and_leaves_no_thread(monkeypatch, tmp_path, mode):
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
+        database.execute("CREATE TABLE effects (number INTEGER CHECK (number != 1))")
+        store = to.SqlAlchemyPositions(create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/shop.db"))
+        before = set(threading.enumerate())
+        service = Service(monkeypatch, mode).start(3, store)
+        service.apply()
+        assert (database.execute("SELECT * FROM effects").fetchall(), service.parked) == ([(0,), (2,)], 1)
+    wait_until(lambda: set(threading.enumerate()) <= before, "the threads of the store and its driver end")
+
+    service.publish(1)
+    with service.open() as subscriber, pytest.raises(to.SettingsError, match="Use AsyncSubscriber"):
+        subscriber.run(lambda event, connection: None)
