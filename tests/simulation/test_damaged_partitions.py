@@ -9,7 +9,7 @@ import pytest
 from sim.damage_run import DamageRun
 
 SEEDS = range(int(os.environ.get("TOTALORDER_SIM_FROM", "0")), int(os.environ.get("TOTALORDER_SIM_TO", "100")))
-IN_CI = range(8)
+IN_CI = range(20)
 
 
 @pytest.mark.slow

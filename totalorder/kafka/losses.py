@@ -9,7 +9,7 @@ from totalorder.sequencer.wire.stamps import Source
 
 _START_NOW = 'start="now" (--start now) starts at the present and discards the undelivered events of every topic'
 BEGIN = 'start="earliest" (--start earliest) starts with the oldest events that are still available'
-_OTHER_REPLICA = "Check the broker's disk. If another replica has an intact copy, make it the leader"
+OTHER_REPLICA = "Check the broker's disk. If another replica has an intact copy, make it the leader"
 _PLACES_SHOWN = 5
 
 Offsets = Mapping[Partition, int]
@@ -25,14 +25,14 @@ class CorruptRecords(EventsLost):
 def corrupt(at: Partition, offsets: range, reason: str) -> CorruptRecords:
     """Returns the error for a corrupt batch."""
     where = _place(at, offsets.start) + (f" to {offsets[-1]}" if len(offsets) > 1 else "")
-    error = CorruptRecords(f"Corrupt records: {where} cannot be read: {reason}", remedy=_OTHER_REPLICA)
+    error = CorruptRecords(f"Corrupt records: {where} cannot be read: {reason}", remedy=OTHER_REPLICA)
     error.source, error.offsets = at.source, offsets
     return error
 
 
 def corruption_remedy(source: Source) -> str:
     """Returns the remedy for a corrupt batch of an event partition."""
-    return f"{_OTHER_REPLICA}. Otherwise, {repair_command(source.topic, source.partition)} accepts the loss"
+    return f"{OTHER_REPLICA}. Otherwise, {repair_command(source.topic, source.partition)} accepts the loss"
 
 
 def removed(positions: Offsets, begins: Offsets) -> EventsLost | None:

@@ -10,7 +10,7 @@ from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.config import plain_names
 from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.fetching.ranges import Failure, RangeFetcher
-from totalorder.kafka.losses import corruption_remedy
+from totalorder.kafka.losses import OTHER_REPLICA, corruption_remedy
 from totalorder.kafka.throttling import THROTTLING
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
@@ -81,7 +81,7 @@ class RangeReader:
             if (failure := self._fetcher.failure()) is not None:
                 if failure.kind == "removed":  # A recreated topic lacks the planned offsets too.
                     self._check_ids(self._planned)
-                error = _unreadable(plan.ranges[indexes[failure.partition]], failure)
+                error = _unreadable(plan.ranges[indexes[failure.partition]], failure, plan.control)
                 if on_damage is None or not isinstance(error, DamagedRecords):
                     raise error
                 on_damage(error)
@@ -127,7 +127,7 @@ class RangeReader:
         )
 
 
-def _unreadable(wanted: Range, failure: Failure) -> Error:
+def _unreadable(wanted: Range, failure: Failure, control: str) -> Error:
     name, offsets = f"{wanted.topic}[{wanted.partition}]", f"offsets {wanted.begin} to {wanted.end}"
     match failure.kind:
         case "removed":
@@ -140,7 +140,7 @@ def _unreadable(wanted: Range, failure: Failure) -> Error:
             error = DamagedRecords(
                 f"Cannot read a record: {name}, offsets {failure.offsets[0]} to {failure.offsets[-1]}: "
                 f"{failure.reason}",
-                remedy=corruption_remedy(wanted.source),
+                remedy=OTHER_REPLICA if wanted.topic == control else corruption_remedy(wanted.source),
             )
             error.source, error.offsets = wanted.source, failure.offsets
             return error
