@@ -45,7 +45,7 @@ def test_transactions_continue_after_the_advised_resync(broker, kafka_admin, uni
             (transaction,) = take(stream, 1)
             with closing(sqlite3.connect(path)) as connection, connection:
                 stream.ack(transaction, within=connection)
-            return len(list(transaction.changes))
+            return sum(change.after is not None for change in transaction.changes)
 
     with published(broker, kafka_admin, unique_name("shop")) as source:
         script = Script(source.connector)
