@@ -85,7 +85,7 @@ if TYPE_CHECKING:
     )
     from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions as SqlAlchemyPositions
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 _ERRORS = (
     "AlreadyDone",

@@ -195,7 +195,7 @@ class Storm:
         return "\n".join([*said, *(one.state() for one in self.subscribers.values())])
 
     def rage(self, count: int, names: list[str] | None = None) -> None:
-        """Inject `count` faults in a seeded order, every kind before any repeats. Everything must recover after each."""
+        """Inject `count` faults in a seeded order, all kinds before a repeat. Everything must recover after each."""
         kinds = sorted(names or self.faults)
         pending: list[str] = []
         for _ in range(count):

@@ -86,7 +86,7 @@ def main(root):
     (root / "wide.json").write_text(json.dumps({"events": next(numbers)}) + "\n", encoding="utf-8")
 
 
-if __name__ == "__main__" and tuple(map(int, to.__version__.split("."))) >= (0, 5):
+if __name__ == "__main__" and tuple(map(int, to.__version__.split(".")[:2])) >= (0, 5):
     if sys.argv[2:]:
         crash(sys.argv[2], Path(sys.argv[1]))
     else:

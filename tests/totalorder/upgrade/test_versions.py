@@ -51,6 +51,7 @@ RELEASED["0.5.0"] = RELEASED["0.4.0"] | {
     "subscriber/positions/sql_version.py": 2,
     "streaming/checkpoint/offset_log.py": 3,
 }
+RELEASED["0.6.0"] = RELEASED["0.5.0"]
 
 
 def in_code():
