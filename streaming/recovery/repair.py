@@ -265,7 +265,8 @@ class Repair:
         """Raises StateError if a job has worked since the plan was made, with this checkpoint or a newer copy."""
         settings = self._settings
         is_same = read_checkpoint(self._store, settings.checkpoint_dir) == self._checkpoint
-        if not is_same or read_written(settings) != self._facts.written:
+        partitions = {name: len(topic.latest) for name, topic in self._found.items()}
+        if not is_same or read_written(settings, partitions) != self._facts.written:
             raise self._in_use()
         preflight.check_current(settings, self._facts, self._record)
 

@@ -88,6 +88,8 @@ def test_the_job_continues_after_a_truncation_and_a_corrupt_batch(spark, tmp_pat
         shop.publish(shop.orders, 10)
         shop.publish(shop.payments, 2)
         wait_until(lambda: "p1" in shop.order(), "all are stamped", bound_s=BOUND_S)
+        sampled = job._guard._sampler.marks
+        wait_until(lambda: (shop.orders, 10) in {(at.topic, mark.end) for at, mark in sampled().items()}, "a sample")
 
         truncate(broker, shop.orders, 5)
         shop.publish(shop.orders, 2, b"new")

@@ -36,7 +36,7 @@ class Shop:
         """Runs the command, and returns what it prints."""
         settings, output = self.settings, io.StringIO()
         flags = ["-d", settings.domain, "-b", self.servers, "--topics", ",".join(settings.topics)]
-        flags += ["--checkpoint-dir", settings.checkpoint_dir, "--stamps-partitions", "2"]
+        flags += ["--checkpoint-dir", settings.checkpoint_dir]
         with redirect_stdout(output), redirect_stderr(output), pytest.raises(SystemExit) as end:
             main(["topics", "repair", *flags, *arguments])
         assert end.value.code == code, output.getvalue()

@@ -36,7 +36,7 @@ def register(app: typer.Typer) -> None:
 def run(
     topic: Annotated[
         str | None,
-        typer.Argument(metavar="[TOPIC]", help="The damaged topic. Without it, all truncations are repaired."),
+        typer.Argument(metavar="TOPIC", help="The damaged topic. Without it, all truncations are repaired."),
     ] = None,
     partition: Annotated[
         int | None, typer.Option("--partition", min=0, help="The damaged partition.  [default: all]")
