@@ -20,8 +20,8 @@ from kafka.net.selector import NetworkSelector
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error
 from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.config import check_settings, client_settings
+from totalorder.kafka.connection.idle import IdlePolicy
 from totalorder.kafka.connection.protocol import MAX_ANSWER_BYTES, Address, Api, ResponseError, is_flexible
-from totalorder.kafka.idle import IdlePolicy
 from totalorder.kafka.kafka_python import connections, oauth
 from totalorder.kafka.throttling import THROTTLING
 

@@ -22,8 +22,8 @@ from kafka.errors import (
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.auth.history import history_of
 from totalorder.kafka.config import Role, check_settings, client_settings, server_list
+from totalorder.kafka.connection.idle import IdlePolicy
 from totalorder.kafka.errors import is_outage, unavailable
-from totalorder.kafka.idle import IdlePolicy
 from totalorder.kafka.kafka_python import connections, oauth
 
 Producer: TypeAlias = KafkaProducer

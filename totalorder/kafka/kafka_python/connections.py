@@ -29,7 +29,7 @@ from kafka.protocol.metadata import MetadataRequest
 
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.auth.history import REFUSED_REMEDY, LoginHistory
-from totalorder.kafka.idle import IdlePolicy
+from totalorder.kafka.connection.idle import IdlePolicy
 from totalorder.kafka.kafka_python.oauth import NoToken, NoTokenYet
 from totalorder.kafka.throttling import THROTTLING
 

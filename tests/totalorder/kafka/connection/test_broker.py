@@ -10,8 +10,8 @@ from contextlib import ExitStack
 import pytest
 
 from totalorder.kafka.connection.broker import BrokerConnection, receive_all, wait_ready
+from totalorder.kafka.connection.idle import IdlePolicy
 from totalorder.kafka.connection.protocol import Address
-from totalorder.kafka.idle import IdlePolicy
 
 RESPONSE = b"\0\0\0\4body"
 
