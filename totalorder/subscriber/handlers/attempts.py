@@ -55,9 +55,20 @@ class Recorder(Protocol):
         """Let a later process know that the event may have a dead-letter record."""
 
 
+class _TransactionFailed(StoreUnavailable, HandlerFailed):
+    """The database failed inside the handler, or rejected its changes at the commit. Programs catch either class."""
+
+
 class _Failure(NamedTuple):
     kind: Kind
     error: Exception
+    in_handler: bool = False
+
+    def error_class(self, history: "_History") -> type[Error]:
+        """Return what a `run` with a store raises for this failure."""
+        if self.kind is Kind.EVENT:
+            return HandlerFailed if self.in_handler else _TransactionFailed
+        return _TransactionFailed if history.has_handler_raised else StoreUnavailable
 
 
 @dataclass
@@ -65,6 +76,7 @@ class _History:
     """What the earlier attempts at an unfinished event have left."""
 
     retries: Retries
+    has_handler_raised: bool = False
     may_be_committed: bool = False
     parks: tuple[Exception, int] | None = None
     """The error and its attempt, once the event is to be parked. The handler does not run again."""
@@ -109,17 +121,18 @@ class Attempts:
                 return wait_s
             history.parks = failure.error, attempt
 
-    def _judge(self, error: Exception, *, at_commit: bool = False) -> _Failure:
-        return _Failure(kind_of(error, self._unrelated, at_commit=at_commit), error)
+    def _judge(self, error: Exception, *, in_handler: bool = False, at_commit: bool = False) -> _Failure:
+        return _Failure(kind_of(error, self._unrelated, at_commit=at_commit), error, in_handler)
 
     def _after(self, failure: _Failure, event: Item, attempt: int, history: _History) -> float | None:
         """Return the delay before the next attempt, or None to park the event. Raises if neither is allowed."""
-        kind, error = failure
+        kind, error = failure.kind, failure.error
+        history.has_handler_raised |= failure.in_handler
         history.may_be_committed |= RULES[kind].reads_store
         what = f"{kind.value} on {event_label(event)} at attempt {attempt}"
         decision = history.retries.after(kind, error, self._plan.retry, what)
         if decision is End.RAISE:
-            raised = HandlerFailed if kind is Kind.EVENT or self._store is None else StoreUnavailable
+            raised = HandlerFailed if self._store is None else failure.error_class(history)
             is_rejected = kind is Kind.UNAVAILABLE and cause_of(error, self._unrelated) is Cause.REJECTED
             remedy = _REJECTED if is_rejected else _REMEDIES[kind]
             raise raised(f"{what}: {describe_error(error)}", remedy=remedy) from error
@@ -135,13 +148,13 @@ class Attempts:
                     await given
                     return None
         except Exception as error:
-            return self._judge(error)
+            return self._judge(error, in_handler=True)
         except asyncio.CancelledError as cancelled:
             if self._is_async and (task := asyncio.current_task()) is not None and task.cancelling():
                 raise
             failure = RuntimeError("the handler awaited a task or future that was cancelled")
             failure.__cause__ = cancelled
-            return self._judge(failure)
+            return self._judge(failure, in_handler=True)
 
         if self._is_async:
             raise Error(
@@ -173,7 +186,7 @@ class Attempts:
             is_connected = await self._end(store, connection)
 
         if failure is not None and failure.kind is Kind.EVENT and not is_connected:
-            return _Failure(Kind.UNAVAILABLE, failure.error)  # the handler may have hidden the driver's error
+            return failure._replace(kind=Kind.UNAVAILABLE)  # the handler may have hidden the driver's error
         return failure
 
     async def _commit(self, store: StoreConnections, connection: Any, event: Item, worker: int) -> _Failure | None:

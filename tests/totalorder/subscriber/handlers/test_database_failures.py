@@ -199,6 +199,13 @@ def test_a_handler_that_continues_in_an_aborted_transaction_gets_the_remedy(star
         start("sequential", 1).apply(ignore)
 
 
+@pytest.mark.parametrize("statement", [DISCONNECT, "INSERT INTO children VALUES (-1)"], ids=["outage", "deferred"])
+def test_an_error_of_both_the_handler_and_the_store_can_be_caught_as_either(start, statement):
+    with pytest.raises(to.HandlerFailed) as raised:
+        start("sequential", 1).apply(lambda _, connection: execute(connection, statement), park=None)
+    assert isinstance(raised.value, to.StoreUnavailable)
+
+
 def test_the_retry_after_an_outage_has_a_new_connection(start, admin):
     """After a failover, the pool's connections still work, but lead to a read-only server."""
     service = start("sequential", 2)
