@@ -151,7 +151,7 @@ class InheritanceCheck:
             marks, _ = locator.find(self._origin.at(after), answers)
             partitions = locator.partitions
             for whole in locator.log.walk(marks, choice, partitions=partitions, after=after, through_batch=grant.batch):
-                kept = [self._transport.cleanup(source.topic) == {"delete"} for source in whole.sources]
+                kept = [self._transport.cleanup(source.topic) == frozenset({"delete"}) for source in whole.sources]
                 for g, source in zip(whole.rows.g.tolist(), whole.rows.source.tolist(), strict=True):
                     if g <= through and kept[source]:  # a compacted event needs no reservation
                         return int(g)

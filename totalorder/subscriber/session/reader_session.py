@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
 
-from totalorder.errors import Error, SettingsError
+from totalorder.errors import Contradiction, Error, SettingsError
 from totalorder.kafka.compacted import read_compacted_to_end, unread_yet
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
@@ -50,6 +50,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
         """Responses that arrived before the machine was created."""
         self._ends: dict[Partition, int] | None = None
         """The end offsets of stamps and grants at the start. None once they have been reached."""
+        self._start_batches: dict[int, tuple[int, str]] = {}
+        """The number and digest of the start's batch in each stamps partition, until the next batch arrives."""
         self.newest = 0, 0
         """With `until="end"`, the g and the cut of the last batch at the start."""
 
@@ -249,7 +251,21 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self.observer.take_stamps(batch)
         self.watcher.take_stamps(batch)
         self._apply(self.machine.stamped(batch))
+        self._check_continues(batch)
         self._note_batch(batch)
+
+    def _check_continues(self, batch: StampedBatch) -> None:
+        """Check the first link of the digest chain. The machine cannot, because it skips the batch of the start."""
+        if batch.g == self.witnesses.first_g and (batch.g, batch.time_ms) == self.witnesses.at(batch.g):
+            self._start_batches[batch.partition] = batch.batch, batch.digest
+        elif (start := self._start_batches.get(batch.partition)) is not None and batch.batch == start[0] + 1:
+            del self._start_batches[batch.partition]
+            if batch.previous_digest != start[1]:
+                raise Contradiction(
+                    f"Broken digest chain: batch {batch.batch} of {self._names.stamps}[{batch.partition}] does not "
+                    "continue the batch at which reading started",
+                    remedy="Check whether Kafka was restored from a backup, or two sequencers write to this domain",
+                )
 
     def take_events(self, blocks: list[EventBlock], /) -> None:
         """See FetchListener."""

@@ -76,6 +76,16 @@ def test_a_process_that_runs_through_a_restore_names_it(domain, tmp_path, kind, 
     assert consumer.run(start) == new
 
 
+def test_a_reader_that_has_had_no_batch_since_its_start_notices_the_restore(domain, tmp_path):
+    consumer = Consumer(domain, tmp_path, "bookmark")
+    backup = backed_up(domain, consumer)
+    assert domain.stamp(5) == consumer.run()
+    consumer.open()
+    consumer.apply()
+    domain.restore(backup)
+    assert domain.stamp(10) == consumer.run(refusal(consumer.apply).start)
+
+
 @pytest.mark.parametrize("discards", [False, True])
 def test_a_position_that_is_saved_into_the_restored_kafka_fences_nobody(domain, tmp_path, discards):
     consumer = Consumer(domain, tmp_path, "kafka")
