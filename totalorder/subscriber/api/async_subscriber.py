@@ -134,6 +134,13 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
         with host.running():
             await run_handlers(host, handler, FailurePolicy(retry=retry, park=park), concurrency, keys, signals=signals)
 
+    async def _leftover(self) -> list[Event | Lost]:
+        """Return the events that a cancelled poll has taken."""
+        events: list[Event | Lost] = []
+        while (self._kept or self._slice) and (batch := await self.poll_batch()):
+            events += batch
+        return events
+
     async def _rest(self, timeout_s: float) -> None:
         """As Subscriber._rest."""
         deadline = self._clock() + timeout_s

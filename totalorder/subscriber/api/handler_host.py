@@ -1,23 +1,64 @@
 """Presents a Subscriber or an AsyncSubscriber to the package `handlers`. See `handlers.host.Host` for the methods."""
 
 import threading
+from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from totalorder.errors import Error, HandlerFailed
+from totalorder.subscriber.api.event_stream import EventStream
+from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.event import Event, event_label, with_payload
+from totalorder.subscriber.event import Event, Handed, event_label, with_payload
 from totalorder.subscriber.handlers.host import Host, Item, Window
 from totalorder.subscriber.monitoring.monitor import Changed, News
 from totalorder.subscriber.monitoring.reporter import LOG
-from totalorder.subscriber.positions.store import StoreConnections
-
-if TYPE_CHECKING:
-    from totalorder.subscriber.api.async_subscriber import AsyncSubscriber
-    from totalorder.subscriber.api.subscriber import Subscriber
+from totalorder.subscriber.positions.store import PositionStore, StoreConnections
 
 T = TypeVar("T")
+
+
+class _Outer(Protocol):
+    """What both subscriber classes supply. They import this module, so it cannot name them."""
+
+    _kind: str
+    _stopped: bool
+    _closed: bool
+
+    @property
+    def stopped(self) -> bool: ...
+    def stop(self) -> None: ...
+    def ack(self, event: Item, *, within: object = None) -> object: ...
+
+
+class Hostable(EventStream[Handed]):
+    """What a host uses of a Subscriber beyond EventStream."""
+
+    _source: SubscriptionSource
+    _id: str
+    _store: PositionStore | None
+    _stopped: bool
+    _window: Window | None
+
+    @abstractmethod
+    def stop(self) -> None: ...
+    @abstractmethod
+    def ack(self, event: Item, *, within: object = None) -> None: ...
+    @abstractmethod
+    def _rest(self, timeout_s: float) -> None: ...
+
+
+class _AsyncOuter(_Outer, Protocol):
+    """What a host uses of an AsyncSubscriber."""
+
+    @property
+    def _started(self) -> Hostable[Any]: ...
+    def _polling(self) -> AbstractContextManager[None]: ...
+    async def _do(self, work: Callable[[], T]) -> T: ...
+    async def _rest(self, timeout_s: float) -> None: ...
+    async def _leftover(self) -> list[Item]: ...
+    async def __anext__(self) -> Item: ...
 
 
 class BlockingHost(Host):
@@ -25,9 +66,9 @@ class BlockingHost(Host):
 
     is_async = False
 
-    def __init__(self, subscriber: "Subscriber[Any]") -> None:
+    def __init__(self, subscriber: Hostable[Any]) -> None:
         self._inner = subscriber
-        self._outer: Subscriber[Any] | AsyncSubscriber[Any] = subscriber
+        self._outer: _Outer = subscriber
         """The object that the application holds."""
         self.id, self.source, self.guard = subscriber._id, subscriber._source, subscriber._guard
         self.store = None if subscriber._store is None else StoreConnections(subscriber._store)
@@ -139,9 +180,9 @@ class AsyncHost(BlockingHost):
     """An AsyncSubscriber, whose dedicated thread polls."""
 
     is_async = True
-    _outer: "AsyncSubscriber[Any]"
+    _outer: _AsyncOuter
 
-    def __init__(self, subscriber: "AsyncSubscriber[Any]") -> None:
+    def __init__(self, subscriber: _AsyncOuter) -> None:
         super().__init__(subscriber._started)
         self._outer = subscriber
 
@@ -159,7 +200,4 @@ class AsyncHost(BlockingHost):
         return not self._outer.stopped
 
     async def leftover(self) -> list[Item]:
-        events: list[Item] = []
-        while (self._outer._kept or self._outer._slice) and (batch := await self._outer.poll_batch()):
-            events += batch
-        return events
+        return await self._outer._leftover()

@@ -22,8 +22,8 @@ from totalorder.errors import (
 from totalorder.kafka.factory import Client
 from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
-from totalorder.subscriber.api.event_stream import ITERATE_S, EventStream
-from totalorder.subscriber.api.handler_host import BlockingHost
+from totalorder.subscriber.api.event_stream import ITERATE_S
+from totalorder.subscriber.api.handler_host import BlockingHost, Hostable
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, event_label, position_of
@@ -47,7 +47,7 @@ _ACKNOWLEDGED = (Event, Lost, EventBatch)
 """A tuple, because `Event | Lost | EventBatch` would be rebuilt and searched for every event."""
 
 
-class Subscriber(EventStream[Handed]):
+class Subscriber(Hostable[Handed]):
     """Delivers events in a domain's total order, at least once. An event whose `ack` is saved is not redelivered.
 
         with Subscriber(["orders", "payments"], id="billing", domain="shop") as subscriber:

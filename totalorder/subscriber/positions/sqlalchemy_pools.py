@@ -49,7 +49,12 @@ class Connections:
         with self._lock:
             self._users += 1
             if self._pool is None:
-                self._pool = self._engine.pool.recreate()
+                self._pool = self._new_pool()
+
+    def _new_pool(self) -> Pool:
+        pool = self._engine.pool.recreate()
+        pool.dispatch = self._engine.pool.dispatch  # so that listeners apply even if they are added later
+        return pool
 
     def release(self) -> None:
         """Close the separate pool, unless it has another user."""
@@ -98,6 +103,9 @@ os.register_at_fork(after_in_child=_after_fork)
 
 class BridgedConnections(Connections):
     """Lets blocking code in any thread use an asyncio driver, whose connections belong to a private event loop."""
+
+    def _new_pool(self) -> Pool:
+        return self._engine.pool.recreate()  # shared listeners would share a lock that belongs to one loop
 
     def reserve(self) -> None:
         """See Connections."""
