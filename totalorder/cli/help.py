@@ -43,7 +43,7 @@ _FLAG_GROUPS = {
     "Offset sampling": "sample-interval-ms idle-sample-interval-ms sample-warn-ms sample-timeout-ms heartbeat-ms "
     "topic-poll-s",
     "Subscription": "initial new end standby lease start-timeout receipts",
-    "Failures": "on-lost on-data-loss on-topic-deleted unroutable broker-timeout-s stall-timeout-s",
+    "Failures": "on-lost bookmarks on-data-loss on-topic-deleted unroutable broker-timeout-s stall-timeout-s",
     "Sites": "federation site home",
     "Spark": "master spark trigger-ms max-events-per-batch reading-tasks fast-checkpoint-fs",
     "Kafka": "kafka kafka-config client replication-factor topic-config",
