@@ -82,7 +82,8 @@ def keep_state(target: Path, folder: Path, _: Mapping[str, str]) -> None:
 def keep_examples(target: Path, folder: Path, _: Mapping[str, str]) -> None:
     """Save the README's programs and `totalorder` commands."""
     text = (folder / "tree" / "README.md").read_text(encoding="utf-8")
-    lines = re.findall(r"^ *(?:echo .* \| )?(totalorder [a-z]+ .*)$", text, re.MULTILINE)
+    shell = "".join(re.findall(r"```sh\n(.*?)```", text, re.DOTALL))
+    lines = re.findall(r"^ *(?:echo .* \| )?(totalorder [a-z]+ .*)$", shell, re.MULTILINE)
     examples = {
         "programs": re.findall(r"```python\n(.*?)```", text, re.DOTALL),
         "commands": [shlex.split(line, comments=True) for line in lines],
