@@ -32,6 +32,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from multiprocessing.connection import Connection
 from multiprocessing.context import ForkServerProcess
 from pathlib import Path
@@ -74,12 +75,17 @@ class Mutant:
             )
         changed = source.replace(self.old, self.new)
         try:
-            same = ast.dump(ast.parse(changed)) == ast.dump(ast.parse(source))
+            same = _syntax(source) == _syntax(changed)
         except SyntaxError as error:
             raise MutantError(f"{self.name}: the mutated {self.file} is not valid Python ({error})") from None
         if same:
             raise MutantError(f"{self.name} changes nothing")
         return changed
+
+
+@lru_cache(maxsize=8)  # Consecutive mutants usually share their source.
+def _syntax(source: str) -> str:
+    return ast.dump(ast.parse(source))
 
 
 @dataclass(frozen=True, kw_only=True)
