@@ -2,7 +2,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 import sqlalchemy
@@ -13,7 +13,7 @@ from harness.postgres import NotFound, postgres
 from sim.audits import ask_all
 from waiting import wait_until
 
-from totalorder.errors import StateError
+from totalorder.errors import BrokerUnavailable, StateError
 from totalorder.kafka.kafka_python import clients
 from totalorder.local.broker import LocalBroker
 from totalorder.local.cluster import LocalCluster
@@ -131,9 +131,12 @@ def postgres_url():
 @pytest.mark.long
 def test_an_unclean_election_leaves_another_topic_exact_and_the_audits_hold(spark, postgres_url, tmp_path):
     def is_elected():
-        with clients.admin(cluster.node(2).bootstrap_servers) as admin:
+        """The request may go to the killed broker, until the cluster has noticed its absence."""
+        servers = cluster.node(2).bootstrap_servers
+        with suppress(BrokerUnavailable), clients.kafka_errors(servers), clients.admin(servers) as admin:
             admin.elect_leaders(_UNCLEAN, {shop.orders: [0]}, raise_errors=False)
             return admin.describe_topics([shop.orders])[0]["partitions"][0]["leader_id"] == 2
+        return False
 
     with LocalCluster() as cluster, ExitStack() as stack, ExitStack() as ledger:
         orders = {"assignments": {0: [1, 2]}, "configs": {"min.insync.replicas": "1"}}
