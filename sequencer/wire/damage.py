@@ -5,6 +5,7 @@ nonce, so the grants topic has the whole range, while its `lost` has only the pa
 """
 
 import re
+from collections.abc import Iterable, Iterator
 from typing import Literal, NamedTuple
 
 from totalorder.sequencer.wire.control import Answer, Skip, Skipped
@@ -72,6 +73,17 @@ def reported_ranges(answer: Skipped) -> dict[int, tuple[int, int]]:
     if damage is None or damage.cause != "truncated":
         return dict(answer.lost)
     return {partition: (min(begin, damage.begin), end) for partition, (begin, end) in answer.lost.items()}
+
+
+def intact_parts(offsets: tuple[int, int], damaged: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """Yields the parts of an offset range outside the damaged ranges, in order. All ends are exclusive."""
+    first, end = offsets
+    for begin, after in sorted(damaged):
+        if first < min(begin, end):
+            yield first, min(begin, end)
+        first = max(first, after)
+    if first < end:
+        yield first, end
 
 
 def repair_command(topic: str, partition: int) -> str:

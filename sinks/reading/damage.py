@@ -10,7 +10,7 @@ import structlog
 
 from totalorder.errors import EventsLost
 from totalorder.sequencer.wire.control import Skipped, decode_answer
-from totalorder.sequencer.wire.damage import Damage, damage_in, repair_command, reported_ranges
+from totalorder.sequencer.wire.damage import Damage, damage_in, intact_parts, repair_command, reported_ranges
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sequencer.wire.stamps import Source
@@ -46,13 +46,7 @@ class AcceptedDamage:
 
     def around(self, source: Source, asked: tuple[int, int]) -> Iterator[tuple[int, int]]:
         """Yields the undamaged parts of an offset range, in order. All ends are exclusive."""
-        first, end = asked
-        for begin, after in sorted(self._ranges.get(source, ())):
-            if first < min(begin, end):
-                yield first, min(begin, end)
-            first = max(first, after)
-        if first < end:
-            yield first, end
+        return intact_parts(asked, self._ranges.get(source, ()))
 
     def located(self, receipts: Receipts) -> Receipts:
         """Moves the notices of truncations to their first unstamped offset, by which the audits identify them.

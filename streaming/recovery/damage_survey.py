@@ -1,7 +1,7 @@
 """Finds the truncated and corrupt offsets of event partitions. It only reads."""
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 
 from totalorder.config import Settings
@@ -11,7 +11,7 @@ from totalorder.jobs.reading.reader import DamagedRecords, RangeReader
 from totalorder.kafka.kafka_python.probe import KafkaProbe
 from totalorder.kafka.log.reader import LogReader
 from totalorder.kafka.topic_ids import NamedPartition
-from totalorder.sequencer.wire.damage import Damage
+from totalorder.sequencer.wire.damage import Damage, intact_parts
 from totalorder.sequencer.wire.slices.log import SliceLog, find_key
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.policy import FALL_S, Mark
@@ -86,11 +86,12 @@ def corruption(
         begin = found.pop().begin if found and found[-1].end == error.offsets.start else error.offsets.start
         found.append(Damage(source, begin, error.offsets.stop, "corrupt"))
 
+    skipped = [(damage.begin, damage.end) for damage in known if damage.source == source]
     reader = RangeReader(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
     reported_s = time.monotonic()
     try:
-        for part in _without(offsets, [damage for damage in known if damage.source == source]):
-            wanted = Range(**source._asdict(), begin=part.start, end=part.stop, slices=())
+        for begin, end in intact_parts((offsets.start, offsets.stop), skipped):
+            wanted = Range(**source._asdict(), begin=begin, end=end, slices=())
             plan = SourceSettings.of(settings, "").plan(cut=0, topic_order=(), ranges=[wanted])
             for _, block in reader.read(plan, on_damage=note):
                 if time.monotonic() > reported_s + _REPORT_EVERY_S:
@@ -102,13 +103,3 @@ def corruption(
     finally:
         reader.close()
     return found
-
-
-def _without(offsets: range, damaged: Sequence[Damage]) -> Iterator[range]:
-    begin = offsets.start
-    for damage in sorted(damaged):
-        if part := range(begin, min(damage.begin, offsets.stop)):
-            yield part
-        begin = max(begin, damage.end)
-    if part := range(begin, offsets.stop):
-        yield part
