@@ -10,6 +10,7 @@ from totalorder.sequencer.wire.limits import MAX_ID_CHARS, MAX_NONCE_CHARS, MAX_
 _DOMAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,99}(\.[A-Za-z0-9_-]{1,60})*")
 _ID = re.compile(rf"[A-Za-z0-9._:@-]{{1,{MAX_ID_CHARS}}}")
 _NONCE = re.compile(rf"[A-Za-z0-9._:@-]{{1,{MAX_NONCE_CHARS}}}")
+_LIVE = "live:"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,3 +106,13 @@ def valid_topic(value: object) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+def live_nonce(nonce: str) -> str:
+    """Marks a random nonce as that of a live subscriber. The length stays, because stores keep a note after it."""
+    return _LIVE + nonce[len(_LIVE) :]
+
+
+def is_live_nonce(nonce: str) -> bool:
+    """Returns whether the process with this nonce delivers events without waiting for their stamps."""
+    return nonce.startswith(_LIVE)
