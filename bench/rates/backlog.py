@@ -41,7 +41,7 @@ def measure(deployment: Deployment, plan: RatesPlan, compression: str) -> list[d
     deployment.wait_until_stamped()
     costs = {}
     for way, reading in readings.items():
-        repeats = plan.baseline_trials if way in baselines else 1
+        repeats = plan.trials if way in baselines else 1
         trials = sorted((_trial(deployment, reading) for _ in range(repeats)), key=lambda cost: cost.cpu_s)
         costs[way] = trials[repeats // 2]
         progress(f"{way}: {costs[way].cpu_s / events * 1e6:.2f} µs per event, {costs[way].peak_mb:.0f} MB")

@@ -5,9 +5,10 @@ from itertools import product
 from typing import Any
 
 from totalorder.bench.harness.deployment import SHORT_JOB, deployed
+from totalorder.bench.harness.java_producer import JavaProducer
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
-from totalorder.bench.rates import advances, backlog, narrow, ramp
-from totalorder.bench.rates.plan import PARTS, PLANS
+from totalorder.bench.rates import advances, backlog, burst, narrow, ramp, steady
+from totalorder.bench.rates.plan import LIVE_PARTS, PARTS, PLANS, RatesPlan
 
 Columns = Sequence[tuple[str, str, int]]
 """The heading, JSON key and decimals of each column."""
@@ -38,6 +39,24 @@ _ADVANCES: Columns = (
     ("live reader", "reader_us", 2),
 )
 _NARROW: Columns = (("kB/s", "kb_per_s", 1), ("cores", "cores", 3), ("p50", "p50_ms", 1), ("p99", "p99_ms", 0))
+_BURST: Columns = (
+    ("events/s", "published_per_s", 0),
+    ("p50", "p50_ms", 1),
+    ("plain", "plain_p50_ms", 1),
+    ("worst second", "worst_second_ms", 0),
+    (f"seconds above {burst.LATE_MS}", "late_seconds", 0),
+    ("plain", "plain_late_seconds", 0),
+)
+_SUSPENSION: Columns = (("live", "catch_up_s", 2), ("plain", "plain_catch_up_s", 2), ("ratio", "ratio", 2))
+_STEADY: Columns = (
+    ("release", "release", 0),
+    ("events/s", "rate", 0),
+    ("cores", "cores", 3),
+    ("CPU s with the start", "total_cpu_s", 2),
+    ("p50", "p50_ms", 1),
+    ("p99", "p99_ms", 0),
+)
+_LIVE_TRIGGER = ("--trigger-ms", "3000")
 
 
 def run(request: Request) -> Outcome:
@@ -72,7 +91,28 @@ def run(request: Request) -> Outcome:
         with deployed(narrow.PARTITIONS) as deployment:
             deployment.start_job(*flags, "--topic-by", "key")
             data["narrow"] = [case | row for row in narrow.measure(deployment, plan)]
+    if not set(LIVE_PARTS).isdisjoint(plan.parts):
+        data |= _measure_live(plan, [*_LIVE_TRIGGER, *flags] if plan.trigger_ms is None else flags)
     return Outcome(data=data, tables=tables(data))
+
+
+def _measure_live(plan: RatesPlan, flags: Sequence[str]) -> dict[str, list[dict[str, Any]]]:
+    """Measures the LIVE_PARTS on one broker and job, with the smallest number of partitions."""
+    progress("Starting a broker and the job for live Subscribers")
+    found, partitions = {}, plan.partitions[0]
+    with deployed(partitions) as deployment, JavaProducer(deployment.servers) as producer:
+        deployment.start_job(*flags)
+        progress("Warming up the producer, the broker and the job")
+        producer.prime(deployment.topics, deployment.each)
+        producer.start(deployment.topics, deployment.each, plan.burst_rate, round(plan.burst_rate * plan.warm_up_s / 2))
+        producer.finish(deployment.processes.check)
+        if "burst" in plan.parts:
+            found["burst"] = [burst.measure_burst(deployment, producer, plan) for _ in range(2 * plan.trials)]
+        if "suspension" in plan.parts:
+            found["suspension"] = [burst.measure_suspension(deployment, producer, plan) for _ in range(plan.trials)]
+        if "steady" in plan.parts:
+            found["steady"] = list(steady.measure(deployment, producer, plan))
+    return {part: [{"partitions": partitions} | row for row in rows] for part, rows in found.items()}
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
@@ -84,6 +124,9 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
         ("Backlog of large events, with ratios to plain", _BACKLOG, data.get("large")),
         ("One key with 10 events/s beside 10,000 events/s: download, CPU and ms", _NARROW, data.get("narrow")),
         ("CPU per advance, µs", _ADVANCES, data.get("advances")),
+        ("Bursts, each with a new live Subscriber, ms", _BURST, data.get("burst")),
+        ("Seconds to catch up after a suspension", _SUSPENSION, data.get("suspension")),
+        ("A live Subscriber at a steady rate: CPU and ms", _STEADY, data.get("steady")),
     )
     return [_table(title, columns, rows) for title, columns, rows in parts if rows]
 

@@ -2,13 +2,15 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, Self
 
 from totalorder.bench.harness.outcome import Size
 from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS
 
-PARTS = ("backlog", "latency", "large", "narrow", "advances")
+LIVE_PARTS = ("burst", "suspension", "steady")
+PARTS = ("backlog", "latency", "large", "narrow", "advances", *LIVE_PARTS)
 WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "export")
 COMPRESSIONS = ("lz4", "none")
 SPARSE_PARTITIONS = 100
@@ -20,23 +22,28 @@ _CHOICES = {"parts": PARTS, "ways": WAYS, "compression": COMPRESSIONS}
 _MAX_VALUES = {"partitions": 10_000, "rates": 1_000_000}
 _ONLY_FOR = {
     "rates": ("latency",),
-    "seconds": ("latency", "narrow"),
+    "seconds": ("latency", "narrow", *LIVE_PARTS),
+    "trials": ("backlog", *LIVE_PARTS),
+    "burst_rate": LIVE_PARTS,
+    "against": ("steady",),
     **dict.fromkeys(("events", "backlog_rate", "linger_ms"), ("backlog",)),
 }
 
 
 @dataclass(frozen=True, kw_only=True)
 class RatesPlan:
-    """The size of a run. The fields after the first five are the command's flags."""
+    """The size of a run. The fields after the first four are the command's flags."""
 
     warm_up_s: float
     backlog_s: float
     """The time for which a backlog of the default size and rate is published."""
-    baseline_trials: int = 3
-    """Every ratio of a backlog depends on a plain consumer's short trial, so the median of several is used."""
     large_events: int = 5_600
     advances: int = 1_800_000
     seconds: float
+    trials: int = 5
+    """The number of new processes behind a median. Bursts get twice as many."""
+    burst_rate: int = 20_000
+    against: Path | None = None
     parts: tuple[str, ...] = PARTS
     ways: tuple[str, ...] = WAYS
     partitions: tuple[int, ...] = (4, 300, 1_000)
@@ -56,6 +63,11 @@ class RatesPlan:
                 raise SettingsError(f"--{name.replace('_', '-')} needs the part {parts[0]}", remedy="Add it to --parts")
         if plan.client not in (None, *CLIENTS):
             raise SettingsError(f"Invalid --client: {plan.client!r}", remedy=f"Use one of: {', '.join(CLIENTS)}")
+        if plan.against is not None and not (plan.against / "totalorder" / "bench" / "harness").is_dir():
+            raise SettingsError(
+                f"Invalid --against: {plan.against} holds no release of totalorder from 0.5.0 on",
+                remedy="Install one there with `pip install --no-deps --target DIR CHECKOUT`",
+            )
         return plan
 
     def backlog(self, partitions: int) -> tuple[int, int]:
@@ -70,7 +82,8 @@ PLANS = {
         _SMALL,
         warm_up_s=0.5,
         backlog_s=0.1,
-        baseline_trials=1,
+        trials=1,
+        burst_rate=1_000,
         large_events=80,
         advances=20_000,
         seconds=1,

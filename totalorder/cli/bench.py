@@ -100,7 +100,11 @@ def _rates(
     as_json: Json = False,
     parts: Annotated[
         str | None,
-        typer.Option("--parts", metavar="NAME,…", help="Any of backlog, latency, large, narrow and advances."),
+        typer.Option(
+            "--parts",
+            metavar="NAME,…",
+            help="Any of backlog, latency, large, narrow, advances, burst, suspension and steady.",
+        ),
     ] = None,
     ways: Annotated[
         str | None,
@@ -120,6 +124,15 @@ def _rates(
     ] = None,
     events: Annotated[
         int | None, typer.Option("--events", min=1, max=10**9, metavar="N", help="Events in the backlog.")
+    ] = None,
+    trials: Annotated[
+        int | None, typer.Option("--trials", min=1, max=100, metavar="N", help="New processes for each median.")
+    ] = None,
+    burst_rate: Annotated[
+        int | None, typer.Option("--burst-rate", min=10, max=10**6, metavar="N", help="Events per second in a burst.")
+    ] = None,
+    against: Annotated[
+        Path | None, typer.Option("--against", metavar="DIR", help="Compare the part steady with the release in DIR.")
     ] = None,
     backlog_rate: Annotated[
         int | None,
