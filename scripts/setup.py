@@ -85,7 +85,7 @@ def install_packages(*, only_demo: bool = False) -> None:
     STAMP.unlink(missing_ok=True)
     report("installing Python packages (about 500 MB the first time)")
     # Install the build tools first and disable build isolation, which would use their latest, unpinned versions.
-    pip("setuptools")
+    pip("setuptools", "Cython")
     # pip would compile bytecode on one core.
     if only_demo:
         pip("--no-build-isolation", "--no-compile", "-e", f"{ROOT}[demo]")
@@ -98,15 +98,11 @@ def install_packages(*, only_demo: bool = False) -> None:
 
 def compile_code() -> None:
     """Fills the caches of Python and numba."""
-    report("compiling the packages and the kernels")
+    report("compiling the packages and the stamping kernel")
     subprocess.run([str(VENV_PYTHON), str(ROOT / "scripts" / "bytecode.py")], check=True)
-    programs = (
-        "from totalorder.sequencer import kernel; kernel.warm()",
-        "from totalorder.kafka.decoding.compiler import compile_kernel; compile_kernel()",
-    )
-    processes = [subprocess.Popen([str(VENV_PYTHON), "-c", program]) for program in programs]
-    if {process.wait() for process in processes} != {0}:
-        fail("a kernel could not be compiled (see above)")
+    program = "from totalorder.sequencer import kernel; kernel.warm()"
+    if subprocess.run([str(VENV_PYTHON), "-c", program], check=False).returncode != 0:
+        fail("the stamping kernel could not be compiled (see above)")
 
 
 def fingerprint() -> str:

@@ -11,7 +11,6 @@ from pyspark import daemon
 from totalorder.jobs.reading import task  # noqa: F401 (with the Kafka client)
 from totalorder.jobs.spark.host import forget_zip_importers
 from totalorder.jobs.spark.log_forwarding import log_through_java
-from totalorder.kafka.decoding.compiler import LOADER
 from totalorder.sequencer import kernel
 from totalorder.streaming.query import operators  # noqa: F401 (with pandas, so that gc.freeze covers them)
 
@@ -34,7 +33,6 @@ def worker(sock: socket.socket, authenticated: bool) -> int:
 if __name__ == "__main__":
     log_through_java()  # The JVM reads the daemon's address from standard output.
     kernel.warm()
-    LOADER.load()
     daemon.worker = worker
     # A worker collects garbage after every task. Freezing the imported objects saves about 50 ms each time.
     gc.collect()

@@ -11,6 +11,8 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import TYPE_CHECKING
 
+from totalorder import _native
+
 if TYPE_CHECKING:
     from totalorder import cdc as cdc, spark as spark
     from totalorder.edge import (
@@ -179,6 +181,8 @@ class _QuietKafka(SourceFileLoader):
 
 if sys.version_info < (3, 13) and PathFinder in sys.meta_path:  # Later versions have withdrawn the deprecation.
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _QuietKafka)
+if PathFinder in sys.meta_path:
+    sys.meta_path.insert(sys.meta_path.index(PathFinder), _native.BuildFinder)
 
 
 def __getattr__(name: str) -> object:

@@ -19,12 +19,11 @@ from totalorder.local.processes import Processes
 TOPICS = ("h0", "h1")
 _DOMAIN, _KEYS, _TIMEOUT_S = "handlers", 10_000, 600.0
 _FIGURES = {
-    "threads": ("10 ms, 64 threads: events/s", Trial("threads", None, 1_500), Trial("threads", 64, 25_000)),
-    "asyncio": ("10 ms, 1,000 tasks: events/s", Trial("asyncio", None, 1_500), Trial("asyncio", 1_000, 150_000)),
-    "postgres": ("10 ms, PostgreSQL, 16 threads: events/s", Trial("store", None, 1_500), Trial("store", 16, 4_000)),
+    "threads": ("10 ms, 64 threads: events/s", Trial("threads", None, 250), Trial("threads", 64, 25_000)),
+    "asyncio": ("10 ms, 1,000 tasks: events/s", Trial("asyncio", None, 250), Trial("asyncio", 1_000, 150_000)),
+    "postgres": ("10 ms, PostgreSQL, 16 threads: events/s", Trial("store", None, 250), Trial("store", 16, 4_000)),
     "empty": ("empty handler, 64 threads: CPU µs/event", Trial("empty", None, 200_000), Trial("empty", 64, 200_000)),
 }
-"""The untimed first tenth of a baseline must outlast the loading of the decoder."""
 
 
 def run(cluster: Cluster, size: Size) -> Outcome:

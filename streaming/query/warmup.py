@@ -1,4 +1,4 @@
-"""Warms up Spark before the query is reported ready: starts the Python workers and compiles the kernels."""
+"""Warms up Spark before the query is reported ready: starts the Python workers and compiles the kernel."""
 
 from typing import Any
 
@@ -9,7 +9,6 @@ from pyspark.sql.types import IntegerType
 from pyspark.sql.udf import _wrap_function
 
 from totalorder.jobs.spark.cores import count_cores
-from totalorder.kafka.decoding.compiler import LOADER
 from totalorder.sequencer import kernel
 from totalorder.wait_notice import when_long
 
@@ -19,16 +18,15 @@ _STATE_WORKER = "pyspark.sql.streaming.transform_with_state_driver_worker"
 
 
 def warm(spark: SparkSession) -> None:
-    """Makes the Python worker on every core compile or load the kernels, so that no batch has to wait for them."""
+    """Makes the Python worker on every core compile or load the kernel, so that no batch has to wait for it."""
     cores = count_cores(spark.sparkContext)
     word = STARTING if is_kept() else COMPILING
     with when_long(lambda: structlog.get_logger().info(word)):
-        spark.sparkContext.range(0, cores, numSlices=cores).foreach(_load_kernels)
+        spark.sparkContext.range(0, cores, numSlices=cores).foreach(_load_kernel)
 
 
-def _load_kernels(_: object) -> None:
+def _load_kernel(_: object) -> None:
     kernel.warm()
-    LOADER.load()
 
 
 def is_kept() -> bool:

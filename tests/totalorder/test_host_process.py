@@ -1,4 +1,4 @@
-"""The library in an application's process: forks, greenlets, a damaged numba cache and warning filters."""
+"""The library in an application's process: a damaged numba cache and warning filters."""
 
 import os
 import subprocess
@@ -8,41 +8,8 @@ import pytest
 
 from totalorder._jit import compiled
 from totalorder.errors import EnvironmentProblem
-from totalorder.kafka.decoding.compiler import compile_kernel
 
 pytestmark = pytest.mark.slow
-
-START_LOADING = """
-from totalorder.kafka.decoding.compiler import BURST, LOADER
-for _ in range(BURST // 100):
-    LOADER.count(1_000)
-"""
-FORK = """
-import os, signal, threading, time
-import numba
-from numba.core import event
-
-class Hold(event.Listener):
-    def on_start(self, _):
-        if not holding.is_set():
-            holding.set()
-            time.sleep(0.5)
-    def on_end(self, _):
-        pass
-
-holding = threading.Event()
-event.register("numba:llvm_lock", Hold())
-{start}
-assert holding.wait(60)
-if os.fork() == 0:
-    signal.alarm(30)
-    os._exit(0 if numba.njit(lambda n: n + 1)(1) == 2 and LOADER.compiled else 1)
-assert os.wait()[1] == 0
-"""
-PATCHES = {
-    "gevent": "from gevent import monkey; monkey.patch_all()",
-    "eventlet": "import eventlet; eventlet.monkey_patch()",
-}
 
 
 def run(program, **environment):
@@ -56,57 +23,6 @@ def run(program, **environment):
     )
     assert done.returncode == 0, done.stderr
     return done
-
-
-@pytest.fixture(params=["filled", pytest.param("empty", marks=pytest.mark.long)])
-def cache(request, tmp_path):
-    """The environment for the decoder's cache."""
-    compile_kernel()
-    return {"NUMBA_CACHE_DIR": tmp_path} if request.param == "empty" else {}
-
-
-def test_a_child_that_is_forked_during_the_load_can_compile_and_has_the_decoder(cache):
-    run(FORK.format(start=START_LOADING), **cache)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("library", PATCHES)
-def test_a_greenlet_can_fork_or_compile_during_the_load(library, cache):
-    start = f"import time; {START_LOADING}time.sleep(0.01)"
-    rest = "import numba; assert numba.njit(lambda n: n + 1)(1) == 2"
-    run(f"{PATCHES[library]}\n{start}\n{rest}", **cache)
-    fork = "import os\nif os.fork() == 0: os._exit(LOADER.compiled is None)\nassert os.wait()[1] == 0"
-    run(f"{PATCHES[library]}\n{start}\n{fork}", **cache)
-
-
-def test_a_child_loads_the_decoder_if_its_parent_had_not_started_to():
-    run(f"""
-import os
-from totalorder.kafka.decoding.compiler import LOADER
-if os.fork() == 0:
-    exec({START_LOADING!r})
-    while not LOADER.count(5_000):
-        pass
-    os._exit(0)
-assert os.wait()[1] == 0
-""")
-
-
-@pytest.mark.parametrize("library", PATCHES)
-def test_other_greenlets_run_during_the_load(library, cache):
-    done = run(
-        f"""{PATCHES[library]}
-import time
-{START_LOADING}
-turns = 0
-while LOADER.compiled is None:
-    turns += 1
-    time.sleep(0.0001)
-print(turns)
-""",
-        **cache,
-    )
-    assert int(done.stdout) >= (100 if cache else 3)
 
 
 @pytest.fixture
@@ -140,17 +56,16 @@ def test_the_error_names_a_damaged_cache_that_cannot_be_replaced(double, tmp_pat
 
 
 @pytest.mark.long
-def test_the_decoder_and_the_jobs_kernels_recover_from_emptied_cache_files(tmp_path):
+def test_the_jobs_kernels_recover_from_emptied_cache_files(tmp_path):
     program = """
-from totalorder.kafka.decoding.compiler import LOADER
 from totalorder.sequencer import kernel
-LOADER.load(), kernel.warm()
-print(len(LOADER.compiled.scan.stats.cache_hits), len(kernel.gather_into.stats.cache_hits))
+kernel.warm()
+print(len(kernel.gather_into.stats.cache_hits))
 """
     run(program, NUMBA_CACHE_DIR=tmp_path)
     for file in tmp_path.rglob("*.nb?"):
         file.write_bytes(b"")
-    assert [run(program, NUMBA_CACHE_DIR=tmp_path).stdout for _ in range(2)] == ["0 0\n", "1 1\n"]
+    assert [run(program, NUMBA_CACHE_DIR=tmp_path).stdout for _ in range(2)] == ["0\n", "1\n"]
 
 
 @pytest.mark.parametrize("first", ["totalorder.local.domain", "totalorder.kafka.kafka_python.probe"])

@@ -95,7 +95,7 @@ def test_constraints_pin_every_installed_package_and_nothing_else() -> None:
     pinned = {normal(line.partition("==")[0]) for line in lines}
     needed = needed_by("totalorder[dev]")
     names = {normal(split_extras(requirement)[0]) for requirement in needed} - {"totalorder"}
-    assert pinned == names | {"setuptools"}
+    assert pinned == names | {"setuptools", "cython"}
 
 
 def normal(name: str) -> str:

@@ -26,7 +26,6 @@ from models.reference import change, events
 
 from totalorder.config import make_settings
 from totalorder.errors import Error, WireError
-from totalorder.kafka.decoding.compiler import compile_kernel
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.shards import of_shards, with_counts
 from totalorder.sequencer.snapshot import (
@@ -82,13 +81,10 @@ class Target:
     samples: tuple[bytes, ...]
     decode: Callable[[bytes], object]
     is_json: bool = False
-    prepare: Callable[[], object] = lambda: None
-    """Work that must not count against an input."""
 
 
 def attack(target: Target, data: bytes) -> bool:
     """Return whether the input was decoded. Raise AssertionError on an unexpected error or excessive cost."""
-    target.prepare()
     tracemalloc.start()
     try:
         decoded, taken_s = _tried(target, data)
@@ -500,8 +496,8 @@ def _kafka_batches() -> Iterator[Target]:
             raise Error(max(faults))
 
     samples = record_batches.SAMPLES
-    yield Target("kafka: batches", samples, decode, prepare=compile_kernel)
-    yield Target("kafka: records", samples, lambda data: decode(record_batches.resealed(data)), prepare=compile_kernel)
+    yield Target("kafka: batches", samples, decode)
+    yield Target("kafka: records", samples, lambda data: decode(record_batches.resealed(data)))
 
 
 TARGETS = (

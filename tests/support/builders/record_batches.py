@@ -2,15 +2,17 @@
 
 import struct
 from typing import Any
+from unittest.mock import patch
 from zlib import crc32
 
+from harness.native import interpreted
 from kafka.record import MemoryRecordsBuilder
 from kafka.record.default_records import DefaultRecordBase
 from kafka.record.legacy_records import LegacyRecordBatchBuilder
 from kafka.record.util import calc_crc32c
 
+from totalorder.kafka.decoding import batches, kernel
 from totalorder.kafka.decoding.batches import Part, decode
-from totalorder.kafka.decoding.compiler import compile_kernel
 from totalorder.kafka.transport import Partition
 
 ALL, NONE, LOG_APPEND_TIME = 1 << 30, 0, 8
@@ -68,11 +70,18 @@ def resealed(content):
     return bytes(content)
 
 
+def using_build(*, is_compiled):
+    """Returns a context in which the decoder uses this build of the kernel."""
+    return patch.multiple(batches, kernel=kernel if is_compiled else interpreted(kernel), _IS_COMPILED=is_compiled)
+
+
 def decoded(content, offset=0, aborted=(), *, is_compiled):
     """Returns the (offset, key, value, headers, timestamp) of each record, the next offset and the fault."""
     size, outcomes = len(content), []
     parts = [Part(0, size, offset, aborted), Part(size, size, 0), Part(size + 1, 2 * size + 1, offset, aborted)]
-    for block, after, _, fault in decode(content + b"\xff" + content, parts, compile_kernel() if is_compiled else None):
+    with using_build(is_compiled=is_compiled):
+        found = decode(content + b"\xff" + content, parts)
+    for block, after, _, fault in found:
         if block:
             assert block.crcs.tolist() == [crc32(value or b"") for value in block.values()]
         outcomes.append(([record[2:7] for record in block.records(Partition("a", 0))] if block else [], after, fault))

@@ -7,7 +7,6 @@ import numpy as np
 
 from totalorder.kafka.block import KEY_AT, KEY_SIZE, Ints, RecordBlock
 from totalorder.kafka.decoding.batches import header_spans
-from totalorder.kafka.decoding.compiler import LOADER
 from totalorder.sequencer.wire.limits import MAX_CONTROL_BYTES, MAX_TOPIC_CHARS
 
 NONE = -1
@@ -53,7 +52,7 @@ def events_of(block: RecordBlock, topic_by: str, names: Names) -> Records:
         begins = block.table[:, KEY_AT]
         ends = begins + np.maximum(block.table[:, KEY_SIZE], 0)
     else:
-        begins, ends = header_spans(block, topic_by.removeprefix("header:").encode(), LOADER.compiled).T
+        begins, ends = header_spans(block, topic_by.removeprefix("header:").encode()).T
     raw = map(block.data.__getitem__, map(slice, begins.tolist(), ends.tolist()))  # `map` keeps the loop in C.
     topic = np.fromiter(map(names.__getitem__, raw), np.int64, len(block))
     return Records(block.offsets, block.timestamps, block.crcs, topic, {})

@@ -9,29 +9,32 @@ from typing import Any, NamedTuple
 import numpy as np
 from kafka.errors import CorruptRecordError, UnsupportedCodecError
 
+from totalorder._native import is_compiled
 from totalorder.kafka.block import END_AT, HEADERS_AT, WIDTH, Ints, RecordBlock
-from totalorder.kafka.decoding import kernel, legacy
-from totalorder.kafka.decoding.compiler import Compiled, Loader
+from totalorder.kafka.decoding import kernel, layout, legacy
 from totalorder.kafka.decoding.compression import decompress
-from totalorder.kafka.decoding.kernel import BASE, BEGIN, COUNT, END, KIND, LAST, PART, PRODUCER
+from totalorder.kafka.decoding.fallback import FallbackWarning
+from totalorder.kafka.decoding.layout import BASE, BEGIN, COUNT, END, KIND, LAST, PART, PRODUCER
 
 UNPACKED_BYTES = 16 << 20
 """No further batch of a response is decompressed after this many bytes. The rest has to be fetched again."""
-_IN_PLACE = 1 << kernel.PLAIN | 1 << kernel.CONTROL
-_INFLATED = _IN_PLACE | 1 << kernel.LZ4
+_IN_PLACE = 1 << layout.PLAIN | 1 << layout.CONTROL
+_INFLATED = _IN_PLACE | 1 << layout.LZ4
 _SMALL_BYTES = 2_000
 """For larger batches, the lz4 library's speed repays the cost of a call for each."""
 _SCRATCH = threading.local()
 """Each thread's buffer for decompression. A new one for each response would cost a page fault for every 4 KB."""
+_IS_COMPILED = is_compiled(kernel)
+_FALLBACK = FallbackWarning()
 FAULTS = {
-    kernel.BAD_LENGTH: "has an impossible length",
-    kernel.BAD_FORMAT: "has an unknown message format",
-    kernel.BAD_CHECKSUM: "fails its checksum",
-    kernel.BAD_CODEC: "has an unknown compression codec",
-    kernel.BAD_OFFSETS: "has invalid offsets",
-    kernel.BAD_RECORD: "has a record whose lengths do not add up",
-    kernel.BAD_NAME: "has a header name that is not UTF-8",
-    kernel.TOO_MANY: f"has more than {kernel.MAX_RECORDS:,} records",
+    layout.BAD_LENGTH: "has an impossible length",
+    layout.BAD_FORMAT: "has an unknown message format",
+    layout.BAD_CHECKSUM: "fails its checksum",
+    layout.BAD_CODEC: "has an unknown compression codec",
+    layout.BAD_OFFSETS: "has invalid offsets",
+    layout.BAD_RECORD: "has a record whose lengths do not add up",
+    layout.BAD_NAME: "has a header name that is not UTF-8",
+    layout.TOO_MANY: f"has more than {layout.MAX_RECORDS:,} records",
 }
 
 
@@ -56,28 +59,13 @@ class Decoded(NamedTuple):
     fault: str
 
 
-def decode(
-    data: bytes,
-    parts: Sequence[Part],
-    compiled: Compiled | None,
-    loader: Loader | None = None,
-    checks_names: bool = True,
-) -> list[Decoded]:
-    """Decodes each part up to its first fault. Without `compiled`, the kernel runs as Python until it is loaded.
-
-    With `checks_names`, a header name that is not UTF-8 is a fault.
-    """
-    if not all(0 <= part.begin <= part.end <= len(data) for part in parts):
-        raise ValueError("a part lies outside the response")
-    capacity = sum((part.end - part.begin) // kernel.MIN_BATCH_BYTES + 1 for part in parts)
-    batches = np.empty((capacity, kernel.BATCH_WIDTH), np.int64)
-    if compiled:
-        spans = np.array([part[:3] for part in parts], np.int64).reshape(-1, 3)
-        count, records, kinds = compiled.scan(np.frombuffer(data, np.uint8), spans, batches)
-    else:
-        count, records, kinds = kernel.scan(data, parts, batches)
-        if loader is not None and (loaded := loader.count(records)):
-            return decode(data, parts, loaded, checks_names=checks_names)
+def decode(data: bytes, parts: Sequence[Part], *, checks_names: bool = True) -> list[Decoded]:
+    """Decodes each part up to its first fault. With `checks_names`, a header name that is not UTF-8 is a fault."""
+    capacity = sum((part.end - part.begin) // layout.MIN_BATCH_BYTES + 1 for part in parts)
+    batches = np.empty((capacity, layout.BATCH_WIDTH), np.int64)
+    count, records, kinds = kernel.scan(data, parts, batches)
+    if not _IS_COMPILED:
+        _FALLBACK.count(records)
     batches, faults = batches[:count], dict[int, str]()
     for number, part in enumerate(parts):
         if part.aborted:
@@ -86,16 +74,13 @@ def decode(
     body: Any = data
     if kinds & ~_IN_PLACE:
         are_small = not kinds & ~_INFLATED and len(data) < count * _SMALL_BYTES
-        inflated = _inflate(data, batches, compiled) if compiled and are_small else None
+        inflated = _inflate(data, batches) if _IS_COMPILED and are_small else None
         body, batches = inflated or _unpack(data, batches, faults)
         records = int(batches[:, COUNT].sum(where=batches[:, KIND] >= 0))
-    rows = np.empty((min(records, len(body) // kernel.MIN_RECORD_BYTES), WIDTH), np.int64)
-    results = np.empty((len(parts), kernel.RESULT_WIDTH), np.int64)
-    view = memoryview(body).toreadonly()
-    if compiled:
-        compiled.index_records(np.frombuffer(view, np.uint8), spans, batches, rows, results, checks_names)
-    else:
-        kernel.index(body, parts, batches.tolist(), rows, results, checks_names)
+    rows = np.empty((min(records, len(body) // layout.MIN_RECORD_BYTES), WIDTH), np.int64)
+    results = np.empty((len(parts), layout.RESULT_WIDTH), np.int64)
+    view = memoryview(body)
+    kernel.index(body, parts, batches, rows, results, checks_names)
     found, first = [], 0
     for number, (last, begin, end, offset, epoch, fault) in enumerate(results.tolist()):
         block = RecordBlock(rows[first:last].copy(), bytes(view[begin:end])) if last > first else None
@@ -104,13 +89,10 @@ def decode(
     return found
 
 
-def header_spans(block: RecordBlock, name: bytes, compiled: Compiled | None) -> Ints:
+def header_spans(block: RecordBlock, name: bytes) -> Ints:
     """Returns the span in `block.data` of the value of each record's last header with this name, or an empty span."""
     spans = block.table[:, HEADERS_AT : END_AT + 1].copy()
-    if compiled:
-        compiled.find_header(np.frombuffer(block.data, np.uint8), spans, np.frombuffer(name, np.uint8))
-    else:
-        kernel.find_header(block.data, spans, name)
+    kernel.find_header(block.data, spans, name)
     return spans
 
 
@@ -127,14 +109,14 @@ def _mark_aborted(data: bytes, batches: Any, aborted: Sequence[tuple[int, int]])
             aborting.add(ahead.pop()[0])
         if batch[KIND] < 0 or batch[PRODUCER] < 0 or batch[PRODUCER] not in aborting:
             continue
-        if batch[KIND] != kernel.CONTROL:
-            batches[number, KIND] = kernel.ABORTED
+        if batch[KIND] != layout.CONTROL:
+            batches[number, KIND] = layout.ABORTED
         elif batch[COUNT]:  # Compaction may leave only the header of a marker.
             at, size = batch[BEGIN], 0
             for _ in range(5):  # length, attributes, timestamp, offset, key size
                 size, at = kernel.varint(data, at, batch[END])
             if not 4 <= size <= batch[END] - at:
-                batches[number, KIND] = kernel.BAD_RECORD
+                batches[number, KIND] = layout.BAD_RECORD
             elif data[at + 2 : at + 4] == b"\0\0":
                 aborting.remove(batch[PRODUCER])
 
@@ -145,9 +127,9 @@ def _scratch() -> memoryview:
     return memoryview(_SCRATCH.buffer)
 
 
-def _inflate(data: bytes, batches: Any, compiled: Compiled) -> tuple[memoryview, Any] | None:
+def _inflate(data: bytes, batches: Any) -> tuple[memoryview, Any] | None:
     out, moved = _scratch(), batches.copy()
-    size = compiled.inflate(np.frombuffer(data, np.uint8), moved, np.frombuffer(out, np.uint8))
+    size = kernel.inflate(data, moved, out)
     return None if size < 0 else (out[:size], moved)
 
 
@@ -170,14 +152,14 @@ def _unpack(data: bytes, batches: Any, faults: dict[int, str]) -> tuple[memoryvi
                 out[begin:size] = records
             batch[BEGIN], batch[END] = begin, size
             kept.append(batch)
-    return out[:size], np.array(kept, np.int64).reshape(-1, kernel.BATCH_WIDTH)
+    return out[:size], np.array(kept, np.int64).reshape(-1, layout.BATCH_WIDTH)
 
 
 def _records_of(content: bytes, batch: list[int]) -> bytes | bytearray:
     kind = batch[KIND]
-    if kind == kernel.LEGACY:
+    if kind == layout.LEGACY:
         records, batch[BASE], batch[COUNT] = legacy.convert(content)
         return records
-    if not kernel.PLAIN <= kind <= kernel.ZSTD or not content:
+    if not layout.PLAIN <= kind <= layout.ZSTD or not content:
         return b""
-    return content if kind == kernel.PLAIN else decompress(kind, content)
+    return content if kind == layout.PLAIN else decompress(kind, content)

@@ -11,7 +11,7 @@ import lz4.frame
 import zstandard
 from kafka.errors import UnsupportedCodecError
 
-from totalorder.kafka.decoding.kernel import GZIP, LZ4, SNAPPY, ZSTD
+from totalorder.kafka.decoding.layout import GZIP, LZ4, SNAPPY, ZSTD
 
 MAX_UNPACKED_BYTES = 256 << 20
 """The largest decompressed batch. Producers fill batches by compressed size, at most 1 MB by default, so this allows

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from kafka.errors import CorruptRecordError
 
 from totalorder.kafka.decoding.batches import FAULTS, Decoded, Part, batch_size
-from totalorder.kafka.decoding.kernel import BAD_NAME, BAD_OFFSETS, MIN_BATCH_BYTES
+from totalorder.kafka.decoding.layout import BAD_NAME, BAD_OFFSETS, MIN_BATCH_BYTES
 
 _HEADER = struct.Struct(">q8xB6xi30xi")
 """The first offset, format, last offset delta and record count."""

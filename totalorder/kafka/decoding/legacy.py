@@ -8,7 +8,7 @@ from zlib import crc32
 from kafka.errors import CorruptRecordError
 
 from totalorder.kafka.decoding.compression import decompress
-from totalorder.kafka.decoding.kernel import LZ4, MAX_OFFSET, MIN_BATCH_BYTES
+from totalorder.kafka.decoding.layout import LZ4, MAX_OFFSET, MIN_BATCH_BYTES
 from totalorder.kafka.headers import encode_varint
 
 _HEAD = struct.Struct(">qiIBB")

@@ -24,7 +24,6 @@ from totalorder.kafka.base_transport import MANY_BYTES
 from totalorder.kafka.connection.broker import Connector, wait_ready
 from totalorder.kafka.connection.protocol import EPOCH_END, Address, EpochQuery, read_epochs
 from totalorder.kafka.decoding.batches import UNPACKED_BYTES, Decoded, Part, batch_size, decode
-from totalorder.kafka.decoding.compiler import LOADER
 from totalorder.kafka.decoding.damage import CorruptBatch, isolate
 from totalorder.kafka.errors import ANSWER_S
 from totalorder.kafka.fetching.buffers import Buffers, Flow
@@ -344,7 +343,7 @@ class Fetcher:
         """Returns each part's intact start, with the offset after the damage if it has a fault."""
 
         def decoded(some: list[Part]) -> list[Decoded]:
-            return decode(answer, some, LOADER.compiled, LOADER, self.limits.checks_names)
+            return decode(answer, some, checks_names=self.limits.checks_names)
 
         return [
             isolate(answer, part, lambda piece: decoded([piece])[0]) if found.fault else (found, 0)
@@ -410,9 +409,6 @@ class Fetcher:
 def wait(fetchers: Iterable[Fetcher], timeout_s: float) -> Collection[int]:
     """Waits until a broker sends something, and returns the file descriptors that are ready. It changes nothing."""
     wires = [link.wire for fetcher in fetchers for link in fetcher.connections if link.wire and link.wire.is_in_flight]
-    LOADER.note_waiting(is_waiting=timeout_s > 0)
     if not wires and timeout_s > 0:
         time.sleep(timeout_s)  # poll() would round up to a millisecond.
-    ready = wait_ready(wires, timeout_s) if wires else ()
-    LOADER.note_waiting(is_waiting=False)
-    return ready
+    return wait_ready(wires, timeout_s) if wires else ()

@@ -1,8 +1,6 @@
 """The decoder agrees with kafka-python's, as Python and compiled, and names what is wrong with a bad batch."""
 
 import struct
-import sys
-import threading
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,16 +17,16 @@ from builders.record_batches import (
     decoded_both_ways,
     old_messages,
     resealed,
+    using_build,
 )
 from hypothesis import given, settings, strategies as st
 from kafka import TopicPartition
 from kafka.consumer.fetcher import Fetcher
 from kafka.protocol.consumer import IsolationLevel
 from kafka.record import MemoryRecords
-from waiting import wait_until
 
 from totalorder.kafka.block import RecordBlock
-from totalorder.kafka.decoding import batches, compiler
+from totalorder.kafka.decoding import batches, fallback
 from totalorder.kafka.decoding.batches import Part, decode, header_spans
 from totalorder.kafka.headers import encode_varint
 from totalorder.kafka.transport import Record
@@ -69,11 +67,6 @@ def log_of(batches: list[Any]) -> tuple[bytes, int]:
             content += control(end, producer, commits=commits)
             end += 1
     return content, end
-
-
-@pytest.fixture(scope="module", autouse=True)
-def compiled():
-    return compiler.compile_kernel()
 
 
 def reference(content, offset=0, aborted=()):
@@ -169,8 +162,9 @@ def test_decoding_stops_at_the_record_whose_header_name_is_not_utf8(name):
 
 def test_a_header_name_that_is_not_utf8_can_be_accepted():
     content = packed(GOOD + record(0, 1, -1, -1, 1, 1, b"\xff", -1), 0, 2)
-    for compiled in (None, compiler.compile_kernel()):
-        (found,) = decode(content, [Part(0, len(content), 0)], compiled, checks_names=False)
+    for is_compiled in (False, True):
+        with using_build(is_compiled=is_compiled):
+            (found,) = decode(content, [Part(0, len(content), 0)], checks_names=False)
         assert (len(found.block), found.fault) == (2, "")
 
 
@@ -178,8 +172,9 @@ def test_a_header_name_that_is_not_utf8_can_be_accepted():
 @given(st.lists(st.lists(st.tuples(NAMES | st.sampled_from(["g", "hh"]), PAYLOADS), max_size=4), min_size=1), NAMES)
 def test_the_last_header_with_a_name_is_found(rows, name):
     block = RecordBlock.of([Record("", 0, 0, b"h", b"h", tuple(headers), 0) for headers in rows])
-    for compiled in (None, compiler.compile_kernel()):
-        found = [block.data[begin:end] for begin, end in header_spans(block, name.encode(), compiled).tolist()]
+    for is_compiled in (False, True):
+        with using_build(is_compiled=is_compiled):
+            found = [block.data[begin:end] for begin, end in header_spans(block, name.encode()).tolist()]
         assert found == [dict(headers).get(name) or b"" for headers in rows]
 
 
@@ -220,44 +215,16 @@ def test_compiled_lz4_reads_a_large_batch_among_small_ones(monkeypatch):
 
 
 @pytest.mark.parametrize("codec", sorted(CODECS))
-def test_partitions_share_the_decompression_limit_of_a_response(codec, compiled, monkeypatch):
+def test_partitions_share_the_decompression_limit_of_a_response(codec, monkeypatch):
     monkeypatch.setattr(batches, "UNPACKED_BYTES", 6_000)
     content = b"".join(changed(zeros(1_000, codec), 0, ">q", offset) for offset in range(50))
-    found = decode(content, [Part(0, len(content), 0)] * 2, compiled)
+    found = decode(content, [Part(0, len(content), 0)] * 2)
     assert [(len(each.block), each.next_offset, each.fault) for each in found] == [(3, 3, "")] * 2
 
 
 @pytest.mark.parametrize("factor", [1, 2])
-def test_only_a_high_rate_loads_the_compiled_kernel(factor, compiled):
-    loader = compiler.Loader(iter(range(100)).__next__)
+def test_only_a_high_rate_without_the_compiled_kernel_warns_and_only_once(factor, caplog):
+    warning = fallback.FallbackWarning(iter(range(100)).__next__)
     for _ in range(99):
-        loader.count(factor * compiler.RATE)
-    for thread in threading.enumerate():
-        if thread.name == "totalorder-compiler":
-            thread.join()
-    assert loader.compiled is (compiled if factor > 1 else None)
-
-
-def test_a_load_pauses_only_while_a_fetch_loop_is_busy(monkeypatch):
-    loader, pauses, may_end = compiler.Loader(), [], threading.Event()
-
-    def compile_kernel():
-        while not may_end.wait(0.001):
-            pass
-        return "compiled"
-
-    monkeypatch.setattr(compiler, "compile_kernel", compile_kernel)
-    monkeypatch.setattr(compiler, "_POLL_S", 60)
-    monkeypatch.setattr(sys, "gettrace", lambda: None)
-    monkeypatch.setattr(loader._idle, "wait", pauses.append)
-    try:
-        while loader._thread is None:
-            loader.count(1_000)
-        loader.note_waiting(is_waiting=True)
-        loader._give_way()
-        assert not pauses
-        loader.note_waiting(is_waiting=False)
-        wait_until(lambda: pauses, "a pause")
-    finally:
-        may_end.set()
-    wait_until(lambda: loader.compiled == "compiled", "the load")
+        warning.count(factor * fallback.RATE)
+    assert ["Install a C compiler" in message for message in caplog.messages] == [True] * (factor - 1)

@@ -6,13 +6,13 @@ import time
 from contextlib import closing
 
 import pytest
+from builders.record_batches import using_build
 from confluent_kafka import Producer
 from waiting import wait_until
 
 from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.connection.broker import Connector, receive_all
 from totalorder.kafka.connection.protocol import Address
-from totalorder.kafka.decoding.compiler import LOADER, compile_kernel
 from totalorder.kafka.fetching.session import BY_ID, BY_NAME, FetchSession
 from totalorder.kafka.transport import Partition
 
@@ -22,7 +22,8 @@ pytestmark = pytest.mark.broker
 @pytest.fixture(params=[BY_NAME, BY_ID], autouse=True)
 def version(request, monkeypatch):
     monkeypatch.setattr("totalorder.kafka.fetching.link.BY_ID", BY_ID if request.param == BY_ID else -1)
-    monkeypatch.setattr(LOADER, "compiled", compile_kernel() if request.param == BY_ID else None)
+    with using_build(is_compiled=request.param == BY_ID):
+        yield
 
 
 def assign(transport, topics, count):
