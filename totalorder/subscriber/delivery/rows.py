@@ -10,6 +10,8 @@ import numpy.typing as npt
 from totalorder.sequencer.wire.arrays import sorted_order, spans
 
 Ints = npt.NDArray[np.int64]
+NEVER = 2**63 - 1
+"""Greater than any global sequence number."""
 _FEW = 16
 _CLOSE = 8
 """For a range of fewer values than this, searching for each value is faster than sorting the column."""

@@ -182,6 +182,16 @@ class TopicSets:
     # --- queries ------------------------------------------------------------------------------------------------------
 
     @property
+    def active_names(self) -> tuple[str, ...]:
+        """The names of the active set, sorted."""
+        return tuple(sorted(self.awaiting.union(self.topics.values())))
+
+    @property
+    def can_gain_topics(self) -> bool:
+        """Whether a pattern can add topics to the active set or to an upcoming one."""
+        return any(is_open(interval.scope) for interval in self.intervals())
+
+    @property
     def in_frontier_order(self) -> bool:
         """Whether events before the next change must be ordered by frontiers, because entries cannot be trusted."""
         return is_open(self.scope) or (bool(self.switches) and not self.switches[0].exact)

@@ -13,6 +13,7 @@ from totalorder.sequencer.wire.control import Answer, Skipped
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import SavedPosition, decode_saved, encode_saved
 from totalorder.subscriber.delivery.effects import DeliverLost, ResumeEvents
+from totalorder.subscriber.delivery.steps.lifecycle import Input
 
 AB = ("a", "b")
 A, B = src("a"), src("b")
@@ -55,7 +56,7 @@ def test_buffered_events_after_a_loss_are_delivered_at_once() -> None:
 def test_loss_waits_for_the_stamps_of_all_partitions() -> None:
     zero, one = (next(c for c in "abcdefgh" if stamps_partition(c, 2) == number) for number in (0, 1))
     feed = Feed(position=positioned((zero, one), partitions=2), partitions=2)
-    feed.machine._live = True
+    feed.machine._life.process(Input.GRANT)
     feed.answer(skipped(3, 0, 9, zero))
     feed.stamps(partition=0, g=3, control_g=3)
     assert told(feed) == []
@@ -156,7 +157,7 @@ def test_next_process_gets_only_unacknowledged_losses_and_events() -> None:
         position = first.machine.position()
         saved = SavedPosition(id="s", generation=1, nonce="x", delivered_through=3, position=position)
         second = Feed(position=decode_saved(encode_saved(saved)).position, delivered_through=3)
-        second.machine._live = True
+        second.machine._life.process(Input.GRANT)
         second.answer(skipped(3, 1, 9))
         second.replay(first.log)
         second.events(("b", 0))

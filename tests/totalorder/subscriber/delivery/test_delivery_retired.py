@@ -25,6 +25,7 @@ from totalorder.subscriber.delivery.effects import (
 )
 from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.delivery.partition import StampsPartition
+from totalorder.subscriber.delivery.steps.lifecycle import Input
 from totalorder.subscriber.fetch.losses import not_skipped
 
 AB = ("a", "b")
@@ -167,7 +168,7 @@ def test_events_that_are_forgotten_make_room() -> None:
 def test_a_retired_topic_waits_for_the_stamps_of_all_partitions() -> None:
     zero, one = (next(c for c in "abcdefgh" if stamps_partition(c, 2) == number) for number in (0, 1))
     feed = Feed(position=positioned((zero, one), partitions=2), partitions=2)
-    feed.machine._live = True
+    feed.machine._life.process(Input.GRANT)
     source = src(zero)
     feed.events((zero, 0))
     feed.answer(retired(source, 3))
@@ -197,7 +198,7 @@ def test_next_process_resumes_from_a_position_with_a_deleted_topic() -> None:
         saved = SavedPosition(id="s", generation=1, nonce="x", delivered_through=0, position=position)
         position = decode_saved(encode_saved(saved)).position
         feed = Feed(position=position)
-        feed.machine._live = True
+        feed.machine._life.process(Input.GRANT)
         feed.answer(retired(OLD, 5))
         feed.machine.note_deleted(OLD, GONE)
         if owed:
@@ -282,7 +283,7 @@ def test_stamps_partition_learns_skipped_offsets_from_another_partition() -> Non
         topic_by="key",
     )
     feed = Feed(position=position, partitions=2)
-    feed.machine._live = True
+    feed.machine._life.process(Input.GRANT)
     feed.answer(retired(src("another"), 1))
     feed.stamps(partition=0, g=2, control_g=1, next_offsets={source: 9})
     assert feed.machine.position().sources == {source: 9}

@@ -52,7 +52,7 @@ BREAKS: dict[str, Callable[[Any], Any]] = {
     "disagrees with the unready set": lambda it: it._events._unready.add(src("b")),
     "differ from its pending events": lambda it: held(it).pending_offsets.pending.__setitem__((0, 0), 7),
     "has a pending event but is not read": lambda it: it._events.read.pop(src("b")),
-    "the line's clock is": lambda it: it._order._clock.update({0: 9}),
+    "the line's clock is": lambda it: it._cursor.order._clock.update({0: 9}),
     "deliveries are unsettled": lambda it: setattr(it._acked, "delivered", 2),
     "but the rows give": lambda it: it._acked.clock.update({0: 1}),
     "is acknowledged, but only 2 is delivered": lambda it: setattr(it._acked, "g", 3),

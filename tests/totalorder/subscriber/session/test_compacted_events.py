@@ -203,7 +203,7 @@ def test_skipped_events_do_not_pile_up_while_the_application_is_slow() -> None:
         publish(sim, "xxxxx")
     subscriber = sim.subscriber("ab")
     session = subscriber._session
-    session.machine._limits["max_waiting"] = 10
+    session.machine._deliverer._max_waiting = 10
     for _ in range(200):
         session.pump(0)
     assert session.machine.g < session.machine.known_g - 10

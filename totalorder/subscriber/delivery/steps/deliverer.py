@@ -1,0 +1,167 @@
+"""Joins ordered rows with their events, and numbers the deliveries."""
+
+from collections.abc import Callable
+
+import numpy as np
+
+from totalorder.errors import Contradiction
+from totalorder.kafka.block import RecordBlock
+from totalorder.sequencer.wire.arrays import differences
+from totalorder.sequencer.wire.control import Skipped
+from totalorder.subscriber.delivery.ack_tracker import AckTracker
+from totalorder.subscriber.delivery.budget import pieces
+from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost, Effect, PassedOver, Tag
+from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, record_label, runs
+from totalorder.subscriber.delivery.events import SubscriptionBuffers, ranges, with_damage
+from totalorder.subscriber.delivery.order import Found
+from totalorder.subscriber.delivery.rows import Rows, groups
+from totalorder.subscriber.delivery.stamp_gap import Hole
+from totalorder.subscriber.delivery.stamps import Stamps
+from totalorder.subscriber.delivery.steps.cursor import Cursor
+from totalorder.subscriber.delivery.topic_sets import TopicSets
+
+
+class Deliverer:
+    """Produces the effects that reach the application. For the keyword arguments, see DeliveryMachine."""
+
+    def __init__(
+        self,
+        sets: TopicSets,
+        stamps: Stamps,
+        events: SubscriptionBuffers,
+        acked: AckTracker,
+        cursor: Cursor,
+        effects: list[Effect],
+        contradicts: Callable[[str], Contradiction],
+        *,
+        delivered_through: int,
+        max_waiting: int,
+    ) -> None:
+        self._sets = sets
+        self._stamps = stamps
+        self._events = events
+        self._acked = acked
+        self._cursor = cursor
+        self._effects = effects
+        self._contradicts = contradicts
+        self._delivered_through = delivered_through
+        self._max_waiting = max_waiting
+        self.is_throttled = False
+        """Whether delivery has stopped because too many compacted events have not been skipped yet."""
+
+    def deliver(self, through: int) -> None:
+        """Deliver the rows up to g `through`, as far as their events have arrived."""
+        # With m = 2, only the buffered events show that another topic has an earlier offset in a shared partition.
+        # Compaction may have removed that event, so its stamp must be known before later offsets are delivered.
+        if self._sets.in_frontier_order or (self._sets.min_subscriptions == 2 and self._sets.topic_by != "topic"):
+            through = min(through, self._stamps.complete_g)
+
+        while self._acked.unskipped < self._max_waiting:
+            if (taken := self._cursor.order.take(through, self._events)) is None:
+                return
+            for piece in pieces(*taken, self._events.state):
+                self._deliver(*piece)
+        self.is_throttled = True
+
+    def _deliver(self, rows: Rows, found: Found) -> None:
+        lost = np.flatnonzero(found == LOST)
+        self._follow(rows)
+        after = {at: self._events.found_after(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()}
+        first = self._acked.count(rows, int(np.count_nonzero(found == COMPACTED)))
+        released, partitions = self._events.release(rows, found == HERE)
+        assert len(rows) == self._acked.delivered - first + 1, "each delivery must have a number"
+        for status, start, end, records in runs(rows, found, released):
+            run = rows.part(start, end)
+            if status == HERE:
+                self._effects.append(self._deliveries(run, records, first + start))
+            elif status == LOST:
+                self._effects.append(self._loss(run, first + start, after[start]))
+            else:
+                sources, names = self._events.sources, self._sets.names
+                self._effects.append(
+                    DeliverCompacted(
+                        rows=run, first=first + start, sources=sources, names=names, early=self._sets.early
+                    )
+                )
+        self._events.after_delivery(partitions)
+        self._stamps.deliver(rows.mark)
+
+    def _follow(self, rows: Rows) -> None:
+        """Check that the rows continue the deliveries so far, and advance the clock and g."""
+        for topic, at in groups(rows.topic):
+            n, before = rows.n[at], self._cursor.clock[topic]
+            wrong = np.flatnonzero(differences(n, before) != 1)
+            if len(wrong):
+                follows = int(n[wrong[0] - 1]) if wrong[0] else before
+                raise self._contradicts(f"event {n[wrong[0]]} of {self._sets.names[topic]!r} follows {follows}")
+            self._cursor.clock[topic] = int(n[-1])
+        wrong = np.flatnonzero(differences(rows.g, self._cursor.g) <= 0)
+        if len(wrong) and self._sets.min_subscriptions == 1:
+            first = int(wrong[0])
+            event = record_label(self._events.sources[int(rows.source[first])], int(rows.offset[first]))
+            passed = int(rows.g[first - 1]) if first else self._cursor.g
+            raise self._contradicts(f"{event} has g {rows.g[first]}, but delivery has already passed g {passed}")
+        self._cursor.g = max(self._cursor.g, int(rows.g.max()))
+
+    def _deliveries(self, rows: Rows, records: RecordBlock, first: int) -> Deliveries:
+        return Deliveries(
+            rows=rows,
+            records=records,
+            first=first,
+            sources=self._events.sources,
+            names=self._sets.names,
+            delivered_through=self._delivered_through,
+            early=self._sets.early,
+        )
+
+    def _loss(self, row: Rows, sequence: int, found: int) -> DeliverLost:
+        topic, n, g, source, offset, _, _ = row.table[:, 0].tolist()
+        return DeliverLost(
+            topic=self._sets.names[topic],
+            source=self._events.sources[source],
+            begin=offset,
+            end=offset + 1,
+            n=n,
+            g=g,
+            tag=self._tag(g),
+            sequence=sequence,
+            found=found,
+            is_early=topic in self._sets.early,
+            cause=self._events.cause_of(self._events.sources[source], offset),
+        )
+
+    def report_loss(self, notice: Skipped) -> None:
+        """Report a loss of unstamped records."""
+        self._cursor.g = max(self._cursor.g, notice.g)
+        for sequence, (source, begin, end) in enumerate(ranges(notice), self._acked.count(notice)):
+            loss = DeliverLost(
+                topic=source.topic if self._sets.topic_by == "topic" else None,
+                source=source,
+                begin=begin,
+                end=end,
+                n=0,
+                g=notice.g,
+                tag=self._tag(notice.g),
+                sequence=sequence,
+                found=end,
+            )
+            self._effects.append(with_damage(loss, notice))
+
+    def gap_notice(self, hole: Hole, passed_over: PassedOver, g: int) -> DeliverLost:
+        """Return the notice of the events that a successor skips to start at `g`. It takes the next number."""
+        source, begin, end = hole
+        return DeliverLost(
+            topic=None,
+            source=source,
+            begin=begin,
+            end=end,
+            n=0,
+            g=g,
+            tag=self._tag(passed_over.after_g + 1),
+            sequence=self._acked.delivered + 1,
+            found=end,
+            passed_over=passed_over,
+        )
+
+    def _tag(self, g: int) -> Tag | None:
+        return "redelivered" if g <= self._delivered_through else None

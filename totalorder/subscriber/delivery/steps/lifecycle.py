@@ -1,0 +1,87 @@
+"""The states of a delivery machine, and the table of its transitions.
+
+Only DELIVERING delivers. A machine may read before its grant, so it may also meet a stamp gap before its grant. No
+input leads from a halt back to DELIVERING: a successor takes over instead.
+"""
+
+from enum import Enum, auto
+
+
+class State(Enum):
+    """Where a machine is in its life."""
+
+    AWAITING_GRANT = auto()
+    """Grants to other processes are history, and do not fence this one."""
+    DELIVERING = auto()
+    HALTED_AWAITING_GRANT = auto()
+    HALTED = auto()
+    """Stamps were deleted before they were read. Responses and acknowledgements still count."""
+    FINISHED = auto()
+    """All events of the subscription are ordered. A takeover still fences this process."""
+    DROPPED = auto()
+    """The application has discarded its pending events."""
+
+
+class Input(Enum):
+    """A cause of a transition."""
+
+    GRANT = auto()
+    """The id was granted to this process."""
+    STAMP_GAP = auto()
+    END = auto()
+    """Delivery has reached an unsubscription or the expiry of the lease."""
+    DROP = auto()
+
+
+TRANSITIONS = {
+    State.AWAITING_GRANT: {
+        Input.GRANT: State.DELIVERING,
+        Input.STAMP_GAP: State.HALTED_AWAITING_GRANT,
+        Input.DROP: State.DROPPED,
+    },
+    State.DELIVERING: {
+        Input.GRANT: State.DELIVERING,
+        Input.STAMP_GAP: State.HALTED,
+        Input.END: State.FINISHED,
+        Input.DROP: State.DROPPED,
+    },
+    State.HALTED_AWAITING_GRANT: {
+        Input.GRANT: State.HALTED,
+        Input.STAMP_GAP: State.HALTED_AWAITING_GRANT,
+        Input.DROP: State.DROPPED,
+    },
+    State.HALTED: {Input.GRANT: State.HALTED, Input.STAMP_GAP: State.HALTED, Input.DROP: State.DROPPED},
+    State.FINISHED: {Input.STAMP_GAP: State.FINISHED, Input.DROP: State.DROPPED},
+    State.DROPPED: {Input.STAMP_GAP: State.DROPPED, Input.DROP: State.DROPPED},
+}
+_GRANTED = (State.DELIVERING, State.HALTED, State.FINISHED)
+_HALTED = (State.HALTED_AWAITING_GRANT, State.HALTED)
+_OVER = (State.FINISHED, State.DROPPED)
+
+
+class Lifecycle:
+    """The current state. Only `process` changes it."""
+
+    def __init__(self) -> None:
+        self.state = State.AWAITING_GRANT
+
+    def process(self, cause: Input) -> None:
+        """Make the transition for an input."""
+        allowed = TRANSITIONS[self.state]
+        assert cause in allowed, f"a delivery machine in state {self.state.name} cannot process {cause.name}"
+        self.state = allowed[cause]
+
+    @property
+    def is_granted(self) -> bool:
+        """Whether this process holds the id, so that a grant to another one fences it."""
+        return self.state in _GRANTED
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether only a successor can deliver the pending events."""
+        return self.state in _HALTED
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no more events will be ordered."""
+        return self.state in _OVER
