@@ -3,13 +3,14 @@
 import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from totalorder.control_keys import keys_in
 from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.kafka.transport import Transport
+from totalorder.sequencer.wire.names import live_nonce
 from totalorder.sequencer.wire.signing import Signer
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.positions.store import PositionStore
@@ -81,8 +82,14 @@ class Options:
             given["start"] = "now"
         if given.get("kafka_topics") is not None:
             given["kafka_topics"] = frozenset(checked_topics(given["kafka_topics"], "kafka_topics"))
-        given["nonce"] = given.get("nonce") or secrets.token_hex(12)
-        return cls(**given, **arguments.get("settings", {}))
+        given["nonce"] = given.get("nonce") or ""
+        options = cls(**given, **arguments.get("settings", {}))
+        return options if options.nonce else options.with_new_nonce()
+
+    def with_new_nonce(self) -> "Options":
+        """Return the options of another process. Its nonce shows the job whether it waits for stamps."""
+        nonce = secrets.token_hex(12)
+        return replace(self, nonce=live_nonce(nonce) if self.live and self.federation is None else nonce)
 
     def __post_init__(self) -> None:
         check_choice("on_lost", self.on_lost, "fail", "skip")

@@ -1,6 +1,5 @@
 """`Subscriber`: a subscription as a context manager and an iterator."""
 
-import secrets
 import sys
 import threading
 import time
@@ -230,7 +229,7 @@ class Subscriber(Hostable[Handed]):
             if options.positions is not None:
                 resources.enter_context(options.positions._reserved())
             while not self._try_open(options):
-                options = replace(options, nonce=secrets.token_hex(12))
+                options = options.with_new_nonce()
             self._resources = resources.pop_all()
 
     def _try_open(self, options: Options) -> bool:
