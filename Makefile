@@ -22,10 +22,10 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak wide mutants vectors reference api surface docs bench-smoke checks links lint format typecheck fuzz audit-deps lock-jars clean
+.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak wide mutants vectors reference api surface docs bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
 
 help:
-	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | wide | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | wide | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
@@ -153,6 +153,10 @@ fuzz: setup
 	@if [ "$(ENGINE)" = atheris ]; then $(VENV)/python -m pip install --quiet atheris==3.0.0 || exit 1; fi
 	@$(VENV)/python scripts/fuzz.py --seconds $(SECONDS) --seed $(or $(SEED),1) --only "$(ONLY)" --engine $(ENGINE)
 
+# Compares the compiled decoder with its Python source, under AddressSanitizer.
+fuzz-native: setup
+	@$(VENV)/python scripts/fuzz_native.py --seconds $(SECONDS) --seed $(or $(SEED),1)
+
 # Checks the pinned packages for known vulnerabilities. It needs access to PyPI itself.
 audit-deps: setup
 	@$(VENV)/python scripts/audit_deps.py
@@ -163,3 +167,4 @@ lock-jars: setup
 
 clean:
 	rm -rf .venv .cache build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis spark-warehouse metastore_db derby.log
+	find totalorder sequencer -name '*.so' -delete

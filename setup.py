@@ -15,7 +15,7 @@ from setuptools.command.build_ext import build_ext
 from setuptools.errors import CompileError
 
 native = SimpleNamespace(**runpy.run_path("totalorder/_native.py"))
-SOURCES = {module: native.source_of(module, Path()) for module in native.MODULES}
+SOURCES = {module: native.source_of(module) for module in native.MODULES}
 # Annotations are for mypy. Only .pxd files give C types.
 CYTHON = (sys.executable, "-m", "cython", "-3", "--directive", "annotation_typing=False")
 

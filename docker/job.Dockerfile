@@ -2,16 +2,16 @@
 FROM python:3.12-slim-bookworm
 
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends openjdk-17-jre-headless tini \
+    && apt-get install -y --no-install-recommends gcc libc6-dev openjdk-17-jre-headless tini \
     && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /opt/totalorder
 COPY constraints.txt pyproject.toml README.md ./
 # Install the dependencies first: they change less often than the code and make up most of the image.
-RUN pip install --no-cache-dir -c constraints.txt setuptools \
+RUN pip install --no-cache-dir -c constraints.txt setuptools Cython \
     && python -c "import tomllib; p = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
-extras = [r for e in ('spark', 'relay', 'filter', 'msk', 'cdc', 'registry') \
-for r in p['optional-dependencies'][e] if '[filter]' not in r]; \
+extras = [r for e in ('jobs', 'spark', 'relay', 'filter', 'msk', 'cdc', 'registry') \
+for r in p['optional-dependencies'][e] if not r.startswith('totalorder')]; \
 print('\n'.join(p['dependencies'] + extras))" > requirements.txt \
     && pip install --no-cache-dir --no-build-isolation -c constraints.txt -r requirements.txt
 
@@ -22,7 +22,11 @@ COPY streaming ./streaming
 COPY sinks ./sinks
 COPY bench ./bench
 COPY conf ./conf
-RUN pip install --no-cache-dir --no-build-isolation --no-deps .
+COPY setup.py ./
+# pip also succeeds if a module cannot be compiled, so check the result.
+RUN pip install --no-cache-dir --no-build-isolation --no-deps . \
+    && python -I -c "from importlib import import_module; from totalorder._native import MODULES, is_compiled; \
+assert all(is_compiled(import_module(name)) for name in MODULES), 'a module was not compiled'"
 
 # Download the jars at build time and verify them against the lock file, so that the job does not have to fetch them.
 ENV TOTALORDER_CACHE=/opt/totalorder/cache

@@ -1,4 +1,4 @@
-"""Installs what the make targets need: `.venv` from constraints.txt, Java and the jars.
+"""Installs what the make targets need: `.venv` from constraints.txt, a C compiler, Java and the jars.
 
 `make` runs this script, which uses only the standard library. It needs Python 3.11 or newer, and network access the
 first time. A stamp file in .venv lets later runs finish at once if nothing has changed.
@@ -7,6 +7,7 @@ first time. A stamp file in .venv lets later runs finish at once if nothing has 
 import hashlib
 import os
 import platform
+import shlex
 import shutil
 import subprocess
 import sys
@@ -32,6 +33,7 @@ def main() -> None:
     use_a_python_that_fits()
     sys.path.insert(0, str(ROOT))  # Makes totalorder/ importable before it is installed.
     install_packages(only_demo="--demo" in sys.argv)
+    compile_modules()
     if "--no-java" in sys.argv:
         return
     ensure_java()
@@ -83,6 +85,7 @@ def install_packages(*, only_demo: bool = False) -> None:
     if not runs(VENV_PYTHON):
         make_venv()
     STAMP.unlink(missing_ok=True)
+    ensure_compiler()
     report("installing Python packages (about 500 MB the first time)")
     # Install the build tools first and disable build isolation, which would use their latest, unpinned versions.
     pip("setuptools", "Cython")
@@ -140,6 +143,51 @@ def pip(*words: str) -> None:
     quiet = [] if sys.stdout.isatty() else ["-q"]  # Show pip's progress only on a terminal.
     if subprocess.run([*command, *quiet, *words], check=False).returncode != 0:
         fail("pip failed (see above). The first run needs network access. Run the same command again to resume.")
+
+
+# --- compiled modules -------------------------------------------------------------------------------------------------
+
+
+def ensure_compiler() -> None:
+    """Installs a C compiler and Python's headers if they are missing, and if that is possible without a prompt."""
+    if not compiles("stdlib.h"):
+        apt_install(("gcc libc6-dev",))
+    if not compiles("Python.h"):
+        apt_install((f"python{sys.version_info[0]}.{sys.version_info[1]}-dev",))
+
+
+def compiles(header: str) -> bool:
+    """Returns whether the compiler that the Python of .venv uses exists, and finds this header."""
+    query = "import sysconfig as s; print(s.get_config_var('CC')); print(s.get_path('include'))"
+    compiler, include = subprocess.check_output([str(VENV_PYTHON), "-c", query], text=True).splitlines()
+    command = [*shlex.split(os.environ.get("CC") or compiler), "-E", f"-I{include}", "-"]
+    if shutil.which(command[0]) is None:
+        return False
+    source = f"#include <{header}>\n".encode()
+    return subprocess.run(command, input=source, capture_output=True, check=False).returncode == 0
+
+
+def uncompiled_modules() -> "list[str]":
+    """Returns the modules that have no build of their present sources for the Python of .venv."""
+    query = "from totalorder._native import *; print(*(m for m in MODULES if not build_of(source_of(m)).exists()))"
+    return subprocess.check_output([str(VENV_PYTHON), "-c", query], cwd=ROOT, text=True).split()
+
+
+def compile_modules() -> None:
+    """Compiles the modules whose sources have changed since the installation. Without a compiler they run as Python."""
+    if not (modules := uncompiled_modules()):
+        return
+    if not compiles("Python.h"):
+        report(
+            "reading will be slower, because a C compiler or Python's headers are missing. "
+            "Install them (Debian, Ubuntu: gcc libc6-dev python3-dev), and run make setup again."
+        )
+        return
+
+    report(f"compiling {', '.join(modules)}")
+    subprocess.run([str(VENV_PYTHON), "setup.py", "-q", "build_ext", "--inplace"], cwd=ROOT, check=False)
+    if modules := uncompiled_modules():
+        fail(f"{', '.join(modules)} could not be compiled (see above)")
 
 
 # --- Java and jars ----------------------------------------------------------------------------------------------------
@@ -219,7 +267,7 @@ def fetch_npm_packages() -> None:
 
 
 def apt_install(names: "tuple[str, ...]") -> bool:
-    """Installs the first available of these Debian packages.
+    """Installs the first available of these Debian packages. An entry may name several, separated by spaces.
 
     Returns False if apt-get is missing, if sudo would prompt for a password, or if no package can be installed.
     """
@@ -230,7 +278,8 @@ def apt_install(names: "tuple[str, ...]") -> bool:
     if become_root and subprocess.run(["sudo", "-n", "true"], capture_output=True, check=False).returncode != 0:
         return False
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
-    for arguments in (["update", "-q"], *(["install", "-q", "-y", "--no-install-recommends", name] for name in names)):
+    installs = [["install", "-q", "-y", "--no-install-recommends", *name.split()] for name in names]
+    for arguments in (["update", "-q"], *installs):
         report(f"apt-get {' '.join(arguments)}")
         done = subprocess.run([*become_root, apt, *arguments], env=environment, stdout=sys.stderr, check=False)
         if arguments[0] == "install" and done.returncode == 0:

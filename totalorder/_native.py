@@ -5,9 +5,8 @@ the build of the present sources, so a stale build never runs. setup.py runs thi
 standard library.
 """
 
-import logging
 from collections.abc import Sequence
-from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import spec_from_file_location
 from pathlib import Path
 from types import ModuleType
@@ -25,7 +24,7 @@ REMEDY = (
 _SUFFIX = EXTENSION_SUFFIXES[0]
 
 
-def source_of(module: str, checkout: Path) -> Path:
+def source_of(module: str, checkout: Path = Path()) -> Path:
     """Returns a module's file in a checkout, where some packages are beside `totalorder/`."""
     path = Path(*module.split(".")).with_suffix(".py")
     return checkout / (path if (checkout / path).exists() else path.relative_to("totalorder"))
@@ -64,13 +63,23 @@ class BuildFinder:
             return None
 
         build = build_of(Path(spec.loader.path))
-        if build.exists():
-            return spec_from_file_location(name, build)
+        if not build.exists():
+            if stale_builds(build):
+                _warn(name, "its source has changed since it was compiled", "Run make setup, or repeat pip install.")
+            return None
 
-        if stale_builds(build):
-            logging.getLogger("totalorder").warning(
-                "%s runs as Python, which is slower, because its source has changed since it was compiled. "
-                "Run make setup, or repeat pip install.",
-                name,
-            )
-        return None
+        loader = ExtensionFileLoader(name, str(build))
+        compiled = spec_from_file_location(name, build, loader=loader)
+        assert compiled is not None
+        try:
+            loader.create_module(compiled)  # This links the file, and does not run the module.
+        except ImportError as error:
+            _warn(name, f"its build cannot be loaded ({error})", REMEDY)
+            return None
+        return compiled
+
+
+def _warn(module: str, cause: str, remedy: str) -> None:
+    import logging  # `import totalorder` stays fast without it.
+
+    logging.getLogger("totalorder").warning("%s runs as Python, which is slower, because %s. %s", module, cause, remedy)

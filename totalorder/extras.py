@@ -6,7 +6,7 @@ from typing import Any
 
 from totalorder.errors import EnvironmentProblem
 
-_SPARK = ("pyspark", "pandas")
+_SPARK = ("pyspark", "numba", "pandas")
 _RELAY = ("aiohttp", "cryptography", "jwt", "msgspec", "sqlglot", "uvloop")
 _MODULES = {
     "spark": _SPARK,

@@ -8,12 +8,15 @@ from pyspark.sql.streaming.query import StreamingQuery
 from pyspark.sql.types import IntegerType
 from pyspark.sql.udf import _wrap_function
 
+from totalorder._native import REMEDY, is_compiled
 from totalorder.jobs.spark.cores import count_cores
+from totalorder.kafka.decoding import kernel as decoder
 from totalorder.sequencer import kernel
 from totalorder.wait_notice import when_long
 
 COMPILING = "compiling the stamping kernel, once on this machine"
 STARTING = "Python workers are slow to start"
+NOT_COMPILED = "executors read more slowly, because their decoder is not compiled"
 _STATE_WORKER = "pyspark.sql.streaming.transform_with_state_driver_worker"
 
 
@@ -22,11 +25,15 @@ def warm(spark: SparkSession) -> None:
     cores = count_cores(spark.sparkContext)
     word = STARTING if is_kept() else COMPILING
     with when_long(lambda: structlog.get_logger().info(word)):
-        spark.sparkContext.range(0, cores, numSlices=cores).foreach(_load_kernel)
+        have_decoder = spark.sparkContext.range(0, cores, numSlices=cores).map(_warm_worker).collect()
+    if not all(have_decoder):
+        structlog.get_logger().warning(NOT_COMPILED, remedy=REMEDY)
 
 
-def _load_kernel(_: object) -> None:
+def _warm_worker(_: object) -> bool:
+    """Returns whether this worker has the compiled decoder. Its installation may differ from the driver's."""
     kernel.warm()
+    return is_compiled(decoder)
 
 
 def is_kept() -> bool:

@@ -78,7 +78,7 @@ def test_compose_publishes_ports_on_loopback_only():
 
 def test_the_image_has_the_extras_of_its_commands_and_logins():
     (extras,) = re.findall(r"for e in \((.*?)\)", (ROOT / "docker" / "job.Dockerfile").read_text())
-    assert set(re.findall(r"\w+", extras)) >= {"spark", "relay", "filter", "msk", "cdc", "registry"}
+    assert set(re.findall(r"\w+", extras)) >= {"jobs", "spark", "relay", "filter", "msk", "cdc", "registry"}
 
 
 def test_the_spark_application_has_valid_arguments():

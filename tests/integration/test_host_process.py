@@ -11,11 +11,12 @@ from totalorder import Subscriber
 pytestmark = pytest.mark.broker
 
 SYNCHRONOUS = """
-import atexit, totalorder
+import atexit, sys, totalorder
 atexit.register(lambda: subscriber.close())
 subscriber = totalorder.Subscriber(**{arguments})
 for _ in range(3):
     subscriber.ack(subscriber.poll(60))
+assert "numba" not in sys.modules
 """
 ASYNCHRONOUS = """
 import asyncio, atexit, totalorder

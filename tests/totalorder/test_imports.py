@@ -40,6 +40,14 @@ def test_modules_form_no_cycle():
     assert len(list(TopologicalSorter(graph()).static_order())) == len(graph())
 
 
+def test_nothing_that_reads_a_domain_can_import_numba():
+    users = {"totalorder._jit"}
+    while more := {module for module, imports in graph().items() if imports & users} - users:
+        users |= more
+    assert "totalorder.sequencer.engine" in users
+    assert not {module.split(".")[1] for module in users} & {"cdc", "export", "kafka", "relay", "sites", "subscriber"}
+
+
 def test_the_kafka_package_does_not_shadow_kafka_python():
     assert not Path(find_spec("kafka").origin).is_relative_to(ROOT / "totalorder")
 

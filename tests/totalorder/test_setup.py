@@ -33,6 +33,7 @@ def test_packages_are_installed_when_something_changed_and_not_otherwise(
     setup: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     installed: list[tuple[str, ...]] = []
+    monkeypatch.setattr(setup, "ensure_compiler", lambda: None)
     monkeypatch.setattr(setup, "pip", lambda *words: installed.append(words))
     setup.install_packages()
     assert [words[0] for words in installed] == ["setuptools", "--no-build-isolation", "--no-build-isolation"]
@@ -47,6 +48,7 @@ def test_an_installation_cut_short_is_done_again(setup: ModuleType, monkeypatch:
     def fail(*_words: str) -> None:
         raise KeyboardInterrupt
 
+    monkeypatch.setattr(setup, "ensure_compiler", lambda: None)
     monkeypatch.setattr(setup, "pip", fail)
     with pytest.raises(KeyboardInterrupt):
         setup.install_packages()
@@ -84,3 +86,26 @@ def test_setup_without_java_and_apt_prints_an_install_hint(setup: ModuleType, mo
     monkeypatch.setattr(setup, "apt_install", lambda _names: False)
     with pytest.raises(SystemExit, match=r"set-up: Install Java 17 or 21\."):
         setup.ensure_java()
+
+
+def test_a_compiler_and_headers_are_installed_only_if_they_are_missing(setup, monkeypatch):
+    installed = []
+    monkeypatch.setattr(setup, "apt_install", installed.extend)
+    setup.ensure_compiler()
+    assert not installed
+
+    monkeypatch.setenv("CC", "no-such-compiler")
+    setup.ensure_compiler()
+    assert installed == ["gcc libc6-dev", f"python3.{sys.version_info.minor}-dev"]
+
+
+def test_a_module_that_stays_uncompiled_fails_setup_unless_there_is_no_compiler(setup, monkeypatch, tmp_path, capsys):
+    assert setup.uncompiled_modules() == []
+    monkeypatch.setattr(setup, "uncompiled_modules", lambda: ["changed"])
+    monkeypatch.setattr(setup, "ROOT", tmp_path)
+    with pytest.raises(SystemExit, match="changed could not be compiled"):
+        setup.compile_modules()
+
+    monkeypatch.setenv("CC", "no-such-compiler")
+    setup.compile_modules()
+    assert "gcc libc6-dev python3-dev" in capsys.readouterr().err

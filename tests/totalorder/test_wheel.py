@@ -5,10 +5,18 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from builders.record_batches import batch
 from harness.fresh_python import FreshPython
 
 ROOT = Path(__file__).resolve().parents[2]
 NOWHERE = ("--bootstrap-servers", "127.0.0.1:1")
+DECODE = f"""
+from totalorder import Subscriber
+from totalorder.kafka.decoding.batches import Part, decode
+data = {batch(0, [(0, 5, None, b"v", [])] * 100)!r}
+for _ in range(2):
+    assert decode(data, [Part(0, len(data), 0)] * 110)[-1].block.values() == [b"v"] * 100
+"""
 
 
 @pytest.fixture(scope="module")
@@ -25,6 +33,18 @@ def test_the_wheel_holds_settings_and_jobs(base: FreshPython) -> None:
     held = set(zipfile.ZipFile(wheel).namelist())
     assert {f"totalorder/conf/{path.name}" for path in (ROOT / "conf").iterdir()} <= held
     assert {"totalorder/streaming/job.py", "totalorder/sinks/job.py", "totalorder/py.typed"} <= held
+
+
+def test_the_wheel_has_the_compiled_decoder_and_needs_no_numba(base: FreshPython) -> None:
+    assert base.run("python", "-c", DECODE) == ""
+    assert "No module named 'numba'" in base.run("python", "-c", "import numba", code=1)
+
+
+def test_without_a_compiler_the_installation_succeeds_and_a_busy_reader_warns_once(tmp_path: Path) -> None:
+    python = FreshPython(tmp_path, "totalorder", has_compiler=False)
+    python.install_from_git()
+    (warning,) = python.run("python", "-c", DECODE).splitlines()
+    assert "the decoder is not compiled. Install a C compiler" in warning
 
 
 @pytest.mark.parametrize("job", ["streaming/job.py", "sinks/job.py"])
@@ -50,6 +70,7 @@ def test_documented_submit_steps_work_for_an_installed_job(base: FreshPython, tm
         ("spark", ["lineage", "--tables", "tables", *NOWHERE]),
         ("spark", ["audit", "--tables", "tables"]),
         ("spark", ["sql", "--tables", "tables", "SELECT 1"]),
+        ("spark", ["upgrade", "--checkpoint-dir", "state", *NOWHERE]),
         ("demo", ["demo"]),
         ("cdc", ["cdc", "check", "--prefix", "shop", *NOWHERE]),
         *(("bench", ["bench", name, "--smoke"]) for name in ("kernel", "growth", "peers")),

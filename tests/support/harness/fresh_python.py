@@ -12,6 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 FOLDERS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]["package-dir"]
+TOOLS = {"pip", "setuptools", "Cython"}
 SCRIPTS = sysconfig.get_path("scripts")
 
 
@@ -48,14 +49,14 @@ def installed(name: str) -> bool:
 
 
 class FreshPython:
-    """A virtual environment in `root`/venv that has pip, setuptools and what `requirement` needs, as links."""
+    """A virtual environment in `root`/venv that has pip, the build tools and what `requirement` needs, as links."""
 
-    def __init__(self, root: Path, requirement: str) -> None:
+    def __init__(self, root: Path, requirement: str, *, has_compiler: bool = True) -> None:
         self.root = self.folder = root
         venv.create(root / "venv", with_pip=False)
         self.bin = root / "venv" / "bin"
         self.site = Path(sysconfig.get_path("purelib", vars={"base": str(root / "venv")}))
-        for name in {split_extras(one)[0] for one in needed_by(requirement)} - {"totalorder"} | {"pip", "setuptools"}:
+        for name in {split_extras(one)[0] for one in needed_by(requirement)} - {"totalorder"} | TOOLS:
             self._link(importlib.metadata.distribution(name))
         pip = self.bin / "pip"
         pip.write_text(f'#!/bin/sh\nexec {self.bin}/python -m pip "$@"\n')
@@ -67,6 +68,8 @@ class FreshPython:
             "PIP_NO_INDEX": "1",
             "PIP_DISABLE_PIP_VERSION_CHECK": "1",
         }
+        if not has_compiler:
+            self.environment["CC"] = str(root / "no-compiler")
 
     def _link(self, package: importlib.metadata.Distribution) -> None:
         site = Path(str(package.locate_file("")))
@@ -79,19 +82,31 @@ class FreshPython:
 
     def install_wheel(self) -> None:
         """Copy the project to `root`/source, build its wheel in `root`, and install it without extras."""
-        source = self.root / "source"
-        for folder in FOLDERS.values():
-            shutil.copytree(ROOT / folder, source / folder, ignore=shutil.ignore_patterns("__pycache__"))
-        for name in ("pyproject.toml", "README.md"):
-            shutil.copy(ROOT / name, source)
+        source = self._copy_source()
         self.run("pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", str(self.root), str(source))
         self.run("pip", "install", "-q", "--no-deps", *map(str, self.root.glob("*.whl")))
+
+    def install_from_git(self) -> None:
+        """Commit the project to a repository in `root`/source, and install it from that URL without extras."""
+        source = self._copy_source()
+        git = ("git", "-C", str(source), "-c", "user.name=test", "-c", "user.email=test@example.com")
+        for words in (("init", "-q"), ("add", "."), ("commit", "-q", "-m", "Add all files")):
+            self.run(*git, *words)
+        self.run("pip", "install", "-q", "--no-deps", "--no-build-isolation", f"git+file://localhost{source}")
+
+    def _copy_source(self) -> Path:
+        source = self.root / "source"
+        for folder in FOLDERS.values():
+            shutil.copytree(ROOT / folder, source / folder, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+        for name in ("pyproject.toml", "setup.py", "README.md"):
+            shutil.copy(ROOT / name, source)
+        return source
 
     def run(self, *command: str, code: int = 0) -> str:
         """Run a command, check its exit code and return its output."""
         done = subprocess.run(
             command, cwd=self.folder, env=self.environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, text=True, timeout=120, check=False,
+            stderr=subprocess.STDOUT, text=True, timeout=600, check=False,
         )  # fmt: skip
         assert done.returncode == code, f"{' '.join(command)}\n{done.stdout}"
         return done.stdout

@@ -1,11 +1,13 @@
 """The decoder agrees with kafka-python's, as Python and compiled, and names what is wrong with a bad batch."""
 
+import random
 import struct
 from types import SimpleNamespace
 from typing import Any
 
 import cramjam
 import pytest
+from builders.kernel_input import compare_builds
 from builders.packed_batches import CODECS, HEAD_BYTES, packed, zeros
 from builders.record_batches import (
     ALL,
@@ -183,6 +185,23 @@ def test_both_ways_agree_on_damage_to_any_byte(sample):
     content = SAMPLES[sample]
     damaged = [changed(content, at, "B", byte) for at in range(len(content)) for byte in (0, 127, 255)]
     assert len({decoded_both_ways(resealed(each), 0, [(5, 0)])[2] for each in damaged}) > 2
+
+
+def test_both_builds_of_each_function_agree_on_random_damage():
+    assert sum(compare_builds(random.Random(seed)) for seed in range(1_000)) > 500
+
+
+def test_both_builds_compute_the_checksums_of_every_length():
+    for size in range(300):
+        content = batch(0, [(0, 5, None, random.Random(size).randbytes(size), [])])
+        assert decoded_both_ways(content) == reference(content)
+
+
+@pytest.mark.parametrize("is_compiled", [False, True])
+@pytest.mark.parametrize("span", [(-1, 5), (5, 4), (0, 101)])
+def test_a_part_outside_the_response_is_refused(span, is_compiled):
+    with using_build(is_compiled=is_compiled), pytest.raises(ValueError, match="outside its buffer"):
+        decode(bytes(100), [Part(*span, 0)])
 
 
 def test_only_the_aborted_transaction_of_a_producer_is_dropped():
