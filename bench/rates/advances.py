@@ -59,13 +59,13 @@ class _Trial:
 
     def read(self) -> int:
         machine = LiveMachine(domain="d", subscriber_id=None, orders=True, max_buffered=1_000)
-        machine.begin_domain()
+        machine.queue.begin_domain()
         machine.select("own".__eq__)
         for offset, value in enumerate(self.values):
             block = RecordBlock.of([Record("d.slices", 0, offset, None, value, (), 0)])
             with self.timed("reader" if offset else "start"):
                 machine.log_records(block)
-        return machine.offsets
+        return machine.queue.offsets
 
     def offsets_at(self, indexes: Sequence[int], time_ms: int) -> Ints:
         raise AssertionError(f"no slice is a backlog, but {len(indexes)} partitions are searched for {time_ms}")

@@ -28,6 +28,11 @@ PACKAGES = {
         *("totalorder.errors", "totalorder.sequencer.wire"),
         *("totalorder.subscriber.delivery", "totalorder.subscriber.reading", *RECORDS),
     },
+    "totalorder/subscriber/live/ordering": {
+        *("totalorder.sequencer.wire", "totalorder.subscriber.delivery", "totalorder.subscriber.live.ordering"),
+        *("totalorder.subscriber.event", "totalorder.subscriber.live_position", *RECORDS),
+        "totalorder.subscriber.fetch.topic_names",
+    },
     "totalorder/relay/core": {
         *("totalorder.errors", "totalorder.relay.core", "totalorder.sequencer.wire"),
         *("totalorder.subscriber.position", "totalorder.subscriber.live_position", "totalorder.subscriber.witness"),

@@ -26,26 +26,30 @@ Timed = TimedRun | tuple[int, Event | Lost]
 class _RunReading(TimedReading):
     """Delivers runs, and single items where the stamps need a check for each."""
 
+    def report_stamps(self, callback: Callable[[Source, int, int, int], None] | None) -> None:
+        """See Confirmation.on_stamp."""
+        self._deliverer.confirmation.on_stamp = callback
+
     def deliver_timed(self, time_ms: int, max_events: int) -> Timed | None:
         """Deliver up to `max_events` items. `time_ms` is the result of `next_time`."""
-        if not self._stamped.ready:
+        if not self.stamped.ready:
             return self._unstamped_run(max_events)
-        block = self._stamped.ready.block(max_events) if time_ms and not self.ledger.pending else None
+        block = self.stamped.ready.block(max_events) if time_ms and not self.ledger.pending else None
         if block is not None and (run := self._stamped_run(block, time_ms)) is not None:
             return run
         return None if (item := self.deliver_next()) is None else (time_ms, item)
 
     def _unstamped_run(self, max_events: int) -> TimedRun:
-        part, keys = self._deliver_run(max_events)
+        part, keys = self._deliverer.deliver_run(max_events)
         columns = part.events
         make = partial(part.made, range(len(columns)))
         return TimedRun(columns=columns, times_ms=keys[:, TIME].tolist(), make_events=make, keys=keys)
 
     def _stamped_run(self, block: Deliveries, time_ms: int) -> TimedRun | None:
         """Deliver a block as far as its slices are known and in order."""
-        if len(block) == 1 or (self._reached and block.columns.are_below(self._reached).any()):
+        if len(block) == 1 or self._deliverer.is_overtaken(block):
             return None
-        times = self.machine.keys_of(block.columns)[:, TIME]
+        times = self.machine.lookup.keys_of(block.columns)[:, TIME]
         if times[0] != time_ms:
             return None
         if len(falls := (times[1:] < times[:-1]).nonzero()[0]):  # an unknown time is the lowest
@@ -53,7 +57,7 @@ class _RunReading(TimedReading):
         rows, times_ms = block.rows, times[: len(block)].tolist()
         last_ms = self.machine.time_of(block.sources[rows.source.item(-1)], rows.offset.item(-1))  # moves the frontier
         assert last_ms == times_ms[-1], "an event lies in two slices"
-        part = self._deliver_block(block)
+        part = self._deliverer.deliver_block(block)
         assert isinstance(part, LivePart), "a checked block was refused"
         assert len(part.events) == len(block), "a checked block was delivered in part"
         make = partial(part.made, range(len(block))) if self._options.live else partial(events_of, block, part.origin)
@@ -100,7 +104,7 @@ class TimedReader(EventStream[Handed]):
 
     def report_stamps(self, callback: Callable[[Source, int, int, int], None]) -> None:
         """With `live`, have `callback` called with each event's stamp. See Confirmation.on_stamp."""
-        self._source.live.confirmation.on_stamp = callback if self._source.options.live else None
+        self._source.live.report_stamps(callback if self._source.options.live else None)
 
     def poll_timed(self, timeout_s: float = 0.0, max_events: int = 1_000) -> list[tuple[int, Handed]]:
         """Return the next items with their slice times, as soon as there is one or `frontier_ms` has advanced.

@@ -157,7 +157,8 @@ class DomainReadingSource(DomainSource, ReadingSource):
             lag_events=self._delivery.available,
             lag_s=max(0.0, age_s, 0.0 if hold is None else hold.for_s),
             silent_s=self.silent_s,
-            live=0 if self.live is None else self.live.delivered_live,
+            live=0 if self.live is None else self.live.ledger.delivered_live,
+            live_share=None if self.live is None else self.live.monitor.share,
             unconfirmed=0 if self.live is None else self.live.ledger.pending,
         )
 

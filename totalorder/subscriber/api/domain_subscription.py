@@ -158,7 +158,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         """See SubscriptionSource."""
         super().drain()
         if self._live is not None:
-            self._live.is_draining = True
+            self._live.gate.is_draining = True
 
     # --- acknowledgements ---------------------------------------------------------------------------------------------
 
@@ -193,9 +193,8 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def set_concurrent(self, *, is_concurrent: bool) -> None:
         """See SubscriptionSource."""
-        if self._live is not None:
-            self._live.record_taken()
-        self.session.set_concurrent(is_concurrent=is_concurrent)
+        session = self.session if self._live is None else self._live.stamped
+        session.set_concurrent(is_concurrent=is_concurrent)
 
     @property
     def tracker(self) -> SubscriptionTracker:

@@ -6,7 +6,8 @@ produce the same sequence of events, and the application gets each event from wh
 - `feed` reads the slice log, the control topic and the event partitions through a second transport, for `ordering`.
 - `ledger` and `unconfirmed` remember what was delivered live, and hold an acknowledgement back until `confirmation` has
   found the event's stamp.
-- `places` gives each delivery its LivePosition. For a stamped event, `key_finder` supplies the sort key.
+- `places` gives each delivery its LivePosition, and `output` passes it to the application.
+- `monitor` reports when delivery is not live, and `late_limit` stops waiting for a partition if the user allows that.
 - `session` joins these, and its `states` say which side it reads. `subscribing` and `reading` add what a Subscriber or
   a Reader needs.
 """

@@ -60,10 +60,10 @@ class Confirmation:
                     return False  # the stamp came first, so the application has yet to take it
                 self._stamped.confirm_next()
                 ledger.confirm_late(at, item)
-                self._machine.delivered({at[0]: at[1] + 1}, item.g)
+                self._machine.delivered({at.source: at.offset + 1}, item.g)
             elif not ledger.unconfirmed:
                 break
-            elif record_of(item) == (head := ledger.unconfirmed.head)[1:3]:
+            elif record_of(item) == (head := ledger.unconfirmed.head).record:
                 if (block := ready.block(1)) is not None and (crc := block.rows.crc.item(0)) != head.crc:
                     where = record_label(head.source, head.offset)
                     raise self.mismatch(f"{where} has a value with crc32 {head.crc:08x}, but its stamp has {crc:08x}")
@@ -82,7 +82,7 @@ class Confirmation:
             self._positions.passed(checkpoint.g)
             for at in [at for at in ledger.late if self._machine.has_stamped(*at)]:
                 del ledger.late[at]  # Kafka removed it before the job read it
-        while ledger.unconfirmed and self._machine.has_stamped(*ledger.unconfirmed.head[1:3]):
+        while ledger.unconfirmed and self._machine.has_stamped(*ledger.unconfirmed.head.record):
             self._drop_unstamped(removed, "the stamps have passed it")
         return checkpoint is not None
 

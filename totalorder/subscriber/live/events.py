@@ -19,6 +19,8 @@ P = TypeVar("P")
 _STEP = 512
 """The number of events that a batch builds at a time."""
 _STAMP_FIELDS = ("n", "g", "entries")
+_RECORD = slice(Event._fields.index("timestamp_ms") + 1)
+_LOCATION = slice(Event._fields.index("topic_id"), Event._fields.index("offset") + 1)
 _PARTS = Event._fields.index("entries")
 """The field in which a LiveEvent keeps its PositionParts or FlatParts."""
 
@@ -69,7 +71,7 @@ class LiveEvent(Event):
     @classmethod
     def without_stamp(cls, event: Event, sequence: int, place: PositionParts | None = None) -> "LiveEvent":
         """Create the event for a stamped one, with another delivery number."""
-        return tuple.__new__(cls, (*event[:9], None, None, place, event.tag, sequence, event.origin))
+        return tuple.__new__(cls, (*event[_RECORD], None, None, place, event.tag, sequence, event.origin))
 
     @property
     def is_stamped(self) -> bool:
@@ -152,7 +154,7 @@ class LivePart(NamedTuple):
     def made(self, rows: range) -> Iterator[LiveEvent]:
         """Build some of the events."""
         fields = self.events[some := slice(rows.start, rows.stop)].fields()
-        positions = repeat(None) if self.positions is None else self.positions.of(some, fields[2:5])
+        positions = repeat(None) if self.positions is None else self.positions.of(some, fields[_LOCATION])
         tags = chain(repeat("redelivered", self.redelivered - rows.start), repeat(None))
         rest = repeat(None), repeat(None), positions, tags, count(self.first + rows.start), repeat(self.origin)
         return map(tuple.__new__, repeat(LiveEvent), zip(*fields, *rest, strict=False))

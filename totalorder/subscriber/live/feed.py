@@ -91,7 +91,7 @@ class LiveFeed:
         self._transport.read(log, first if key is None else key.at)
         self._open_at, self._invalid, self._warned = 0.0, 0, ""
         if not before and not first:
-            self._machine.begin_domain()
+            self._machine.queue.begin_domain()
 
     def _is_before(self, key: KeyRecord, offsets: Mapping[Source, int]) -> bool:
         ends = zip(key.layout.sources, key.ends.tolist(), strict=True)
@@ -140,7 +140,7 @@ class LiveFeed:
         assert self._log is not None
         self._machine.regulate()
         self._apply_reads()
-        if (is_full := self._machine.is_full and not is_searching) != self._is_log_paused:
+        if (is_full := self._machine.queue.is_full and not is_searching) != self._is_log_paused:
             self._is_log_paused = is_full
             (self._transport.pause if is_full else self._transport.resume)(self._log)
         fetched, count, slices = self._poll(timeout_s), 0, list[RecordBlock]()
@@ -166,7 +166,7 @@ class LiveFeed:
             source = self.fetched.awaited.pop()
             self.fetched.reach(source, self._transport.position(self._at(source)))
         self._pass_gaps()
-        while (doubted := self._machine.doubted) is not None:
+        while (doubted := self._machine.builder.doubted) is not None:
             self._machine.set_compacted(doubted, is_compacted=self._may_have_holes(doubted))
         return count
 
@@ -179,7 +179,9 @@ class LiveFeed:
         self._machine.advance()
         while (waiting := self._machine.waiting_slice) is not None:
             self._apply_reads()
-            for source, position in [(at, self._transport.position(self._at(at))) for at in self._machine.awaited]:
+            for source, position in [
+                (at, self._transport.position(self._at(at))) for at in self._machine.builder.awaited
+            ]:
                 self._machine.reach(source, position)
             self._machine.advance()
             if self._machine.waiting_slice == waiting:
@@ -256,7 +258,7 @@ class LiveFeed:
 
     def _report_invalid(self) -> None:
         """Warn about the first invalid record, and again each time that their number has doubled."""
-        log = self._machine.log
+        log = self._machine.queue.log
         if log.last_invalid is not None and log.invalid > 2 * self._invalid:
             self._invalid, (offset, error) = log.invalid, log.last_invalid
             _LOG.warning("ignored offset %d of %s, as the job does: %s", offset, self._names.slices, error.what)

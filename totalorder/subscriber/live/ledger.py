@@ -3,6 +3,7 @@
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from totalorder.errors import LimitExceeded
 from totalorder.kafka.block import Ints
@@ -17,12 +18,19 @@ Confirmed = tuple[Sequence[int], int, Sequence[int] | Ints, Sequence[int] | Ints
 """Deliveries with stamps: their ascending numbers, the first one's number in the stamped session, their g and n."""
 
 
-def record_of(item: Event | Lost) -> tuple[Source, int] | None:
+class RecordAt(NamedTuple):
+    """Where an event's record is."""
+
+    source: Source
+    offset: int
+
+
+def record_of(item: Event | Lost) -> RecordAt | None:
     """Return the partition and offset of a stamped event, even a deleted one. Other losses have none."""
     source = Source(item.kafka_topic, item.topic_id, item.partition)
     if isinstance(item, Event):
-        return source, item.offset
-    return None if item.n is None else (source, item.first_offset)
+        return RecordAt(source, item.offset)
+    return None if item.n is None else RecordAt(source, item.first_offset)
 
 
 class Ledger:
@@ -35,6 +43,8 @@ class Ledger:
     def __init__(self, *, has_acks: bool, max_unconfirmed: int | None) -> None:
         self.last_delivered = 0
         """The number of the last delivery to the application."""
+        self.delivered_live = 0
+        """The number of events that were delivered before their stamps."""
         self.acknowledged = 0
         self.acknowledged_g = 0
         """The g of the last delivery that `take_acknowledged` has covered."""
@@ -58,16 +68,19 @@ class Ledger:
     def deliver_late(self, source: Source, offset: int) -> int:
         """Record a live delivery after its turn, and return its number."""
         self.late[source, offset] = self._next()
+        self.delivered_live += 1
         return self.last_delivered
 
     def deliver_live(self, source: Source, offset: int, crc: int) -> int:
         """Record a live delivery and return its number."""
         self.unconfirmed.append(self._next(), source, offset, crc)
+        self.delivered_live += 1
         return self.last_delivered
 
     def deliver_run(self, events: EventColumns) -> tuple[int, Ints]:
         """Do the same for at most `room` events. Returns the first one's number, and the checksum after each."""
         first = self._next_numbers(len(events))[0]
+        self.delivered_live += len(events)
         return first, self.unconfirmed.extend(first, events)
 
     def deliver_stamped(self, item: Event | Lost) -> int:

@@ -52,11 +52,10 @@ FlatParts = tuple[int, int, int, int, str, int, int]
 
 def expanded(parts: PositionParts | FlatParts) -> PositionParts:
     """Return either form as PositionParts."""
-    return (
-        parts
-        if isinstance(parts, PositionParts)
-        else PositionParts(parts[0], "k", (*parts[1:4], *parts[5:]), parts[4:], None)
-    )
+    if isinstance(parts, PositionParts):
+        return parts
+    g, time_ms, tau, rank, topic_id, partition, offset = parts
+    return PositionParts(g, "k", (time_ms, tau, rank, partition, offset), (topic_id, partition, offset), None)
 
 
 def _stamped(before: Key, g: int, record: Located, key: Key) -> PositionParts:
@@ -108,12 +107,12 @@ class LivePositions(NamedTuple):
     def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[PositionParts]:
         """See StampedPositions."""
         records = zip(*located, strict=True)
-        g, scope, prefix, earlier = self[:4]
+        g, scope, prefix = self.g, self.scope, self.prefix
         columns = (column[rows].tolist() for column in (self.keys, self.last_g, self.checksums))
         each = zip(records, *columns, strict=True)
         return [
             PositionParts(g, "e", tuple(key), record, (max(events, last_g - g), events, scope, checksum, prefix))
-            for events, (record, key, last_g, checksum) in enumerate(each, earlier + rows.start + 1)
+            for events, (record, key, last_g, checksum) in enumerate(each, self.earlier + rows.start + 1)
         ]
 
 

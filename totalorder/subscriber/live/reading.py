@@ -8,6 +8,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
 from totalorder.subscriber.live.ledger import record_of
+from totalorder.subscriber.live.output.gate import Gate
 from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.live_position import LivePosition, scope_of
 from totalorder.subscriber.options import Options
@@ -26,17 +27,17 @@ class LiveReading(LiveSession[ReaderSession]):
     def started(self) -> None:
         """Prepare live delivery once the start position is known. Raises Error if the domain has no slice log."""
         self._live_feed.check()
-        self._from_g = self._stamped.delivered_g
-        self._positions.scope = scope_of(self._choice.topics, self._choice.pattern)
-        self._positions.start_at(
-            self._from_g, start if isinstance(start := self._options.start, LivePosition) else None
+        self.gate.from_g = self.stamped.delivered_g
+        self._deliverer.positions.scope = scope_of(self._choice.topics, self._choice.pattern)
+        self._deliverer.positions.start_at(
+            self.gate.from_g, start if isinstance(start := self._options.start, LivePosition) else None
         )
         stamps = Partition(DomainTopics(domain=self._options.domain).stamps, 0)
         if not (end := self._transport.end_offsets([stamps])[stamps]):
-            if not self._from_g:
+            if not self.gate.from_g:
                 self._live_feed.open({}, None)
                 self._select()
-        elif self._from_g and (last := self._last_batch(stamps, end)) is not None and last.g == self._from_g:
+        elif self.gate.from_g and (last := self._last_batch(stamps, end)) is not None and last.g == self.gate.from_g:
             self.take_stamps(last)  # the session starts after this batch, and an idle domain writes no other
 
     def _last_batch(self, stamps: Partition, end: int) -> StampedBatch | None:
@@ -48,11 +49,11 @@ class LiveReading(LiveSession[ReaderSession]):
             return max(filter(None, batches), key=lambda batch: batch.g, default=None)
         return None
 
-    def _is_suspended(self) -> bool:
-        return self._options.until is not None  # only the stamps show where reading ends
+    def _new_gate(self, stamped: ReaderSession) -> Gate:  # noqa: ARG002
+        return Gate(self.machine, self._live_feed, self.ledger, has_end=self._options.until is not None)
 
     def _select(self) -> None:
-        if self.machine.landmarks_g >= self._from_g:
+        if self.machine.queue.landmarks_g >= self.gate.from_g:
             self.machine.select(self._choice.selects)
 
 
@@ -67,12 +68,12 @@ class TimedReading(LiveReading):
 
     def next_time(self) -> int | None:
         """Return the slice time of the next item, 0 if it has none, or None if more of the log must be read first."""
-        if not self._stamped.ready:
-            return self.machine.next_time_ms if self.available else None
-        if (at := record_of(self._stamped.ready.front)) is None:
+        if not self.stamped.ready:
+            return self.machine.queue.slices[0].time_ms if self.available else None
+        if (at := record_of(self.stamped.ready.front)) is None:
             return 0
         time_ms = self.machine.time_of(*at) if self._live_feed.is_open else None
-        is_exhausted = self._search_end is not None and self.machine.log.next_offset >= self._search_end
+        is_exhausted = self._search_end is not None and self.machine.queue.log.next_offset >= self._search_end
         if time_ms is None and not is_exhausted:
             return None
         self._search_end = None
@@ -85,12 +86,12 @@ class TimedReading(LiveReading):
 
     def pump(self, timeout_s: float) -> int:
         """See LiveSession. While a stamped event waits for its slice, only the log is read."""
-        if not self._stamped.ready or (at := record_of(self._stamped.ready.front)) is None:
+        if not self.stamped.ready or (at := record_of(self.stamped.ready.front)) is None:
             return super().pump(timeout_s)
         if not self._live_feed.is_open:
             self._search_end = None
-            self._live_feed.open({at[0]: at[1] + 1}, None)
-            return 0 if self._live_feed.is_open else self._stamped.pump(timeout_s)
+            self._live_feed.open({at.source: at.offset + 1}, None)
+            return 0 if self._live_feed.is_open else self.stamped.pump(timeout_s)
         received = self._live_feed.pump(0.0, is_searching=True)
         if not received and self._live_feed.is_open:
             self._search_end = self._live_feed.end_of_log() if self._search_end is None else self._search_end
@@ -98,5 +99,5 @@ class TimedReading(LiveReading):
         return received
 
     def _open(self) -> None:
-        if not self._stamped.ready:
+        if not self.stamped.ready:
             super()._open()

@@ -1,15 +1,15 @@
 """The states of a live session, which decide whether it waits for the slice log or for the stamps."""
 
 import math
-from enum import Enum, auto
+from collections.abc import Callable
+from enum import IntEnum, auto
+from typing import NamedTuple
 
-_STAMPS_FIRST_S, _BACKLOG_S = 1.0, 0.05
-"""How long these two states last after their cause."""
 _BACKLOG = 5
 """Stamps for this many times the events that the buffers hold are a backlog."""
 
 
-class State(Enum):
+class State(IntEnum):
     """What a session is doing. It waits for the slice log when LIVE or CATCHING_UP, and otherwise for the stamps."""
 
     CLOSED = auto()
@@ -19,7 +19,7 @@ class State(Enum):
     CATCHING_UP = auto()
     """The stamps have covered slices that have not been read yet."""
     HELD = auto()
-    """Only the stamps can deliver the next event, because of a request, a removed record or `max_unconfirmed`."""
+    """Only the stamps can deliver the next event, because of an Obstacle."""
     BACKLOG = auto()
     """Many events have their stamps. Delivering by those costs less than ordering and then confirming them."""
     STAMPS_FIRST = auto()
@@ -28,29 +28,72 @@ class State(Enum):
     """Events are delivered from the slice log, and the stamps are read only to confirm them."""
 
 
-class Lead:
-    """Moves between LIVE, STAMPS_FIRST and BACKLOG, the states in which either side could deliver."""
+class Signal(IntEnum):
+    """What the session has noticed. One of the first five describes the live side at the start of each poll."""
 
-    def __init__(self) -> None:
-        self._state, self._until = State.LIVE, -math.inf
+    STOPPED = auto()
+    BLOCKED = auto()
+    UNLOCATED = auto()
+    OVERTAKEN = auto()
+    FOLLOWING = auto()
+    LIVE_DELIVERY = auto()
+    STAMPED_DELIVERY = auto()
+    MANY_STAMPS = auto()
+    FEW_STAMPS = auto()
 
-    def state(self, now: float) -> State:
-        """Return the current state."""
-        return State.LIVE if self._state is State.STAMPS_FIRST and now >= self._until else self._state
 
-    def delivered_live(self) -> None:
-        """Note a delivery from the slice log."""
-        if self._state is State.STAMPS_FIRST:
-            self._state = State.LIVE
+class Transition(NamedTuple):
+    """The next state. It applies only once `after_s` have passed since the last transition."""
 
-    def delivered_stamped(self, now: float) -> None:
-        """Note a delivery by a stamp."""
-        if self._state is not State.BACKLOG:
-            self._state, self._until = State.STAMPS_FIRST, now + _STAMPS_FIRST_S
+    state: State
+    after_s: float = 0.0
 
-    def weigh(self, now: float, stamped: int, buffered: int) -> None:
+
+_USUAL = {
+    Signal.STOPPED: Transition(State.CLOSED),
+    Signal.BLOCKED: Transition(State.HELD),
+    Signal.UNLOCATED: Transition(State.LOCATING),
+    Signal.OVERTAKEN: Transition(State.CATCHING_UP),
+    Signal.FOLLOWING: Transition(State.LIVE),
+    Signal.STAMPED_DELIVERY: Transition(State.STAMPS_FIRST),
+    Signal.MANY_STAMPS: Transition(State.BACKLOG),
+}
+TRANSITIONS: dict[State, dict[Signal, Transition]] = {
+    State.CLOSED: _USUAL,
+    State.LOCATING: _USUAL,
+    State.CATCHING_UP: _USUAL,
+    State.HELD: _USUAL,
+    State.LIVE: _USUAL,
+    State.STAMPS_FIRST: {
+        **_USUAL,
+        Signal.FOLLOWING: Transition(State.LIVE, after_s=1.0),
+        Signal.LIVE_DELIVERY: Transition(State.LIVE),
+    },
+    State.BACKLOG: {
+        Signal.MANY_STAMPS: Transition(State.BACKLOG),
+        Signal.FEW_STAMPS: Transition(State.STAMPS_FIRST, after_s=0.05),
+    },
+}
+"""A signal that is not listed for a state changes nothing."""
+
+
+class SessionState:
+    """The current state, which changes only by TRANSITIONS. `clock` returns seconds."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self.current = State.CLOSED
+        self._since = -math.inf
+
+    def signal(self, signal: Signal) -> None:
+        """Make the transition for a signal, if there is one."""
+        transition = TRANSITIONS[self.current].get(signal)
+        if transition is not None and (now := self._clock()) >= self._since + transition.after_s:
+            self.current, self._since = transition.state, now
+
+    def weigh(self, stamped: int, buffered: int) -> None:
         """Compare the number of undelivered events that have stamps with the number that the buffers hold."""
         if stamped > _BACKLOG * buffered:
-            self._state, self._until = State.BACKLOG, now + _BACKLOG_S
-        elif self._state is State.BACKLOG and stamped <= buffered and now >= self._until:
-            self._state, self._until = State.STAMPS_FIRST, now + _STAMPS_FIRST_S
+            self.signal(Signal.MANY_STAMPS)
+        elif stamped <= buffered:
+            self.signal(Signal.FEW_STAMPS)

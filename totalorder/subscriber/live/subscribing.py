@@ -1,4 +1,4 @@
-"""Live delivery for a Subscriber: reservations, acknowledgements and changes of the subscription."""
+"""Live delivery for a Subscriber: acknowledgements and changes of the subscription."""
 
 import math
 from contextlib import closing, suppress
@@ -6,9 +6,8 @@ from dataclasses import replace
 
 from totalorder.errors import BrokerUnavailable, Fenced, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Transport
-from totalorder.sequencer.wire.limits import MAX_COUNT
-from totalorder.subscriber.delivery.effects import Tag
 from totalorder.subscriber.event import Event
+from totalorder.subscriber.live.output.subscription_gate import SubscriptionGate
 from totalorder.subscriber.live.session import LOG, LiveSession
 from totalorder.subscriber.live_position import scope_of
 from totalorder.subscriber.monitoring.metrics import Metrics
@@ -19,133 +18,75 @@ from totalorder.subscriber.session.session import Session
 
 CLOSE_WAIT_S = 10.0
 """How long `close` waits for the stamps of the last deliveries."""
-_RESERVE_S = 2.0
-"""A reservation reaches about this far ahead at the domain's current rate."""
-_MIN_AHEAD = 32
-_ACTIVE_S = 10.0
-"""Reservations are extended in advance for this long after a delivery."""
 _FOLLOW_S = 5.0
 """How long live delivery waits for a pattern to request new topics."""
 
 
 class LiveSubscription(LiveSession[Session]):
-    """A Subscriber's live delivery.
+    """A Subscriber's live delivery."""
 
-    A live event has no g yet, but the slice log gives an upper bound for it. Reservations cover that bound, so fencing
-    and the "redelivered" tag work as they do with stamps, whichever release the next process has.
-    """
+    gate: SubscriptionGate
 
     def __init__(self, stamped: Session, transport: Transport, options: Options) -> None:
         super().__init__(stamped, transport, options)
-        self.is_draining = False
-        """Whether only what is already stamped is to be delivered."""
         self._topics: tuple[str, ...] | str | None = None
         """The topics that the machine selects, or their pattern."""
-        self._ahead = _MIN_AHEAD
-        self._rate_since = self._clock(), 0
-        self._active_until, self._follow_until = self._clock() + _ACTIVE_S, -math.inf
-        self._may_repeat = False
-        """Whether a previous process may have delivered events after this process's grant."""
         if stamped.stored is not None:
             stamped.stored.confirm = self._confirm_committed
 
     def started(self) -> None:
         """Prepare live delivery after the first grant. Raises Error if the domain does not support it."""
-        grant = self._stamped.subscription.grant
+        grant = self.stamped.subscription.grant
         if grant is not None and grant.min_subscriptions != 1:
             raise SettingsError(
                 "live=True needs min_subscriptions = 1: with 2, the stamps decide the order, not the slice log",
                 remedy="Leave out live=True (--live)",
             )
         self._live_feed.check()
-        self._positions.start_at(0, self._stamped.resumed)
-        self._active_until = self._clock() + _ACTIVE_S
+        self._deliverer.positions.start_at(0, self.stamped.resumed)
+        self.gate.note_activity()
 
     # --- LiveSession --------------------------------------------------------------------------------------------------
 
+    def _new_gate(self, stamped: Session) -> SubscriptionGate:
+        return SubscriptionGate(
+            self.machine,
+            self._live_feed,
+            self.ledger,
+            stamped=stamped,
+            checkpoints=self._checkpoints,
+            confirm=self._confirm,
+            clock=self._clock,
+        )
+
     def _confirm(self) -> None:
-        grant = self._stamped.subscription.grant
-        self._may_repeat |= grant is not None and self._checkpoints.is_irregular(grant.batch)
+        grant = self.stamped.subscription.grant
+        self.gate.may_repeat |= grant is not None and self._checkpoints.is_irregular(grant.batch)
         super()._confirm()
 
     def _select(self) -> None:
-        grant, topics = self._stamped.subscription.grant, self._stamped.machine.pattern or self._stamped.machine.topics
-        if grant is None or self.machine.landmarks_g < grant.g or topics == self._topics:
+        grant, topics = self.stamped.subscription.grant, self.stamped.machine.pattern or self.stamped.machine.topics
+        if grant is None or self.machine.queue.landmarks_g < grant.g or topics == self._topics:
             return
         if self._topics is not None:
             self._live_feed.restart()
         choice = TopicFilter(pattern=topics) if isinstance(topics, str) else TopicFilter(topics)
-        self._topics, self._positions.scope = topics, scope_of(choice.topics, choice.pattern)
+        self._topics, self._deliverer.positions.scope = topics, scope_of(choice.topics, choice.pattern)
         self.machine.select(choice.topics.__contains__ if choice.pattern is None else choice.selects)
 
     def _open(self) -> None:
         if self._topics is not None:
             super()._open()
 
-    def _is_suspended(self) -> bool:
-        stamped, subscription = self._stamped, self._stamped.subscription
-        if subscription.grant is None or self.machine.landmarks_g < subscription.grant.g:
-            return True
-        if self.is_draining or subscription.is_over or subscription.has_open_request or stamped.machine.is_halted:
-            return True
-        has_callback = bool(stamped.reporter.news) or stamped.reporter.through is not None
-        return has_callback or self._clock() < self._follow_until
-
-    @property
-    def _needed_g(self) -> int:
-        return min(MAX_COUNT, self.machine.g_bound + self._checkpoints.leases)
-
-    def _is_reserved(self) -> bool:
-        if self._needed_g > self._stamped.allowed_g:
-            self._reserve()
-            self._confirm()
-            if self._needed_g > self._stamped.allowed_g:
-                return False
-        self._active_until = self._clock() + _ACTIVE_S
-        return True
-
-    def _reserve(self) -> None:
-        (since, before), now = self._rate_since, self._clock()
-        if now > since:
-            # The log is read much faster than it was written when the machine catches up.
-            rate = (self.machine.offsets - before) / max(now - since, _RESERVE_S / 4)
-            self._ahead = max(_MIN_AHEAD, min(8 * self._ahead, math.ceil(rate * _RESERVE_S)))
-            self._rate_since = now, self.machine.offsets
-        self._stamped.reserve(min(MAX_COUNT, self._needed_g + self._ahead))
-
-    def _is_next_free(self) -> bool:
-        stamped = self._stamped
-        if not stamped.ready:
-            return self._needed_g <= stamped.allowed_g
-        return stamped.ready.first_g <= self._stamped_g_limit()
-
-    def _stamped_g_limit(self) -> int:
-        through = self._stamped.reporter.through
-        return min(self._stamped.allowed_g, MAX_COUNT if through is None else through)
-
-    def _g_limit(self) -> int:
-        return self._stamped.allowed_g
-
-    def _tag(self) -> Tag | None:
-        """Return the tag of an event after this process's grant.
-
-        A previous process stops at the slice of this process's request. It can be past the grant only if the job
-        answered the request ahead of the log.
-        """
-        is_covered = self._may_repeat and self.machine.landmarks_g < self._stamped.machine.delivered_through
-        return "redelivered" if is_covered else None
-
     def _after_stamps(self) -> None:
         self.pass_acknowledgements()
-        self._stamped.save_if_due()
-        is_active = self._clock() < self._active_until and self.machine.is_following and not self.machine.is_held
-        if is_active and self._is_live() and self._needed_g + self._ahead // 2 > self._stamped.allowed_g:
-            self._reserve()
+        self.stamped.save_if_due()
+        if self.machine.is_following and self.machine.builder.obstacle is None:
+            self.gate.extend()
 
     def tick(self) -> None:
         """See Session."""
-        self.record_taken()
-        self._stamped.tick()
+        self.stamped.tick()
         self._confirm()
         super().tick()
 
@@ -169,14 +110,12 @@ class LiveSubscription(LiveSession[Session]):
 
     def pass_acknowledgements(self) -> None:
         """Pass the acknowledgements of confirmed deliveries to the stamped session, which saves them when due."""
-        self.record_taken()
-        if self._stamped.stored is None and (sequence := self.ledger.take_acknowledged()):
-            self._stamped.acknowledge_soon(sequence)
+        if self.stamped.stored is None and (sequence := self._deliverer.ledger.take_acknowledged()):
+            self.stamped.acknowledge_soon(sequence)
 
     def _confirm_committed(self, sequence: int) -> tuple[int, int | None]:
         """See StoreSync.confirm."""
-        self.record_taken()
-        ledger = self.ledger
+        ledger = self._deliverer.ledger
         ledger.acknowledge(sequence)
         is_confirmed = not ledger.unconfirmed or ledger.unconfirmed.head.sequence > sequence
         return ledger.take_acknowledged(), ledger.acknowledged_g if is_confirmed else None
@@ -185,7 +124,7 @@ class LiveSubscription(LiveSession[Session]):
 
     def may_request(self) -> bool:
         """Return whether a pattern may request other topics now. Otherwise suspend live delivery until it may."""
-        self._follow_until = self._clock() + _FOLLOW_S if self.ledger.pending else -math.inf
+        self.gate.suspended_until = self._clock() + _FOLLOW_S if self.ledger.pending else -math.inf
         return not self.ledger.pending
 
     def settle(self) -> None:
@@ -207,22 +146,21 @@ class LiveSubscription(LiveSession[Session]):
         while not self._is_settled():
             if self._clock() >= deadline:
                 return False
-            self._stamped.pump(WAIT_S)
+            self.stamped.pump(WAIT_S)
         return True
 
     def _is_settled(self) -> bool:
         """Return whether nothing more can be confirmed without the application."""
         self._confirm()
-        stamped = self._stamped
+        stamped = self.stamped
         is_over = stamped.subscription.finished is not None or stamped.machine.is_halted
-        return not self.ledger.pending or bool(stamped.ready) or is_over or self._unnamed is not None
+        return not self.ledger.pending or bool(stamped.ready) or is_over or self.gate.unnamed is not None
 
     def stamped_copy(self, event: Event) -> Event:
         """Return an unacknowledged event with its `g` and `n`, after waiting for them. They are 0 if it has none."""
-        self.record_taken()
-        if self.ledger.stamp_of(event.sequence) is None:
+        if self._deliverer.ledger.stamp_of(event.sequence) is None:
             self.settle()
-        g, n = self.ledger.stamp_of(event.sequence) or (0, 0)
+        g, n = self._deliverer.ledger.stamp_of(event.sequence) or (0, 0)
         return Event._make(event)._replace(g=g, n=n, entries={})
 
     def adjusted(self, metrics: Metrics, now_s: float) -> Metrics:
@@ -235,7 +173,8 @@ class LiveSubscription(LiveSession[Session]):
             ready=self.available,
             lag_events=max(self.available, metrics.lag_events - unconfirmed - self._prepared.taken),
             lag_s=self.machine.buffers.age_s(now_s) if unconfirmed else metrics.lag_s,
-            live=self.delivered_live,
+            live=ledger.delivered_live,
+            live_share=self.monitor.share,
             unconfirmed=unconfirmed,
         )
 
@@ -245,16 +184,15 @@ class LiveSubscription(LiveSession[Session]):
         """Close both sessions. With `wait`, first wait a while for the stamps of the last deliveries."""
         with closing(self._live_feed):
             try:
-                self.record_taken()
                 if wait and self.ledger.pending:
                     self._wait_for_last()
             except Fenced:
                 save = False
             except BaseException:
-                self._stamped.close(save=False)
+                self.stamped.close(save=False)
                 raise
             self.pass_acknowledgements()
-            self._stamped.close(save=save, unconfirmed_g=self._stamped.allowed_g if self.ledger.pending else 0)
+            self.stamped.close(save=save, unconfirmed_g=self.stamped.allowed_g if self.ledger.pending else 0)
 
     def _wait_for_last(self) -> None:
         with suppress(BrokerUnavailable):  # closing the stamped session reports the outage

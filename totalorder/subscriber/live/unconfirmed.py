@@ -26,6 +26,11 @@ class Head(NamedTuple):
     offset: int
     crc: int
 
+    @property
+    def record(self) -> tuple[Source, int]:
+        """Its partition and offset."""
+        return self.source, self.offset
+
 
 class Unconfirmed:
     """A queue of deliveries, in the order in which their stamps must come. `limit` is None for the default.

@@ -31,6 +31,8 @@ class Metrics:
         losses: The number of Lost notices that were queued for delivery.
         live: The number of events that `live=True` delivered before their stamps.
         unconfirmed: The number of those whose stamps have not arrived yet.
+        live_share: The share of live deliveries, from 0 to 1, in the ten seconds up to the latest delivery. It is None
+            without `live=True` and before the first delivery.
         running: The number of handlers that `run` with `concurrency` is running.
         window: The number of events in its window: those from the oldest unfinished one on.
         blocked_by: The location of the event that has kept that window full for over a second, or None.
@@ -57,6 +59,7 @@ class Metrics:
     losses: int = 0
     live: int = 0
     unconfirmed: int = 0
+    live_share: float | None = None
     running: int = 0
     window: int = 0
     blocked_by: str | None = None

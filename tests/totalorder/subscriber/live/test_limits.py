@@ -4,7 +4,7 @@ from live_delivery.domain import LiveSimulation, drain, values
 
 
 def test_reading_the_slice_log_pauses_and_resumes_without_a_gap(monkeypatch):
-    monkeypatch.setattr("totalorder.subscriber.live.ordering.machine._MAX_SLICES", 2)
+    monkeypatch.setattr("totalorder.subscriber.live.ordering.queue._MAX_SLICES", 2)
     sim, received = LiveSimulation(), []
     subscriber = sim.live()
     sim.running = False

@@ -90,7 +90,7 @@ def test_a_run_has_the_order_and_keys_of_its_slices(seed):
     run = history.run()
     while run.left:
         if history.rng.random() < 0.7:
-            fields, _, _, key = run.take_row()
+            fields, _, _, _, key = run.take_row()
             found.append((fields[6], key))
         else:
             events, keys = run.take(min(run.left, 5))

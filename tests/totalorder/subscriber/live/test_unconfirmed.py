@@ -9,7 +9,6 @@ from totalorder.errors import Contradiction
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.fetch import shared
 from totalorder.subscriber.live import unconfirmed
-from totalorder.subscriber.live.states import Lead, State
 
 
 @pytest.fixture
@@ -78,19 +77,3 @@ def test_a_live_event_without_a_stamp_is_reported_as_a_stall(caplog, topic_by, w
         assert values(drain(subscriber)) == ["x"]
         assert subscriber.poll(10) is None
     assert f"for the stamps of event {what}" in caplog.text
-
-
-def test_a_backlog_outlasts_deliveries_and_ends_with_the_stamps_in_the_lead():
-    lead, states = Lead(), []
-    for step in (
-        lambda: lead.delivered_stamped(0),
-        lead.delivered_live,
-        lambda: lead.weigh(0, 501, 100),
-        lambda: lead.delivered_stamped(0),
-        lambda: lead.weigh(1, 101, 100),
-        lambda: lead.weigh(1, 100, 100),
-    ):
-        step()
-        states.append(lead.state(0).name)
-    assert states == ["STAMPS_FIRST", "LIVE", "BACKLOG", "BACKLOG", "BACKLOG", "STAMPS_FIRST"]
-    assert lead.state(2) is State.LIVE

@@ -1,12 +1,13 @@
 """Buffers the records that the live machine has fetched, and decides which partitions to read from where."""
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from totalorder.kafka.block import RecordBlock, RecordQueue
-from totalorder.sequencer.wire.stamps import Source
+from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ResumeEvents, StopEvents
 from totalorder.subscriber.delivery.event_partition import GONE
+from totalorder.subscriber.live.ordering.checkpoints import CONTROL
 
 Read = ReadEvents | StopEvents | PauseEvents | ResumeEvents
 
@@ -33,6 +34,8 @@ class Buffers:
         self.record_bytes = 1
         """The mean size of the records that arrived last."""
         self.is_full = False
+        self.is_compacted: dict[KafkaTopic, bool] = {}
+        """For the topics that were asked about: whether a missing offset may be that of a removed record."""
         self._bytes = 0
         """At least the bytes in all buffers. Discarded records are subtracted only when this gets large."""
         self._buffers: dict[Source, PartitionBuffer] = {}
@@ -44,6 +47,23 @@ class Buffers:
     def __iter__(self) -> Iterator[Source]:
         """Iterate over the partitions being read."""
         return iter(self._buffers)
+
+    @property
+    def has_event_partitions(self) -> bool:
+        """Whether anything is read besides the control topic."""
+        return len(self._buffers) > (CONTROL in self._buffers)
+
+    @property
+    def may_be_full(self) -> bool:
+        """Whether `regulate` is due."""
+        return self._limits_bytes and (self.is_full or self._bytes > budget.BUFFER_BYTES // 4)
+
+    def have_reached(self, ends: Mapping[Source, int]) -> bool:
+        """Return whether all these partitions have been read up to these offsets."""
+        for source, end in ends.items():
+            if (buffer := self._buffers.get(source)) is None or buffer.position < end:
+                return False
+        return True
 
     def age_s(self, now_s: float) -> float:
         """Return the age of the oldest buffered record by its timestamp, or 0 if there is none."""
@@ -98,8 +118,6 @@ class Buffers:
     def regulate(self, awaited: Collection[Source], in_use: Collection[Source]) -> bool:
         """Apply the limit in bytes. Return False if the partitions `in_use` alone exceed it, and were discarded too."""
         limit = budget.BUFFER_BYTES // 4
-        if not self._limits_bytes or (not self.is_full and self._bytes <= limit):
-            return True
         fits = True
         if self._measure() > 3 * limit:
             self._discard(source for source in self._buffers if source not in in_use)

@@ -15,6 +15,8 @@ class LateRanges:
         self._buffers = buffers
         self.unfetched: dict[Source, int] = {}
         """The end of the omitted offsets, for each partition that is still behind. No slice waits for these."""
+        self.given_up: set[Source] = set()
+        """The partitions that the first slice no longer waits for."""
         self._ranges: dict[Source, deque[tuple[int, int]]] = {}
 
     def __bool__(self) -> bool:

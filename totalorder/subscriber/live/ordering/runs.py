@@ -19,8 +19,8 @@ from totalorder.subscriber.live_position import Key
 
 Blocks = Mapping[Source, list[RecordBlock]]
 """Records of several partitions, each in log order."""
-Row = tuple[tuple[Any, ...], Source, int, Key]
-"""An event's fields from `topic` to `timestamp_ms`, its partition, the crc32 of its value, and its key."""
+Row = tuple[tuple[Any, ...], Source, int, int, Key]
+"""An event's fields from `topic` to `timestamp_ms`, its partition and offset, the crc32 of its value, and its key."""
 _NO_EVENTS, _NO_KEYS = EventColumns(EMPTY, EMPTY.offsets, (), EMPTY.offsets, ()), unknown_keys(0)
 
 
@@ -45,6 +45,8 @@ class Run:
 
     def count_reaching(self, size: int, max_events: int) -> int:
         """See RecordBlock. It counts at most `max_events` events."""
+        if len(self._events.records.data) < size:
+            return min(self.left, max_events)
         return self._events.records[-self.left :][:max_events].count_reaching(size)
 
     def _next(self, count: int) -> tuple[EventColumns, Ints]:
@@ -63,8 +65,9 @@ class Run:
         """Remove and return the next event."""
         if (row := next(self._rows, None)) is None:
             events, keys = self._next(AT_ONCE)
-            fields, crcs = zip(*events.fields(), strict=True), events.records.crcs.tolist()
-            self._rows = zip(fields, events.each_source(), crcs, map(tuple, keys.tolist()), strict=True)
+            fields = zip(*events.fields(), strict=True)
+            offsets, crcs = events.records.offsets.tolist(), events.records.crcs.tolist()
+            self._rows = zip(fields, events.each_source(), offsets, crcs, map(tuple, keys.tolist()), strict=True)
             row = next(self._rows)
         self.left -= 1
         return row

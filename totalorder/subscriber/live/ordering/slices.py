@@ -106,6 +106,10 @@ class QueuedSlice:
         """Return the end offset of any partition, or 0 if it did not advance."""
         return self.table.item(2, at[0]) if len(at := (self.numbers == number).nonzero()[0]) else 0
 
+    def copy_ends(self, offsets: Ints) -> None:
+        """Set the offset of each partition that advanced to its end."""
+        offsets[self.numbers] = self.table[2]
+
     def count_below(self, offsets: Ints) -> int:
         """Return the number of offsets that lie below those of their partitions."""
         return int((np.minimum(offsets[self.numbers], self.table[2]) - self.table[1]).clip(0).sum())

@@ -30,7 +30,7 @@ class KeyFinder:
     def lacks_slice(self) -> bool:
         """Return whether the next event should wait until the log has been read as far as its slice."""
         at = self._ready.first_record
-        return at is not None and not self._machine.has_read(*at) and self._clock() >= self._waits_from
+        return at is not None and not self._machine.lookup.has_read(*at) and self._clock() >= self._waits_from
 
     def find(self) -> None:
         """Find the keys of the next block, once, as far as its events after the first need not wait for the log."""
@@ -41,8 +41,8 @@ class KeyFinder:
             return
         events = block.columns
         if self._clock() >= self._waits_from:
-            events = events[: max(1, self._machine.count_read(events))]
-        self.keyed, self._keys = range(block.first, block.first + len(events)), self._machine.keys_of(events)
+            events = events[: max(1, self._machine.lookup.count_read(events))]
+        self.keyed, self._keys = range(block.first, block.first + len(events)), self._machine.lookup.keys_of(events)
         self.are_ascending = are_ascending(self._keys)
 
     def keys(self, first: int, count: int) -> Ints:
@@ -54,9 +54,9 @@ class KeyFinder:
         deadline, idle = self._clock() + _LOG_WAIT_S, 0
         if not self._feed.is_open:
             self._feed.open({source: offset + 1}, self._reach)
-        while self._feed.is_open and not self._machine.has_read(source, offset):
+        while self._feed.is_open and not self._machine.lookup.has_read(source, offset):
             idle += not self._feed.pump(_POLL_S, is_searching=True)
             if idle >= _MAX_POLLS or self._clock() >= deadline:
                 break
-        if not self._machine.has_read(source, offset):
+        if not self._machine.lookup.has_read(source, offset):
             self._waits_from = self._clock() + _LOG_PAUSE_S

@@ -1,0 +1,73 @@
+"""`Selection`: which events and requests concern a live reader, and which partitions it reads for them."""
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+
+from totalorder.sequencer.wire.control import BadRequest, Renew, Retire, Skip, claim_in, parse_request
+from totalorder.sequencer.wire.stamps import KafkaTopic, Source
+from totalorder.subscriber.live.ordering.buffers import Buffers
+from totalorder.subscriber.live.ordering.checkpoints import CONTROL
+from totalorder.subscriber.live.ordering.queue import SliceQueue
+from totalorder.subscriber.live.ordering.runs import Blocks, Run, unordered_run
+
+
+def is_barrier(value: bytes | None, subscriber_id: str | None) -> bool:
+    """Return whether a control record may change which events this subscriber receives after it."""
+    if claim_in(value) is not None:
+        return False
+    with suppress(BadRequest):
+        request = parse_request(value or b"")
+        return isinstance(request, Retire | Skip) or (request.id == subscriber_id and not isinstance(request, Renew))
+    return True  # the job may be of a later release that understands it
+
+
+class Selection:
+    """See LiveMachine for `subscriber_id` and `reads`.
+
+    Attributes:
+        selects: Whether a pub/sub topic is selected. It is None until the topics are known.
+        reads_control: False if the control topic cannot be read. Every control record is then a barrier.
+        reads_events: False to read no event partitions. Every slice with events then waits for its stamps.
+        is_applied: Whether the partitions being read reflect these and the layout.
+    """
+
+    def __init__(self, queue: SliceQueue, subscriber_id: str | None, reads: Callable[[str], bool]) -> None:
+        self._queue, self._id, self._reads_topic = queue, subscriber_id, reads
+        self.selects: Callable[[str], bool] | None = None
+        self.reads_control = self.reads_events = True
+        self.is_applied = False
+
+    def is_barrier(self, offset: int, value: bytes | None) -> bool:  # noqa: ARG002
+        """Return whether delivery must wait for the job at a control record."""
+        return is_barrier(value, self._id)
+
+    def events_of(self, records: Blocks) -> Run:
+        """Return the selected events among some records, without ordering them."""
+        assert self.selects is not None
+        return unordered_run(records, self._topic_by, self.selects)
+
+    def apply(self, buffers: Buffers, retired: Collection[KafkaTopic]) -> None:
+        """Mark the partitions that can hold a barrier or a selected event as the reader's own, and read them."""
+        partitions = self._queue.partitions
+        logged = map(partitions.sources.__getitem__, (partitions.first >= 0).nonzero()[0].tolist())
+        is_own = partitions.column_of({at: 1 for at in logged if self._concerns(at) and at.kafka_topic not in retired})
+        if (is_own != partitions.is_own).any():
+            partitions.is_own[:] = is_own
+            for queued in self._queue.slices:
+                queued.forget_own()
+        self.is_applied = True
+        buffers.read_only((at, end) for at, end in self._queue.passed.items() if self._is_read(at))
+
+    @property
+    def _topic_by(self) -> str:
+        assert self._queue.log.layout is not None
+        return self._queue.log.layout.topic_by
+
+    def _is_read(self, source: Source) -> bool:
+        return self.reads_control if source == CONTROL else self.reads_events
+
+    def _concerns(self, source: Source) -> bool:
+        if source == CONTROL:
+            return True
+        assert self.selects is not None
+        return (self._topic_by != "topic" or self.selects(source.topic)) and self._reads_topic(source.topic)

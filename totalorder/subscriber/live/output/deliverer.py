@@ -1,0 +1,244 @@
+"""`Deliverer`: takes the next events from whichever side has them, numbers them and gives them positions."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from totalorder.kafka.block import Ints
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.batch import EventBatch, bytes_of
+from totalorder.subscriber.delivery import budget
+from totalorder.subscriber.delivery.effects import Deliveries
+from totalorder.subscriber.event import Event, Lost, event_label
+from totalorder.subscriber.live.confirmation import Confirmation
+from totalorder.subscriber.live.events import LateLost, LiveEvent, LivePart, live_batch
+from totalorder.subscriber.live.feed import LiveFeed
+from totalorder.subscriber.live.ledger import Ledger, record_of
+from totalorder.subscriber.live.ordering.checkpoints import CheckpointQueue
+from totalorder.subscriber.live.ordering.keys import key_in
+from totalorder.subscriber.live.ordering.machine import LiveMachine
+from totalorder.subscriber.live.output.gate import Gate
+from totalorder.subscriber.live.output.key_finder import KeyFinder
+from totalorder.subscriber.live.places import PositionIssuer, PositionParts, StampedPositions
+from totalorder.subscriber.live.states import SessionState, Signal
+from totalorder.subscriber.options import Options
+from totalorder.subscriber.session.stamped import StampedSession
+
+
+class Deliverer:
+    """Stamped events come first. `confirm` matches the ready queue with the earlier live deliveries."""
+
+    def __init__(
+        self,
+        stamped: StampedSession[Any],
+        options: Options,
+        *,
+        machine: LiveMachine,
+        feed: LiveFeed,
+        ledger: Ledger,
+        checkpoints: CheckpointQueue,
+        gate: Gate,
+        state: SessionState,
+        confirm: Callable[[], None],
+        reach: int | None,
+        has_positions: bool,
+    ) -> None:
+        self.stamped, self._ready, self._options = stamped, stamped.ready, options
+        self._machine, self._feed, self._checkpoints = machine, feed, checkpoints
+        self._gate, self._state, self._confirm = gate, state, confirm
+        self.ledger = ledger
+        self.has_positions = has_positions
+        self.positions = PositionIssuer(ledger)
+        self.confirmation = Confirmation(stamped, machine, feed, ledger, self.positions, checkpoints, options)
+        self._finder = KeyFinder(stamped.ready, machine, feed, options.clock, reach)
+        self._reached: dict[Source, int] = {}
+        """For each partition, the offset after the last event that was delivered live."""
+        self._newly_reached: dict[Source, int] = {}
+
+    @property
+    def available(self) -> int:
+        """The number of items that can be delivered without waiting, or a lower bound if that is not 0."""
+        return len(self._ready) or (len(self._machine) if self._gate.obstacle() is None else 0)
+
+    def take_newly_reached(self) -> Mapping[Source, int]:
+        """See Observer.newly_delivered."""
+        found, self._newly_reached = self._newly_reached, {}
+        return found
+
+    def is_overtaken(self, block: Deliveries) -> bool:
+        """Return whether live delivery has passed any of these stamped events."""
+        return bool(self._reached) and bool(block.columns.are_below(self._reached).any())
+
+    # --- single items -------------------------------------------------------------------------------------------------
+
+    def deliver_live(self) -> LiveEvent:
+        """Deliver the machine's next event, which the gate must allow."""
+        tag = self._gate.tag()
+        last_g, is_late = self._machine.queue.g_bound + self._checkpoints.leases, self._machine.is_next_late
+        fields, source, offset, crc, key = self._machine.take()
+        if is_late:
+            sequence, tag, key = self.ledger.deliver_late(source, offset), tag or "out_of_order", ()
+        else:
+            sequence = self.ledger.deliver_live(source, offset, crc)
+        self._reached[source] = self._newly_reached[source] = offset + 1
+        self._state.signal(Signal.LIVE_DELIVERY)
+        where = (
+            self.positions.live((source.topic_id, source.partition, offset), key, last_g)
+            if self.has_positions
+            else None
+        )
+        return tuple.__new__(LiveEvent, (*fields, None, None, where, tag, sequence, self._ready.origin))
+
+    def _lacks_slice(self) -> bool:
+        return self.has_positions and self._finder.lacks_slice()
+
+    def _issue_position(self, event: Event) -> PositionParts | None:
+        if not self.has_positions:
+            return None
+        key = key_in(self._finder.keys(event.sequence, 1)[0].tolist())
+        return self.positions.stamped(event.g, (event.topic_id, event.partition, event.offset), key)
+
+    def deliver_stamped(self) -> Event | Lost | None:
+        """Deliver the stamped session's next item, unless a reservation or a callback must come first."""
+        front = self._ready.front
+        at = record_of(front)
+        is_late = at is not None and self.confirmation.is_late(at)
+        if at is not None and at.offset < self._reached.get(at.source, 0) and not is_late:
+            raise self.confirmation.mismatch(f"the stamps have {event_label(front)} later than live delivery had it")
+        if self.has_positions:
+            self._finder.find()
+        if (item := self.stamped.deliver_next()) is None:
+            return None
+        sequence, is_overtaken = self.ledger.deliver_stamped(item), bool(self.ledger.unconfirmed)
+        where = self._issue_position(item) if isinstance(item, Event) else None
+        if isinstance(item, Lost) and at is not None and not is_overtaken:
+            self.positions.stamped(
+                item.g, (at.source.topic_id, at.source.partition, at.offset), ()
+            )  # the frontier passes it
+        self.positions.passed(item.g)
+        if is_late:
+            item = item._replace(tag=item.tag or "out_of_order")
+        if at is not None:
+            self._machine.delivered({at.source: at.offset + 1}, item.g)
+            self._state.signal(Signal.STAMPED_DELIVERY)
+        elif isinstance(item, Lost):
+            # The job saw less than the machine may have buffered, and that can change the order within a slice.
+            self._feed.restart()
+            if item.passed_over is not None:
+                self._gate.from_g, self.confirmation.unordered_through = item.g, sequence
+        if self.ledger.pending or not self._ready:
+            self._confirm()
+        if isinstance(item, Event) and self._options.live:
+            if self.confirmation.on_stamp is not None and at is not None:
+                self.confirmation.on_stamp(*at, item.n, item.g)
+            return LiveEvent.without_stamp(item, sequence, where)
+        if is_overtaken and self.has_positions:
+            late = LateLost._make(item._replace(sequence=sequence))
+            late.place = self.positions.last
+            return late
+        return item._replace(sequence=sequence)
+
+    # --- batches ------------------------------------------------------------------------------------------------------
+
+    def deliver_batch(self, max_events: int) -> EventBatch[Any]:
+        """Return up to `max_events` items. As in any batch, losses come first."""
+        lost: list[Lost] = []
+        pieces: list[LivePart | Event] = []
+        ready, room = self._ready, budget.BATCH_BYTES
+        while max_events > 0 and room > 0 and self.available:
+            is_loss = bool(ready) and ready.block(1) is None
+            if is_loss and (pieces or (lost and not ready.skips_lost)):
+                break
+            # Anything that polls could raise, or bring a callback or a loss, and the items taken so far would be lost.
+            is_free = self._gate.is_next_free() and not (ready and self._lacks_slice()) and self.ledger.room > 0
+            if (lost or pieces) and not is_free:
+                break
+            if (item := self._deliver_some(min(max_events, self.ledger.room))) is None:
+                break
+            if isinstance(item, Lost):
+                lost.append(item)
+            else:
+                pieces.append(item)
+                room -= item.events.records.payload if isinstance(item, LivePart) else bytes_of(item)
+            max_events -= len(item.events) if isinstance(item, LivePart) else 1
+        return live_batch(lost, pieces, ready.origin)
+
+    def _deliver_some(self, max_events: int) -> LivePart | Event | Lost | None:
+        """Like `deliver_next`, but take up to `max_events` events as columns unless the next item is an exception."""
+        if not self._ready and not self._gate.reserve():
+            return None
+        if self._ready:
+            is_plain = max_events > 0 and self._options.live and not self.ledger.pending and not self._machine.late
+            block = self._ready.block(max_events) if is_plain else None
+            return self.deliver_stamped() if block is None else self.deliver_block(block)
+        if not self.available:
+            return None
+        if max_events <= 0 or self._machine.is_next_late:
+            return self.deliver_live()
+        return self.deliver_run(max_events)[0]
+
+    def deliver_run(self, max_events: int) -> tuple[LivePart, Ints]:
+        """Deliver the machine's next events, and return them with their keys."""
+        max_events = min(max_events, self.ledger.unconfirmed.limit - self.ledger.pending)
+        leases = self._checkpoints.leases
+        events, keys, last_g = self._machine.take_run(max_events, self._gate.g_limit() - leases)
+        first, checksums = self.ledger.deliver_run(events)
+        self._reached.update(ends := events.ends())
+        self._newly_reached.update(ends)
+        self._state.signal(Signal.LIVE_DELIVERY)
+        positions = self.positions.live_run(events, keys, last_g + leases, checksums) if self.has_positions else None
+        return LivePart(events, first, len(events) if self._gate.tag() else 0, positions, self._ready.origin), keys
+
+    def deliver_block(self, block: Deliveries) -> LivePart | Event | Lost | None:
+        """Do `deliver_stamped` for the next events at once, up to the first that it would refuse or keep waiting."""
+        if self.is_overtaken(block):
+            return self.deliver_stamped()
+        max_events = len(block)
+        if self.has_positions:
+            self._finder.find()
+            max_events = min(max_events, self._finder.keyed.stop - block.first)
+        if not (count := len(self.stamped.deliver_batch(max_events))):
+            return None
+        part = self._record_block(block.part(0, count))
+        if not self._ready:
+            self._confirm()
+        return part
+
+    def part_of(self, block: Deliveries, first: int) -> LivePart:
+        """Return the next stamped events, whose keys have been found, with delivery numbers from `first`."""
+        g, keys = block.rows.g, self._finder.keys(block.first, len(block))
+        positions = StampedPositions(self.positions.last.key, g, keys, self._finder.are_ascending)
+        redelivered = int(g.searchsorted(block.delivered_through, side="right"))
+        origin = self._ready.origin
+        return LivePart(block.columns, first, redelivered, positions if self.has_positions else None, origin)
+
+    def _record_block(self, block: Deliveries) -> LivePart:
+        part = self.part_of(block, self.ledger.deliver_block(block))
+        if isinstance(part.positions, StampedPositions):
+            self.positions.stamped_block(part.events, part.positions)
+        self.confirmation.pass_block(block)
+        self._state.signal(Signal.STAMPED_DELIVERY)
+        return part
+
+    # --- for PreparedEvents -------------------------------------------------------------------------------------------
+
+    def next_plain_block(self) -> Deliveries | None:
+        """Return the next stamped events if they need no check each. The last ready event always does."""
+        if not self.has_positions or self.ledger.pending or len(self._ready) == 1 or self._lacks_slice():
+            return None
+        return self._ready.block(len(self._ready) - 1)
+
+    def with_keys(self, block: Deliveries) -> Deliveries:
+        """Return the start of that block, as far as its keys can be found now."""
+        self._finder.find()
+        return block.part(0, min(len(block), self._finder.keyed.stop - block.first))
+
+    def count_free(self, block: Deliveries) -> int:
+        """Return how many of its events need no reservation, callback or acknowledgement first."""
+        return min(int(block.rows.g.searchsorted(self._gate.stamped_g_limit(), side="right")), self.ledger.room)
+
+    def record_taken(self, count: int) -> None:
+        """Record that the application has taken the first events of that block."""
+        block = self._ready.block(count)
+        assert block is not None, "prepared events have left the ready queue"
+        self.stamped.confirm_block(count)
+        self._record_block(block)
