@@ -101,7 +101,7 @@ services:
 
   relay:
     <<: *totalorder
-    command: [relay, --listen=0.0.0.0:8470, --public, --metrics-port=9464, --metrics-host=0.0.0.0]
+    command: [relay, --listen=0.0.0.0:8470, --public, --live, --metrics-port=9464, --metrics-host=0.0.0.0]
     ports: ["127.0.0.1:8470:8470"]
 
   # It reports on the domain from Kafka alone, so it must not wait for the sequencer.

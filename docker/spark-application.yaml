@@ -18,7 +18,7 @@ spec:
     - --topics=orders,payments
     - --checkpoint-dir=hdfs://namenode:8020/totalorder/shop
     - --shards=2
-    - --trigger-ms=500
+    - --trigger-ms=auto
     - --log-format=json
     - --kafka-config=/etc/totalorder/kafka/client.properties
     - --metrics-port=9464

@@ -287,10 +287,17 @@ def current() -> dict[str, str]:
     return {f"{kind}: {name}": meaning for kind, facts in kinds.items() for name, meaning in facts()}
 
 
+def _has_more_types(before: str, now: str | None) -> bool:
+    """Return whether a setting's former schema is one of its present alternatives."""
+    shared = json.loads(now or "{}")
+    alternatives = shared.pop("anyOf", ())
+    return any(shared | alternative == json.loads(before) for alternative in alternatives)
+
+
 def _is_relaxed(name: str, before: str, now: str | None) -> bool:
-    """Return whether the only change is that a requirement has become optional, or a choice has become free text."""
+    """Return whether the only change is that a requirement has become optional, or a setting accepts more."""
     if name.startswith("setting: "):
-        return re.sub(r'"enum": \[.*?\], ', "", before) == now
+        return re.sub(r'"enum": \[.*?\], ', "", before) == now or _has_more_types(before, now)
     if name.endswith((" requires", "()")):
         required, still = (set(re.findall(r"[\w-]+", text)) - {"requires", "nothing"} for text in (before, now or ""))
         return still <= required

@@ -19,7 +19,7 @@ from totalorder.errors import StateError
 from totalorder.sequencer.groups import Counts
 from totalorder.sequencer.packing import pack, readable, unpack
 from totalorder.sequencer.wire.limits import MAX_SHARDS, MAX_STAMPS_PARTITIONS, MAX_STATE_UNITS
-from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
+from totalorder.sequencer.wire.names import DomainTopics, is_live_nonce, stamps_partition
 from totalorder.sequencer.wire.safe_json import number, text
 from totalorder.sequencer.wire.stamps import KafkaTopic
 
@@ -158,6 +158,12 @@ class Cold:
     def ids(self) -> list[str]:
         """The subscriptions' ids in order."""
         return sorted(self.subscriptions)
+
+    @cached_property
+    def by_stamps(self) -> str | None:
+        """The first id whose subscription has not ended and is not marked as live, if there is one."""
+        held = self.subscriptions.items()
+        return min((id_ for id_, one in held if not one.lapsed and not is_live_nonce(one.nonce)), default=None)
 
     @cached_property
     def expiries(self) -> Ints:

@@ -34,6 +34,7 @@ from totalorder.local.spark_versions import check_session
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.directory import settle
 from totalorder.streaming.driver.batch_log import BatchLog
+from totalorder.streaming.driver.interim_sampler import InterimSampler
 from totalorder.streaming.driver.query_runner import QueryRunner, query_checkpoint
 from totalorder.streaming.driver.record_keeper import RecordKeeper
 from totalorder.streaming.driver.snapshots import Snapshots
@@ -107,6 +108,7 @@ class Sequencer:
         self._ends: list[tuple[str, Callable[[], None]]] = []
         """The named steps that release what the job has opened. They run in reverse order."""
         self._guard: TruncationGuard | None = None
+        self._interim: InterimSampler | None = None
         self._signatures: Signatures | None = None
         self._watcher: threading.Thread | None = None
         self._broker = BrokerMonitor(self._log)
@@ -114,7 +116,12 @@ class Sequencer:
         owns_java = spark is None and not is_hosted()
         self._watchdog = Watchdog(self, self._stall_detector, self._log, owns_java=owns_java)
         self._runner = QueryRunner(
-            settings, self._log, stopping=self._stopping, watchdog=self._watchdog, within=self._within
+            settings,
+            self._log,
+            stopping=self._stopping,
+            watchdog=self._watchdog,
+            within=self._within,
+            on_restart=self._sample,
         )
         self._on_abandoned = on_abandoned
         self._step: str | None = None
@@ -241,6 +248,13 @@ class Sequencer:
             partial(self._guard.start, self._keeper.record, self._stopping), settings.broker_timeout_s, self._stopping
         )
         settle(store, query_checkpoint(settings, store))
+        self._interim = InterimSampler(settings, self._guard, self._runner.is_sampling)
+        self._ends.append(("stop_sampling", self._interim.close))
+
+    def _sample(self) -> None:
+        """Continues the slice log from this process, until the source of a query does."""
+        if self._interim is not None:
+            self._interim.start(self._keeper.record)
 
     @property
     def _disks(self) -> tuple[str, ...]:
@@ -264,6 +278,7 @@ class Sequencer:
         self._runner.reset()
         try:
             if not self._stopping.is_set():
+                self._sample()
                 self._runner.start(self._session(), self._keeper, self._signatures)
         except (PySparkException, Py4JError) as error:
             failure, text = self._explained(error), text_of(error)
@@ -290,6 +305,7 @@ class Sequencer:
                     )
                 elif self._snapshots.is_due:
                     self._broker.answers(self._handle_snapshots)
+            self._sample()  # Only a job that stops on request samples during its shutdown.
         except Exception as error:
             self._fail(self._explained(error))
         finally:

@@ -69,8 +69,8 @@ class StandbySampler:
         """Makes `run` return. Any thread or signal handler may call this."""
         self._stopping.set()
 
-    def run(self) -> None:
-        """Runs until a stop is requested. Once connected, it outlasts outages and a recreated log.
+    def run(self, *, waits: bool = False) -> None:
+        """Runs until a stop is requested. Once connected, or with `waits`, it outlasts outages and a recreated log.
 
         Raises:
             Error: The domain has no slice log, Kafka cannot be reached at the start, or a permission is missing.
@@ -81,7 +81,7 @@ class StandbySampler:
             except Stopped:
                 return
             except (BrokerUnavailable, EventsLost, StateError, TopicGone) as error:
-                if not self._has_connected:
+                if not (self._has_connected or waits):
                     raise
                 self._log.warning("connecting to the slice log again", reason=str(getattr(error, "what", error)))
                 self._stopping.wait(_RETRY_S)

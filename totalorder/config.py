@@ -150,8 +150,10 @@ class Settings(BaseSettings):
     keyframe_every: int = Field(default=1024, ge=1)
     """The interval between keyframes, in events of a topic. A keyframe is a stamp with all its vector clock entries.
     Other stamps hold only the entries that changed."""
-    trigger_ms: int = Field(default=0, ge=0)
-    """The interval between micro-batches. With 0, the next batch starts as soon as there is input."""
+    trigger_ms: int | Literal["auto"] = Field(default=0, json_schema_extra={"minimum": 0})
+    """The interval between micro-batches. With 0, the next batch starts as soon as there is input. "auto" does the same
+    for a request or a full batch, and while any subscription is not live. Otherwise it runs a batch every 3 s, which
+    saves most of the CPU time but delays Readers without `live=True`."""
     starting_offsets: str = "earliest"
     """Where a new domain starts reading its event topics: "earliest", "latest", a time with a zone such as
     `2026-03-01T09:00Z`, or an offset for every partition such as `{"orders": {"0": 42, "1": -2}}`. As in Spark, -2 is
@@ -261,6 +263,16 @@ class Settings(BaseSettings):
             )
         return f"header:{found['quoted']}" if found["quoted"] else value
 
+    @field_validator("trigger_ms", mode="wrap")
+    @classmethod
+    def _trigger(cls, value: object, parse: Callable[[object], int | str]) -> int | str:
+        """Gives one error instead of one for each type."""
+        with suppress(ValidationError):
+            trigger = parse(_stripped(value))
+            if isinstance(trigger, str) or (trigger >= 0 and not _THOUSANDS.fullmatch(str(value))):
+                return trigger
+        raise ValueError('must be a whole number of at least 0, or "auto"')
+
     @field_validator("starting_offsets", mode="before")
     @classmethod
     def _starting_offsets(cls, value: object) -> object:
@@ -323,6 +335,11 @@ class Settings(BaseSettings):
     def own_topics(self) -> DomainTopics:
         """The names of the domain's internal topics."""
         return DomainTopics(domain=self.domain)
+
+    @property
+    def spark_trigger_ms(self) -> int:
+        """The interval of Spark's own trigger. With "auto" it is 0, and the source decides when a batch starts."""
+        return 0 if self.trigger_ms == "auto" else self.trigger_ms
 
     @property
     def checkpoint_is_local(self) -> bool:

@@ -12,7 +12,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.bench.harness.lifecycle import wait_until
 from totalorder.jobs.spark.worker_errors import error_from
-from totalorder.streaming.query.processor import FIGURES
+from totalorder.streaming.query.columns import FIGURES
 from totalorder.streaming.query.progress import OBSERVED, Trigger, progress_after
 
 _CHECK_S = 0.25

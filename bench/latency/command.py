@@ -20,12 +20,15 @@ from totalorder.bench.harness.latency import Receiver, arrivals, delays_of, perc
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
 from totalorder.bench.harness.readers import receive
 from totalorder.bench.harness.usage import cpu_seconds, descendants
+from totalorder.bench.latency import outages
 from totalorder.bench.workload import Floats
 from totalorder.errors import Error
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.local.processes import Process
 from totalorder.streaming.standby import READY as SAMPLER_READY
+from totalorder.subscriber.validation import check_choice
 
+_PARTS = ("delivery", *outages.PARTS)
 _PARTITIONS = 4
 _PLAIN, _LIVE = "plain", ("live-1", "live-2")
 _READERS, _READERS_RATE = (1, 6), 500
@@ -50,8 +53,23 @@ PLANS = {
 
 
 def run(request: Request) -> Outcome:
+    """Runs the parts that `--only` names, or all."""
+    parts = request.flags.get("only") or _PARTS
+    for name in parts:
+        check_choice("--only", name, *_PARTS)
+
+    outcomes = [_delivery(request.size)] if "delivery" in parts else []
+    if set(parts) & set(outages.PARTS):
+        outcomes.append(outages.run(request.size, parts))
+    return Outcome(
+        data={key: value for each in outcomes for key, value in each.data.items()},
+        tables=[table for each in outcomes for table in each.tables],
+    )
+
+
+def _delivery(size: Size) -> Outcome:
     """Measures with the job running, while it is killed and restarted, with the standby alone, and with neither."""
-    plan = PLANS[request.size]
+    plan = PLANS[size]
     progress("Starting a broker, the job and a standby sampler")
     with deployed(_PARTITIONS) as deployment, JavaProducer(deployment.servers) as producer:
         data = _Phases(plan, deployment, producer).measured()

@@ -17,6 +17,7 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 
 _RECORD, _LOOKED, _FIGURES, _CHANGED = "domain.json", "first-trigger-over", "looks.json", "topics-changed"
 _SEED, _LOGGED_END, _LIMIT = "seed", "logged-end.json", "limit"
+_SAMPLING, _ALL_LIVE = "sampler-started", "all-live"
 READ, ROWS, _CORES = "read", "rows", "cores"
 _READ_TIMEOUT_S, _READ_POLL_S = 120.0, 0.002
 
@@ -82,6 +83,18 @@ class SourceMailbox:
         except FileNotFoundError:
             return default
 
+    def give_awaited(self, *, is_awaited: bool) -> None:
+        """Passes on whether a subscription by stamps exists."""
+        if is_awaited:
+            (self.folder / _ALL_LIVE).unlink(missing_ok=True)
+        else:
+            (self.folder / _ALL_LIVE).touch()
+
+    @property
+    def is_awaited(self) -> bool:
+        """The latest value of `give_awaited`, or True before the first."""
+        return not (self.folder / _ALL_LIVE).exists()
+
     def give_cores(self, cores: int) -> None:
         """Passes on the number of the executors' cores, or 0 when the driver no longer runs reads."""
         self._write(_CORES, str(cores))
@@ -131,6 +144,15 @@ class SourceMailbox:
     def is_first_trigger_over(self) -> bool:
         """Whether Spark has polled the source a second time, which means that the first trigger has finished."""
         return (self.folder / _LOOKED).exists()
+
+    def report_sampler_started(self) -> None:
+        """Reports that the source writes the slice log, so that the driver need not."""
+        (self.folder / _SAMPLING).touch()
+
+    @property
+    def has_sampler_started(self) -> bool:
+        """Whether the source has started its sampler."""
+        return (self.folder / _SAMPLING).exists()
 
     def report_topics_changed(self) -> None:
         """Makes the driver check the topics now instead of at its next poll. The source calls this."""

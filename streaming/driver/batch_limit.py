@@ -17,5 +17,5 @@ def next_limit(settings: Settings, *, events: int = 0, took_ms: int = 0) -> int:
     """Returns the limit after a batch of `events`. A full batch outlasts a short trigger, so that no time is idle."""
     if "max_events_per_batch" in settings.model_fields_set:
         return settings.max_events_per_batch
-    work_ms = min(2 * settings.trigger_ms, _MAX_WORK_MS)
+    work_ms = min(2 * settings.spark_trigger_ms, _MAX_WORK_MS)
     return min(MAX_EVENTS, max(settings.max_events_per_batch * settings.shards, events * work_ms // max(1, took_ms)))

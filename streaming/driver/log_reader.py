@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
 from operator import gt
+from typing import TYPE_CHECKING
 
 from totalorder.config import Settings
 from totalorder.errors import StateError, WireError
@@ -14,7 +15,6 @@ from totalorder.jobs.topics.output_tail import read_written
 from totalorder.kafka.log.reader import LogReader, Ranges
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Record, headers_of
-from totalorder.sequencer.recovery import StampsLog, Verdicts
 from totalorder.sequencer.snapshot import Snapshot, SnapshotAssembler, SnapshotMark, decode_mark
 from totalorder.sequencer.wire.control import Answer, Grant, answer_key, decode_answer
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler
@@ -25,6 +25,9 @@ from totalorder.streaming.checkpoint.directory import CheckpointFacts
 from totalorder.streaming.checkpoint.domain_record import FIRST_INCARNATION
 from totalorder.streaming.driver import claims
 from totalorder.streaming.driver.preflight import Facts, control_of
+
+if TYPE_CHECKING:
+    from totalorder.sequencer.recovery import StampsLog, Verdicts
 
 _MAX_SNAPSHOTS = 4
 """How many snapshots recovery tries, newest first. There are normally at most two. There can be more if another client
@@ -114,7 +117,7 @@ def ranges_after(ranges: Ranges, mark: SnapshotMark, stamps: str) -> Ranges:
     }
 
 
-def batches(settings: Settings, ranges: Ranges, log: StampsLog) -> Iterator[tuple[StampedBatch, ...]]:
+def batches(settings: Settings, ranges: Ranges, log: "StampsLog") -> Iterator[tuple[StampedBatch, ...]]:
     """Yields, in order, every batch that all stamps partitions have. The remaining records stay in `log`.
 
     Raises WireError, Contradiction or StateError if the history is damaged or incomplete, or BrokerUnavailable.
@@ -168,8 +171,10 @@ class BatchResponses:
         return self.newest_g.get(answer_key(answer), 0) >= answer.g
 
 
-def verdicts(settings: Settings, ranges: Ranges) -> Verdicts:
+def verdicts(settings: Settings, ranges: Ranges) -> "Verdicts":
     """Reads which requests the job accepted and rejected. Can raise WireError or BrokerUnavailable."""
+    from totalorder.sequencer.recovery import Verdicts  # Most starts can sample before they import numba.
+
     return Verdicts.of(answer for answer, _ in _answers(settings, ranges))
 
 

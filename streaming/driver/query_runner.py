@@ -24,9 +24,8 @@ from totalorder.streaming.checkpoint.replay import EarlierOutput
 from totalorder.streaming.driver.batch_limit import next_limit
 from totalorder.streaming.driver.executor_reads import serve
 from totalorder.streaming.driver.record_keeper import RecordKeeper, first_names
-from totalorder.streaming.query.plan import start_query
 from totalorder.streaming.query.progress import BatchProgress, ProgressReader
-from totalorder.streaming.query.warmup import await_worker
+from totalorder.streaming.source.pace import INTERVAL_S
 from totalorder.streaming.source.settings import SourceSettings
 
 READY = "sequencer ready"
@@ -49,6 +48,8 @@ def query_checkpoint(settings: Settings, store: FileStore) -> str:
 class QueryRunner:
     """Runs one query at a time. `within` marks a blocking call to Spark for the watchdog.
 
+    `on_restart` is called as soon as a failed query is known to restart.
+
     Attributes:
         query: The current query, if one was started and has not been stopped.
         is_ready: Whether that query has finished its first trigger.
@@ -65,6 +66,7 @@ class QueryRunner:
         stopping: threading.Event,
         watchdog: Watchdog,
         within: Callable[[str], contextlib.AbstractContextManager[None]],
+        on_restart: Callable[[], None],
     ) -> None:
         self.query: StreamingQuery | None = None
         self.is_ready = False
@@ -73,6 +75,8 @@ class QueryRunner:
         self._stopping = stopping
         self._watchdog = watchdog
         self._within = within
+        self._on_restart = on_restart
+        self._pace: str | None = None
         self._mailbox: SourceMailbox | None = None
         self._progress: ProgressReader | None = None
         self._has_worked = self._sink_timed_out = False
@@ -87,6 +91,8 @@ class QueryRunner:
         """Starts the query and waits until it is ready, unless a stop was requested."""
         if self._stopping.is_set():
             return
+        from totalorder.streaming.query.plan import start_query  # Sampling must not wait for pandas and numba.
+
         self._spark, self._keeper = spark, keeper
         self._mailbox = SourceMailbox.make()
         self._mailbox.give_record(keeper.record)
@@ -116,6 +122,8 @@ class QueryRunner:
         """
         if not self.is_ready and query.isActive and self._is_first_trigger_over(query):
             if self._keeper.record.operator == "transformWithState":
+                from totalorder.streaming.query.warmup import await_worker
+
                 with self._within("query start-up"):
                     await_worker(self._spark, query)
             self.is_ready = True
@@ -132,6 +140,7 @@ class QueryRunner:
             self._restarts.end()
             self._has_worked |= batch.figures["is_batch"]
             self._adapt_limit(batch)
+            self._adapt_pace(batch)
             yield batch
 
     def _adapt_limit(self, batch: BatchProgress) -> None:
@@ -140,6 +149,22 @@ class QueryRunner:
             limit = next_limit(self._settings, events=batch.figures["events"], took_ms=took_ms)
             if limit != self._mailbox.limit(self._settings.max_events_per_batch):
                 self._mailbox.give_limit(limit)
+
+    def _adapt_pace(self, batch: BatchProgress) -> None:
+        if self._mailbox is None or self._settings.trigger_ms != "auto":
+            return
+        by_stamps = batch.figures["by_stamps"]
+        self._mailbox.give_awaited(is_awaited=by_stamps is not None)
+
+        reason = "no subscription waits for stamps" if by_stamps is None else f"subscription {by_stamps} is not live"
+        if reason != self._pace:
+            self._pace = reason
+            self._log.info("pace", interval_s=INTERVAL_S if by_stamps is None else 0, reason=reason)
+
+    def is_sampling(self) -> bool:
+        """Returns whether the query's source samples offsets and is not about to stop. Any thread may call this."""
+        mailbox = self._mailbox
+        return mailbox is not None and mailbox.has_sampler_started and not self._stopping.is_set()
 
     def update_record(self, record: DomainRecord) -> None:
         """Passes a saved record to the source, if there is one."""
@@ -158,6 +183,8 @@ class QueryRunner:
         if is_transient and self._restarts.tolerates(time.monotonic()):
             left_s = round(self._restarts.left_s)
             self._log.warning("starting the query again", reason=error.what, gives_up_in_s=left_s)
+            self.remove_mailbox()
+            self._on_restart()
             self._stopping.wait(_RESTART_PAUSE_S)
             return
         log_trace(self._log, text)

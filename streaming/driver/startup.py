@@ -14,7 +14,7 @@ from totalorder.streaming.driver import claims, log_reader, preflight
 from totalorder.streaming.driver.preflight import Facts
 from totalorder.streaming.driver.record_keeper import RecordKeeper
 from totalorder.streaming.driver.start_offsets import first_topics
-from totalorder.streaming.query.operators import choose_operator
+from totalorder.streaming.query.operator_choice import choose_operator
 
 
 class Startup:

@@ -64,6 +64,10 @@ class TruncationGuard:
         if time.monotonic() - self._saved_s >= _SAVE_S:
             self._save()
 
+    def marks(self) -> dict[Source, Mark]:
+        """Returns the newest offsets that are known to be intact. Any thread may call this and `check`."""
+        return self._saved | self._sampler.marks()
+
     def close(self) -> None:
         """Stops sampling and saves the offsets."""
         self._sampler.stop()
@@ -90,7 +94,7 @@ class TruncationGuard:
             self._sampler.watch(sources, marks=self._saved)
 
     def _save(self) -> None:
-        marks = self._saved | self._sampler.marks()
+        marks = self.marks()
         marks = {source: marks[source] for source in self._sources if source in marks}
         if marks and marks != self._saved:
             write_marks(self._store, marks)

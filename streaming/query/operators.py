@@ -1,4 +1,4 @@
-"""Runs a shard's step under one of Spark's two stateful operators, and chooses between them (ADR 26)."""
+"""Runs a shard's step under one of Spark's two stateful operators (ADR 26)."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -10,32 +10,12 @@ from pyspark.sql.streaming.state import GroupState
 from pyspark.sql.streaming.stateful_processor import StatefulProcessor, StatefulProcessorHandle, ValueState
 from pyspark.sql.types import BinaryType, StructField, StructType
 
-from totalorder.errors import EnvironmentProblem
 from totalorder.jobs.spark.host import forget_zip_importers
 from totalorder.jobs.spark.worker_errors import limit_state_calls
-from totalorder.local.jars import pyspark_version
-from totalorder.local.spark_versions import spark_version
 from totalorder.streaming.checkpoint.domain_record import Operator
 from totalorder.streaming.query.processor import OUTPUT, ShardPlan, ShardStep
 
-_LEAK_FIXED = (4, 2, 1)
-"""Earlier versions leak a JVM socket in each task of transformWithState (SPARK-58932)."""
 _STATE = StructType([StructField("bytes", BinaryType())])
-
-
-def choose_operator(used: Operator | None) -> Operator:
-    """Returns the operator for a checkpoint, given the one that its batches have used, if it has any.
-
-    Raises EnvironmentProblem if that operator leaks sockets on this Spark.
-    """
-    if spark_version() >= _LEAK_FIXED:
-        return used or "transformWithState"
-    if used == "transformWithState":
-        raise EnvironmentProblem(
-            f"Checkpoint needs a newer Spark: it uses {used}, which leaks a socket per batch on {pyspark_version()}",
-            remedy="Use Spark 4.2.1 or later, or run `totalorder recover` with an empty directory to continue here",
-        )
-    return "applyInPandasWithState"
 
 
 def operator_conf(operator: Operator) -> dict[str, str]:

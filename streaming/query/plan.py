@@ -19,8 +19,9 @@ from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.checkpoint.mailbox import SourceMailbox
 from totalorder.streaming.checkpoint.replay import EarlierOutput
+from totalorder.streaming.query.columns import FIGURES
 from totalorder.streaming.query.operators import operator_conf, with_state
-from totalorder.streaming.query.processor import FIGURES, ShardPlan
+from totalorder.streaming.query.processor import ShardPlan
 from totalorder.streaming.query.progress import OBSERVED
 from totalorder.streaming.query.shard_keys import shard_keys
 from totalorder.streaming.query.warmup import warm
@@ -54,7 +55,7 @@ def start_query(
         .options(**sink_options(settings, is_link_slow=is_link_slow))
         .option("checkpointLocation", checkpoint)
         .outputMode("update")
-        .trigger(processingTime=f"{settings.trigger_ms} milliseconds")
+        .trigger(processingTime=f"{settings.spark_trigger_ms} milliseconds")
         .start()
     )
 

@@ -40,6 +40,7 @@ from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
 from totalorder.streaming.checkpoint.replay import EarlierOutput, require_identical
+from totalorder.streaming.query.columns import FIGURES
 from totalorder.streaming.source.batches import CHUNK, TIME_MS, to_batch
 from totalorder.streaming.source.rows import InitialState, chunks_of, seed_in
 from totalorder.streaming.source.settings import SourceSettings
@@ -47,8 +48,6 @@ from totalorder.streaming.source.shares import SHARE, joined
 
 MAX_NAMED_UNROUTABLE = 20
 """How many unroutable events of a batch are logged by topic, partition and offset. All of them are counted."""
-FIGURES = "figures"
-"""An extra output column with the batch statistics as JSON. It is set in one row of shard 0 and empty elsewhere."""
 
 _DIGEST_BYTES = 16
 remembered: dict[tuple[str, int], tuple[bytes, Cold]] = {}
@@ -290,6 +289,7 @@ def _figures(state: State, after: State, effects: Effects) -> str:
         "unroutable_at": _coordinates(effects),
         "retired": _of_topics(effects, Retired),
         "skipped": skipped,
+        "by_stamps": after.cold.by_stamps,
     }
     snapshot = {"is_batch": after is not state, "asked_at": effects.asked_at}
     return json.dumps({"batch": after.hot.batch, **g, **_counts(effects), **details, **snapshot})

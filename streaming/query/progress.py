@@ -13,7 +13,7 @@ from pyspark.sql.streaming.listener import StreamingQueryProgress
 from pyspark.sql.streaming.query import StreamingQuery
 
 from totalorder.jobs.spark.watchdog import last_trigger
-from totalorder.streaming.query.processor import FIGURES
+from totalorder.streaming.query.columns import FIGURES
 
 OBSERVED = "figures"
 """Name of the observation in the query's plan."""
@@ -27,7 +27,7 @@ class BatchProgress:
 
     Attributes:
         planned: Spark's batch id.
-        figures: The statistics from the column `processor.FIGURES`.
+        figures: The statistics from the column `FIGURES`.
         durations_ms: Spark's timings for the batch.
         looks: The source's latest offset sampling statistics.
     """

@@ -52,6 +52,7 @@ from totalorder.streaming.checkpoint.offset_log import (
     slices_of,
 )
 from totalorder.streaming.source.damage import NO_BARRIER, prefix_ends, slices_before, split_request
+from totalorder.streaming.source.pace import Pace
 from totalorder.streaming.source.planner import PlannedBatch, end_at, plan
 from totalorder.streaming.source.prefetch import MAX_EVENTS, Prefetcher
 from totalorder.streaming.source.settings import SourceSettings
@@ -60,6 +61,8 @@ from totalorder.streaming.source.slice_feed import SliceFeed
 from totalorder.streaming.source.slice_queue import PendingSlices
 
 _AGAIN_S = 0.1
+_PACE_POLL_S = 0.025
+"""How soon a request ends the wait for a paced batch."""
 _REPORT_EVERY_S = 1.0
 _MAX_CUT_BYTES, _SHORTENED_FROM = 900_000, 100_000
 """A batch with this many advances ends earlier if its cut is larger. Some brokers accept only 1 MB."""
@@ -96,6 +99,7 @@ class SourceCoordinator:
         self._prefetcher = Prefetcher()
         self._planned: PlannedBatch | None = None
         self._feed = SliceFeed(settings, self._metadata)
+        self._pace = Pace()
         self._grows_s = 0.0
         self._reported_s = -math.inf
         self._reported_first_trigger = False
@@ -147,8 +151,8 @@ class SourceCoordinator:
     def end_after(self, begin: BatchEnd, limit: int, wait_s: float) -> BatchEnd:
         """Returns the end of the batch after `begin`, which covers at most `limit` offsets, or else one slice.
 
-        Returns `begin` itself if no record arrives within `wait_s`. Raises StateError if a required topic was deleted
-        or recreated, or BrokerUnavailable.
+        Returns `begin` itself if no batch is due within `wait_s`. Raises StateError if a required topic was deleted or
+        recreated, or BrokerUnavailable.
         """
         while True:
             known = set(self._gone)
@@ -167,6 +171,8 @@ class SourceCoordinator:
         """Like `end_after`, but returns None if the check after the last sample finds another deleted topic."""
         if lost := self._open_losses(begin):
             return self._skip_losses(begin, lost, wait_s)
+        if self._settings.is_paced and not self._await_due(begin, limit, wait_s):
+            return begin
         waiting = self._awaited(begin, limit, wait_s)
         if not len(waiting.sizes):
             return begin
@@ -200,7 +206,25 @@ class SourceCoordinator:
             for wanted in self._plans(begin, end):
                 self._prefetcher.begin(wanted)
         self._report_statistics()
+        has_caught_up = self._planned.taken == self._planned.waiting and barriers is None and not self._feed.is_full
+        self._pace.note_batch(time.monotonic(), has_caught_up=has_caught_up)
         return end
+
+    def _await_due(self, begin: BatchEnd, limit: int, wait_s: float) -> bool:
+        """Waits up to `wait_s` until the pace allows a batch, and returns whether it does."""
+        until_s = time.monotonic() + wait_s
+        begins = self._begins(begin)
+        full_at = min(limit, self._settings.max_events)
+
+        while (unstamped := self._feed.unstamped(begins)) is not None:
+            now_s = time.monotonic()
+            delay_s = self._pace.delay_s(now_s, unstamped, full_at=full_at, is_awaited=self._mailbox.is_awaited)
+            if not delay_s:
+                break
+            if now_s >= until_s:
+                return False
+            time.sleep(min(delay_s, until_s - now_s, _PACE_POLL_S))
+        return True
 
     def _open_losses(self, begin: BatchEnd) -> dict[tuple[int, int], tuple[int, int]]:
         """Returns the lost offset ranges that no batch has skipped yet, by partition."""
@@ -399,6 +423,7 @@ class SourceCoordinator:
         )
         had = laid_out(begin.ends, shape, np.full(len(self._first), -1))  # No end offset can be lower.
         self._feed.watch(layout, self._begins(begin), had.tolist(), (begin.times or (0,))[-1])
+        self._mailbox.report_sampler_started()
         self._grows_s = time.monotonic() + self._settings.topic_poll_s
 
     def _begins(self, begin: BatchEnd) -> Ints:

@@ -34,6 +34,7 @@ class SourceSettings:
     topic_poll_s: float
     broker_timeout_s: float
     control_key_file: str | None = None
+    is_paced: bool = False
 
     @classmethod
     def of(cls, settings: Settings, folder: str) -> Self:
@@ -56,6 +57,7 @@ class SourceSettings:
             topic_poll_s=settings.topic_poll_s,
             broker_timeout_s=settings.broker_timeout_s,
             control_key_file=settings.control_key_file,
+            is_paced=settings.trigger_ms == "auto",
         )
 
     @property

@@ -18,6 +18,8 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import find_key
 from totalorder.sequencer.wire.slices.records import Ints, Layout
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.streaming.checkpoint.domain_record import CONTROL
+from totalorder.streaming.source.pace import Unstamped
 from totalorder.streaming.source.sampling.interval import SampleStatistics
 from totalorder.streaming.source.sampling.policy import OffsetSample, Truncated
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
@@ -133,6 +135,16 @@ class SliceFeed:
                     self.writer.changed.wait(min(left_s, 0.1))
             self._fill(queue)
         return queue.pending()
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the last result of `pending` was as much as a batch can take."""
+        return self._queue is not None and self._queue.is_full
+
+    def unstamped(self, begins: Ints) -> Unstamped | None:
+        """Counts the log's offsets after `begins` without reading slices. Returns None while the layout changes."""
+        lead = self.writer.lead(self._layout, begins)
+        return None if lead is None else Unstamped(offsets=int(lead.sum()), requests=int(lead[CONTROL]))
 
     def _first_offset(self) -> int:
         try:

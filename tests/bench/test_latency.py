@@ -3,7 +3,9 @@
 import numpy as np
 import pytest
 
+from totalorder.bench.latency import outages
 from totalorder.bench.latency.command import longest_pause_s, summary, tables
+from totalorder.errors import Error
 
 
 def test_each_case_is_compared_with_a_plain_consumer_alone():
@@ -25,3 +27,18 @@ def test_each_case_is_compared_with_a_plain_consumer_alone():
 def test_a_pause_counts_only_within_the_trial():
     rows = np.array([(0.0, 0.1), (9.0, 9.1), (9.1, 9.2), (9.2, 9.9), (9.3, 9.9)])
     assert longest_pause_s(rows, started=9.0) == pytest.approx(0.7)
+
+
+def test_an_outage_figure_is_the_median_of_its_trials_ratios():
+    figures = outages.summary({"pause_s": [1, 9, 2], "ready_s": [20, 10, 10]})
+    assert [row[1:] for row in outages.table(figures).rows] == [("2.00 : 10.00", "0.20", "0.05 to 0.90")]
+
+
+@pytest.mark.parametrize("live", [([2, 1], [1, 2]), ([2], [2]), ([1, 2, 2], [1, 2, 2])])
+def test_wrong_deliveries_in_a_restart_fail_the_run(live):
+    def rows(*received):
+        return [np.column_stack((sent, sent)) for sent in received]
+
+    outages.require_complete(rows([0, 1, 2], [2, 1], [2, 1, 3]), 1, 3)
+    with pytest.raises(Error, match="missed, repeated or reordered"):
+        outages.require_complete(rows([1, 2], *live), 1, 3)

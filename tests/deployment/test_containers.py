@@ -41,7 +41,6 @@ VALUES = {
     "podMonitor": {"enabled": True},
     "sequencer": {"keysSecret": "control", "settings": {"topics": ["orders"], "max_events_per_batch": 2_000_000}},
     "lineage": {"enabled": True},
-    "sampler": {"enabled": True},
     "relay": {"enabled": True, "keysSecret": "relay"},
 }
 
@@ -127,6 +126,22 @@ def test_the_chart_is_valid(tmp_path):
         assert {mount["name"] for mount in container["volumeMounts"]} - {"data"} == {v["name"] for v in pod["volumes"]}
     (tmp_path / "settings.toml").write_text(files["sequencer"])
     assert load_settings(tmp_path / "settings.toml").max_events_per_batch == 2_000_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "relay", "trigger"),
+    [
+        ({}, {}, "auto"),
+        ({"trigger_ms": 0}, {}, 0),
+        ({}, {"enabled": True}, 0),
+        ({}, {"enabled": True, "args": ["--live"]}, "auto"),
+    ],
+)
+def test_the_charts_trigger_is_auto_unless_it_is_set_or_a_relay_waits_for_stamps(tmp_path, settings, relay, trigger):
+    values = {"sequencer": {"settings": {"topics": ["orders"], **settings}}, "relay": {"public": True, **relay}}
+    (tmp_path / "settings.toml").write_text(rendered(tmp_path, values)[1]["sequencer"])
+    assert load_settings(tmp_path / "settings.toml").trigger_ms == trigger
 
 
 @pytest.mark.slow

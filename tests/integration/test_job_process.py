@@ -5,23 +5,26 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping
-from itertools import dropwhile
+from itertools import dropwhile, groupby
 from pathlib import Path
 from typing import ClassVar
 
 import pytest
-from harness.spark_job import DomainLog, by_engine, read_log
+from harness.spark_job import DomainLog, by_engine, read_log, records
 from harness.spark_process import SequencerProcess, uncommit
 from harness.spark_shared import QUICK_JAVA, settings_for
 from kafka import KafkaProducer
 from waiting import is_alive, wait_until
 
+from totalorder import Subscriber
+from totalorder.config import Settings
 from totalorder.errors import StateError
 from totalorder.jobs.storage.checkpoint_lock import CheckpointLock
 from totalorder.jobs.storage.files import LocalStore
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
 from totalorder.local.java import find_java
+from totalorder.sequencer.wire.slices.records import decode_record
 from totalorder.streaming.checkpoint.directory import read_checkpoint
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(600)]
@@ -44,6 +47,28 @@ def assert_chained(log: DomainLog) -> None:
     for number in range(2, len(batches) + 1):
         for partition, one in batches[number].items():
             assert one.previous_digest == batches[number - 1][partition].digest
+
+
+def assert_pace_follows_subscriptions(process: SequencerProcess, settings: Settings) -> None:
+    where = {"domain": settings.domain, "bootstrap_servers": settings.bootstrap_servers}
+    Subscriber(settings.topics, id="live", live=True, **where).close()
+    with Subscriber(settings.topics, id="stamped", **where) as subscriber:
+        subscriber.unsubscribe(drain=False)
+
+    process.until("the pace is slow again", lambda: len(process.logged("pace")) >= 3)
+    assert [line["interval_s"] for line in process.logged("pace")] == [3, 0, 3]
+    assert process.logged("pace")[1]["reason"] == "subscription stamped is not live"
+
+
+def assert_driver_sampled_around_the_query(settings: Settings) -> None:
+    """The driver's records count as a standby's. They alternate with the source's only during a handover."""
+    found = records(settings.bootstrap_servers, settings.own_topics.slices)
+    runs = [
+        (by_driver, len(list(run))) for by_driver, run in groupby(decode_record(one.value).is_standby for one in found)
+    ]
+    phases = [phase for phase, _ in groupby(by_driver for by_driver, length in runs if length >= 5)]
+    assert phases[:3] == [False, True, False]
+    assert runs[-1][0], "the shutdown"
 
 
 @pytest.mark.slow
@@ -71,12 +96,13 @@ def test_job_killed_between_sink_and_commit_replays_the_batch_and_stops_graceful
             process.kill()
         newest = uncommit(tmp_path / "state")
         before = read_log(settings)
-        with SequencerProcess(**flags) as process:
+        with SequencerProcess(**flags, trigger_ms="auto") as process:
             process.until("the batch runs again", lambda: len(process.logged("batch")) == 1)
             again = stamped(process)  # 20, or fewer if an offset sample fell between them
             assert 0 < again <= 20
             publish(producer, topics, 20)
             process.until("events stamped", lambda: stamped(process) == again + 20)
+            assert_pace_follows_subscriptions(process, settings)
             children = process.java()
             assert process.terminate() == 0
             assert children
@@ -88,6 +114,7 @@ def test_job_killed_between_sink_and_commit_replays_the_batch_and_stops_graceful
     log = read_log(settings)
     assert len(log.events()) == 80
     assert_chained(log)
+    assert_driver_sampled_around_the_query(settings)
     written = Counter((one.batch, one.partition) for one in log.stamped)
     last = max(one.batch for one in before.stamped)
     assert {place for place, times in written.items() if times > 1} == {(last, 0), (last, 1)}

@@ -91,7 +91,7 @@ def begin(sequencer: Sequencer, monkeypatch: pytest.MonkeyPatch) -> Callable[[ty
     """Returns a function that makes the job start a query that fails with the given error."""
 
     def run(error: type[Exception]) -> None:
-        monkeypatch.setattr(query_runner, "start_query", lambda *_, **__: _raise(error))
+        monkeypatch.setattr("totalorder.streaming.query.plan.start_query", lambda *_, **__: _raise(error))
         record = DomainRecord.begin(sequencer.settings, topics=[], own_ids={})
         store = LocalStore(Path(sequencer.settings.checkpoint_dir))
         sequencer._keeper = SimpleNamespace(record=record, store=store, written=None)  # type: ignore[assignment]

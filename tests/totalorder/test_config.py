@@ -72,6 +72,8 @@ def test_topics_variable_is_split_at_commas(monkeypatch: pytest.MonkeyPatch) -> 
         ({**GIVEN, "topic_by": "value"}, "topic_by"),
         ({**GIVEN, "min_subscriptions": 3}, "min_subscriptions"),
         ({**GIVEN, "trigger_ms": -1}, "trigger_ms"),
+        ({**GIVEN, "trigger_ms": "fast"}, 'trigger_ms: must be a whole number of at least 0, or "auto"'),
+        ({**GIVEN, "trigger_ms": "3.000"}, "trigger_ms"),
         ({**GIVEN, "shards": 8}, "stamps_partitions"),
         ({**GIVEN, "starting_offsets": "now"}, "starting_offsets"),
         ({**GIVEN, "domain": "a/b"}, "Invalid domain name: 'a/b'"),

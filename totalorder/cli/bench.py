@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _BENCHMARKS = {
     "kernel": "Stamps per second of the compiled kernel, compared with a Python version.",
     "job": "Throughput and latency of the sequencer job, compared with Spark queries that only copy.",
-    "latency": "Live delivery, compared with a plain consumer, and its pause while the job restarts.",
+    "latency": "Live delivery, compared with a plain consumer; restarts of the job and of services; the job's pace.",
     "rates": "The highest rate, CPU time and memory of each way of reading, compared with a plain consumer.",
     "bytes": "Broker storage that stamps use per event.",
     "growth": "Cost of an event and of a subscription as topics and subscriptions grow.",
@@ -69,8 +69,9 @@ Out = Annotated[Path, typer.Option("--out", metavar="DIR", help="Directory for p
 def register(app: typer.Typer) -> None:
     """Add the group, with one command per benchmark."""
     group = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
+    own: dict[str, Callable[..., None]] = {"rates": _rates, "latency": _latency}
     for name, text in _BENCHMARKS.items():
-        group.command(name, help=text)(_rates if name == "rates" else _command(name))
+        group.command(name, help=text)(own.get(name) or _command(name))
     app.add_typer(group, name="bench", help="Run benchmarks on this machine (docs/performance/README.md).")
 
 
@@ -92,6 +93,20 @@ def _command(name: str) -> Callable[..., None]:
     if name in ("job", "subscriber"):
         return run_beside if name == "job" else run_parts
     return run_writing if name in _WRITING else run
+
+
+def _latency(
+    quick: Quick = False,
+    smoke: Smoke = False,
+    as_json: Json = False,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--only", metavar="PART", help="Run only this part: delivery, restart, pace or resume. Repeatable."
+        ),
+    ] = None,
+) -> None:
+    _measure("latency", Path(), quick=quick, smoke=smoke, as_json=as_json, flags={"only": only})
 
 
 def _rates(

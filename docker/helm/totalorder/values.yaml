@@ -56,6 +56,7 @@ tolerations: []
 # Each component takes `args`, which are added to its command. docs/operations/sizing.md explains the resources.
 sequencer:
   # Settings as in conf/local.toml. Give either topics or topic_pattern.
+  # trigger_ms defaults to auto, or to 0 if the relay is enabled without --live.
   settings: {}
   # The name of a Secret with the file control-keys. Setting this makes signed requests mandatory.
   keysSecret: ""
@@ -75,9 +76,9 @@ status:
     requests: {cpu: 50m, memory: 128Mi}
     limits: {cpu: 500m, memory: 512Mi}
 
-# Standby samplers keep live delivery going while the sequencer restarts.
+# Standby samplers keep live delivery going while the sequencer is down. They need Write on the slices topic.
 sampler:
-  enabled: false
+  enabled: true
   replicas: 1
   args: []
   resources:

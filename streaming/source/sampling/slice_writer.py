@@ -53,10 +53,15 @@ class SliceWriter:
         is_active: Whether the writer appends. It is always true in the job.
     """
 
-    def __init__(self, log: SharedLog, topic: str, *, standby_delay_s: float | None = None) -> None:
-        """`standby_delay_s` makes the writer a standby that waits this much longer than two heartbeats."""
+    def __init__(
+        self, log: SharedLog, topic: str, *, standby_delay_s: float | None = None, is_interim: bool = False
+    ) -> None:
+        """`standby_delay_s` makes the writer a standby that waits this much longer than two heartbeats.
+
+        An interim writer marks its records as a standby's, but never becomes passive.
+        """
         self._kafka, self._topic, self._standby_delay_s = log, topic, standby_delay_s
-        self._author = SliceAuthor(is_standby=standby_delay_s is not None)
+        self._author = SliceAuthor(is_standby=is_interim or standby_delay_s is not None)
         self._log = SliceLog()
         self.changed = Condition()
         self._work = Condition()
@@ -135,6 +140,11 @@ class SliceWriter:
         with self.changed:
             layout = self._log.layout
             return {} if layout is None else dict(zip(layout.sources, self._log.ends.tolist(), strict=True))
+
+    def lead(self, layout: Layout | None, begins: Ints) -> Ints | None:
+        """Returns how many offsets the log has after `begins` in each place, or None if it has another layout."""
+        with self.changed:
+            return (self._log.ends - begins).clip(0) if self._log.layout == layout else None
 
     def recent(self, begin: int, end: int) -> list[LogRecord] | None:
         """Returns the records in a range of offsets below `self.end`, or None if they are no longer in memory."""

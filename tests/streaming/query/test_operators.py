@@ -4,7 +4,7 @@ import pytest
 
 from totalorder.errors import EnvironmentProblem
 from totalorder.local import spark_versions
-from totalorder.streaming.query.operators import choose_operator
+from totalorder.streaming.query.operator_choice import choose_operator
 
 
 @pytest.mark.parametrize("version", ["4.0.1", "4.1.1+amzn.0", "4.2.0"])

@@ -242,6 +242,7 @@ def test_only_shard_0_answers_and_counts() -> None:
     outputs = [run(processor(Handle(), shards=2), [frame(rows)], key) for key in (10, 11)]
     assert [len(contents(output)[0]) for output in outputs] == [1, 0]
     assert figures(outputs[0]) == {
+        "by_stamps": "s",
         "batch": 1,
         "g_first": 1,
         "g_last": 10,

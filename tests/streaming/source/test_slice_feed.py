@@ -156,6 +156,20 @@ def test_a_standby_for_an_unknown_domain_fails_with_a_remedy(broker, unique_name
         StandbySampler(unique_name("none"), broker.bootstrap_servers, {}).run()
 
 
+def test_a_waiting_standby_connects_once_the_log_exists(broker, unique_name, kafka_admin):
+    standby = StandbySampler(domain := unique_name("later"), broker.bootstrap_servers, {})
+    thread = threading.Thread(target=standby.run, kwargs={"waits": True})
+    with capture_logs() as logs:
+        thread.start()
+        try:
+            wait_until(lambda: any("has no slice log" in line.get("reason", "") for line in logs), "the warning")
+            kafka_admin.create_topics({f"{domain}.slices": {"num_partitions": 1}})
+            wait_until(lambda: standby.writer is not None, "the connection")
+        finally:
+            standby.request_stop()
+            thread.join(WAIT_S)
+
+
 def test_slices_beyond_a_full_queue_go_into_later_batches(running, send, monkeypatch):
     monkeypatch.setattr("totalorder.streaming.source.slice_queue.MAX_SAMPLES", 2)
     driver, job, begin = running

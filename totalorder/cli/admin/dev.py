@@ -1,5 +1,6 @@
 """`totalorder dev`: runs a local broker, its topics and the sequencer in one terminal."""
 
+import os
 import shlex
 import signal
 import sys
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 _HELP = """Run Kafka, topics and the sequencer locally until Ctrl-C.
 
 It prints the commands to try next. For tests, `totalorder.LocalDomain` does the same as a context manager.
+
+The sequencer runs with --trigger-ms auto, unless TOTALORDER_TRIGGER_MS is set.
 """
 _RELAY_PORT = 8470
 _POLL_S = 0.5
@@ -69,6 +72,7 @@ def run(
     if relay:
         require("relay")
         _require_free("--relay-port", relay_port)
+    os.environ.setdefault("TOTALORDER_TRIGGER_MS", "auto")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     on_hangup(signal.default_int_handler)
     with local:

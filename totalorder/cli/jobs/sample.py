@@ -47,6 +47,9 @@ def run(
             help="The time between offset samples of an idle domain.",
         ),
     ] = 10,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait for Kafka and the sequencer's first start, instead of failing.")
+    ] = False,
     log_format: Annotated[
         Literal["console", "json", "text"],
         typer.Option(
@@ -75,4 +78,4 @@ def run(
             from totalorder.monitoring.server import serving
 
             stack.enter_context(serving(SamplerMetrics(domain, sampler), metrics_port, metrics_host))
-        sampler.run()
+        sampler.run(waits=wait)

@@ -34,8 +34,13 @@ def run(
         ),
     ] = None,
     trigger_ms: Annotated[
-        int | None,
-        typer.Option("--trigger-ms", help="Interval between batches. 0 starts one as soon as there is input."),
+        str | None,
+        typer.Option(
+            "--trigger-ms",
+            metavar="N|auto",
+            help="Interval between batches. 0 starts one as soon as there is input. auto slows to one every 3 s "
+            "while all subscribers are live.",
+        ),
     ] = None,
     starting_offsets: Annotated[
         str | None,

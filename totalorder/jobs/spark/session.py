@@ -320,7 +320,7 @@ def static_conf(settings: Settings, tmpdir: Path | None = None) -> dict[str, str
             conf[name] = own[name] + separator + settings.spark[name]
     if not is_submitted():
         options = map(_quoted, (f"-Dlog4j2.configurationFile={_LOG4J_FILE}", *host.java_options(tmpdir)))
-        tuning = f"{_COLLECTOR} {QUICK_COMPILER}" if settings.trigger_ms >= _RARE_BATCHES_MS else _COLLECTOR
+        tuning = f"{_COLLECTOR} {QUICK_COMPILER}" if settings.spark_trigger_ms >= _RARE_BATCHES_MS else _COLLECTOR
         conf[_JAVA_OPTIONS] = " ".join((*options, settings.spark.get(_JAVA_OPTIONS, tuning)))
     return conf
 

@@ -7,7 +7,7 @@
 {{- else if .Values.relay.enabled }}
 {{- fail "Set relay.keysSecret, or set relay.public to serve anyone." }}
 {{- end }}
-{{- range $name, $args := dict "status" (list "status") "sampler" (list "sample" "--log-format=json") "relay" $relay }}
+{{- range $name, $args := dict "status" (list "status") "sampler" (list "sample" "--wait" "--log-format=json") "relay" $relay }}
 {{- $component := index $.Values $name }}
 {{- $context := dict "root" $ "name" $name "args" $args }}
 {{- if $component.enabled }}

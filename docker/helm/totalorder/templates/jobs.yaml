@@ -9,6 +9,11 @@
 {{- $existing := lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
 {{- $commands := dict "sequencer" "sequence" "lineage" "lineage" }}
 {{- $defaults := dict "sequencer" (dict "checkpoint_dir" "/data/checkpoint") "lineage" (dict "tables" "/data/tables") }}
+{{- /* The job cannot see that a relay waits for stamps. And `merge` would replace a given 0 with the default. */}}
+{{- $relayWaits := and .Values.relay.enabled (not (has "--live" (.Values.relay.args | default list))) }}
+{{- if not (or $relayWaits (hasKey .Values.sequencer.settings "trigger_ms")) }}
+{{- $_ := set $defaults.sequencer "trigger_ms" "auto" }}
+{{- end }}
 {{- range $name := ternary (list "sequencer" "lineage") (list "sequencer") .Values.lineage.enabled }}
 {{- $component := index $.Values $name }}
 {{- $args := list (index $commands $name) "--config=/etc/totalorder/settings/settings.toml" }}
