@@ -1,5 +1,5 @@
 # Prometheus alert rules. Each has an entry in docs/operations/runbook.md.
-# The first six need `totalorder status --metrics-port`, which keeps reporting while the job is down.
+# The first eight need `totalorder status --metrics-port`, which keeps reporting while the job is down.
 groups:
   - name: totalorder
     rules:
@@ -7,10 +7,33 @@ groups:
         expr: max by (domain) (totalorder_domain_problem{kind="job_down"}) == 1
         for: 10s
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: The sequencer of domain {{ $labels.domain }} writes no heartbeats.
           runbook: docs/operations/runbook.md#totalorderjobdown
+      - alert: TotalorderDeliveryStopped
+        expr: >-
+          max by (domain) (totalorder_domain_problem{kind="job_down"}) == 1
+          unless on (domain) (
+            totalorder_domain_delivery{state="live_only"} == 1
+            and on (domain) totalorder_domain_waiting_subscriptions == 0
+          )
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: The sequencer of domain {{ $labels.domain }} is down, and subscribers receive no events.
+          runbook: docs/operations/runbook.md#totalorderdeliverystopped
+      - alert: TotalorderOutageLimitNear
+        expr: min by (domain, limit) (totalorder_domain_outage_left_seconds) < 3600
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            The sequencer of domain {{ $labels.domain }} is down, with {{ $value | humanizeDuration }} left until the
+            {{ $labels.limit }} limit.
+          runbook: docs/operations/runbook.md#totalorderoutagelimitnear
       - alert: TotalorderBrokerDown
         expr: max by (domain) (totalorder_domain_problem{kind="broker_down"}) == 1
         for: 15s
@@ -51,8 +74,14 @@ groups:
         annotations:
           summary: The sequencer of domain {{ $labels.domain }} runs but does not keep up.
           runbook: docs/operations/runbook.md#totalorderjobbehind
+      # This one and the next leave a sequencer to the first three alerts while live delivery continues.
       - alert: TotalorderProcessDown
-        expr: up{job="totalorder"} == 0
+        expr: >-
+          up{job="totalorder"} == 0
+          unless on (instance) (
+            max_over_time(totalorder_info{component="sequencer"}[6h])
+            and on (domain) totalorder_domain_delivery{state="live_only"} == 1
+          )
         for: 30s
         labels:
           severity: critical
@@ -64,6 +93,10 @@ groups:
         expr: >-
           max by (domain, group, component) (max_over_time(totalorder_info[6h]))
           unless max by (domain, group, component) (totalorder_info)
+          unless on (domain, component) (
+            max_over_time(totalorder_info{component="sequencer"}[6h])
+            and on (domain) totalorder_domain_delivery{state="live_only"} == 1
+          )
           or absent(up{job="totalorder"})
         for: 5m
         labels:
@@ -134,8 +167,14 @@ groups:
         annotations:
           summary: Processes keep taking over subscriber {{ $labels.id }} of domain {{ $labels.domain }}.
           runbook: docs/operations/runbook.md#totalorderfrequenttakeovers
+      # While the job is down, a live subscriber waits for its stamps but keeps delivering.
       - alert: TotalorderSubscriberStalled
-        expr: totalorder_subscriber_wait_seconds > 60 and ignoring (waits_for) totalorder_subscriber_stalled == 1
+        expr: >-
+          totalorder_subscriber_wait_seconds > 60 and ignoring (waits_for) totalorder_subscriber_stalled == 1
+          unless ignoring (waits_for) (
+            increase(totalorder_subscriber_live_total[5m]) > 0
+            and on (domain) totalorder_domain_delivery{state="live_only"} == 1
+          )
         labels:
           severity: warning
         annotations:

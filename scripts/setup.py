@@ -11,6 +11,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from typing import NoReturn
 
@@ -216,13 +217,35 @@ def ensure_relay_test_programs() -> None:
 
 
 def ensure_deployment_checkers() -> None:
-    """Installs helm and promtool, which check the chart and the alert rules. Debian has no helm."""
+    """Installs helm, Prometheus and promtool, which check the chart and the alert rules. Debian has no helm."""
     path = os.environ.get("PATH", "") + os.pathsep + str(PROGRAMS / "bin")
-    if all(shutil.which(program, path=path) for program in ("helm", "promtool")):
-        return
+    if shutil.which("helm", path=path) is None:
+        install_helm()
+    if shutil.which("promtool", path=path) is None and not unpack_promtool():
+        fail("the tests of alerts need promtool on PATH; it is part of Prometheus")
+
+
+def unpack_promtool() -> bool:
+    """Takes promtool, which conda-forge lacks, from Debian's package. Installing that could start a server."""
+    if shutil.which("apt-get") is None:
+        return False
+    report("unpacking promtool from its Debian package")
+    apt_install(())  # This only updates the package lists.
+    with tempfile.TemporaryDirectory() as folder:
+        for package in ("promtool", "prometheus"):  # Older releases have only the second.
+            subprocess.run(["apt-get", "download", package], cwd=folder, capture_output=True, check=False)
+            for archive in Path(folder).glob("*.deb"):
+                subprocess.run(["dpkg-deb", "--extract", str(archive), folder], check=True)
+                (PROGRAMS / "bin").mkdir(parents=True, exist_ok=True)
+                shutil.copy(Path(folder, "usr/bin/promtool"), PROGRAMS / "bin")
+                return True
+    return False
+
+
+def install_helm() -> None:
     if shutil.which("micromamba") is None:
-        fail("the deployment tests need helm and promtool on PATH, or micromamba to install them")
-    report("installing helm and promtool from conda-forge")
+        fail("the deployment tests need helm on PATH, or micromamba to install it")
+    report("installing helm and Prometheus from conda-forge")
     command = ["micromamba", "create", "-q", "-y", "-p", str(PROGRAMS), "--override-channels", "-c", "conda-forge"]
     if subprocess.run([*command, *CHECKERS], stdout=sys.stderr, check=False).returncode != 0:
         fail("micromamba failed (see above). The first run needs network access.")

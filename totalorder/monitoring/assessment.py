@@ -16,6 +16,8 @@ VERSION = 1
 MAX_LAG_S = 30.0
 SILENCE_S = 10.0
 """A job counts as down after this long without a heartbeat, or after five heartbeat intervals if that is longer."""
+MAX_UNCONFIRMED = 20_000_000
+"""A live subscriber's default `max_unconfirmed`."""
 _IDLE_SAVE_S = 60.0
 """How often a subscriber that receives no events saves its offsets."""
 _MAX_DAMAGED = 10
@@ -24,6 +26,14 @@ _LARGE_BATCH = 20_000
 
 Kind = Literal["broker_down", "job_down", "job_behind", "transaction_open", "events_lost", "subscriber_slow"]
 JobState = Literal["running", "down", "unknown"]
+DeliveryState = Literal["running", "live_only", "stopped", "unknown"]
+LimitKind = Literal["lease", "retention", "compaction", "max_unconfirmed"]
+_LIMITS: dict[LimitKind, str] = {
+    "lease": "the lease of {} expires",
+    "retention": "Kafka may delete unstamped records of {}",
+    "compaction": "Kafka may compact unstamped events of {}",
+    "max_unconfirmed": "live subscribers may reach the default max_unconfirmed",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +59,29 @@ class JobStatus:
     incarnation: int | None
     batch_age_s: float | None
     lost_events: int | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Limit:
+    """Something that happens unless the job returns in time. `left_s` is None if ACLs hide the topic's configs."""
+
+    kind: LimitKind
+    what: str
+    left_s: float | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeliveryStatus:
+    """How an outage of the job affects subscribers. Both lists are empty unless the job is down.
+
+    Attributes:
+        waiting: The ids that deliver by stamps, and therefore wait for the job.
+        limits: The nearest limit of each kind, nearest first, and then one whose time is unknown, if there is any.
+    """
+
+    state: DeliveryState
+    waiting: tuple[str, ...] = ()
+    limits: tuple[Limit, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,6 +134,7 @@ class DomainStatus:
     kafka_responds: bool
     brokers: Brokers
     job: JobStatus
+    delivery: DeliveryStatus
     topics: tuple[TopicStatus, ...]
     transactions: tuple[TransactionStatus, ...]
     subscriptions: tuple[SubscriptionStatus, ...]
@@ -116,6 +150,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
         max_lag_s: How long an event may wait for the job, a transaction or a subscriber.
     """
     job = _job(now, before)
+    delivery = _delivery(job, now)
     transactions = tuple(_transaction(each, now, before, max_lag_s) for each in now.transactions)
     earlier = {each.id: each.backlog for each in before.subscriptions} if before else {}
     subscriptions = [_subscription(each, earlier.get(each.id), now, max_lag_s) for each in now.subscriptions]
@@ -124,7 +159,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
     problems = (
         *_broker_problems(now),
         *_damage_problems(now),
-        *_job_problems(job, _lag_remedy(now, before), is_behind=is_behind),
+        *_job_problems(job, delivery, _lag_remedy(now, before), is_behind=is_behind),
         *_transaction_problems(transactions),
         *_loss_problems(job, subscriptions),
         *_subscriber_problems(subscriptions),
@@ -136,6 +171,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
         kafka_responds=now.outage is None,
         brokers=now.brokers,
         job=job,
+        delivery=delivery,
         topics=_topics(now),
         transactions=transactions,
         subscriptions=tuple(subscriptions),
@@ -158,6 +194,10 @@ def _age_s(now: Observation, time_ms: int | None) -> float | None:
     return None if time_ms is None else max(0, now.time_ms - time_ms) / 1000
 
 
+def _left_s(now: Observation, time_ms: int | None) -> float | None:
+    return None if time_ms is None else max(0, time_ms - now.time_ms) / 1000
+
+
 def _lag(backlog: Backlog | None, now: Observation) -> tuple[int | None, float | None]:
     if backlog is None:
         return None, None
@@ -175,6 +215,8 @@ def _job(now: Observation, before: Observation | None) -> JobStatus:
     silence_s = max(SILENCE_S, 5 * beat.interval_ms / 1000) if beat else SILENCE_S
     age_s = _age_s(now, beat.job[1]) if beat and beat.job else None
     standby_age_s = _age_s(now, beat.standby_ms) if beat else None
+    earlier_ms = before.heartbeat.standby_ms if before and before.heartbeat else None
+    has_standby_advanced = beat is not None and earlier_ms not in (None, beat.standby_ms)
     state: JobState = "unknown"
     if beat is not None:
         has_advanced = beat.job and before and before.heartbeat and beat.job != before.heartbeat.job
@@ -183,7 +225,7 @@ def _job(now: Observation, before: Observation | None) -> JobStatus:
     return JobStatus(
         state=state,
         heartbeat_age_s=age_s,
-        standby_sampling=standby_age_s is not None and standby_age_s <= silence_s,
+        standby_sampling=standby_age_s is not None and (has_standby_advanced or standby_age_s <= silence_s),
         lag_events=lag_events,
         lag_s=lag_s,
         g=frontier.g if frontier else None,
@@ -192,6 +234,40 @@ def _job(now: Observation, before: Observation | None) -> JobStatus:
         batch_age_s=_age_s(now, frontier.time_ms if frontier else None),
         lost_events=_lost(now.backlog, before.backlog if before else None),
     )
+
+
+def _delivery(job: JobStatus, now: Observation) -> DeliveryStatus:
+    if now.outage is not None:
+        return DeliveryStatus(state="unknown")
+    if job.state != "down":
+        return DeliveryStatus(state=job.state)
+
+    state: DeliveryState = "live_only"
+    if not job.standby_sampling or now.has_backlog_slice:
+        state = "stopped"
+    elif now.has_backlog_slice is None:
+        state = "unknown"
+
+    nearest: dict[LimitKind | None, Limit] = {}
+    for limit in sorted(_limits(job, now), key=lambda each: (each.left_s is None, each.left_s or 0)):
+        nearest.setdefault(None if limit.left_s is None else limit.kind, limit)
+    waiting = sorted(each.id for each in now.subscriptions if not each.is_live and not each.is_expired)
+    return DeliveryStatus(state=state, waiting=tuple(waiting), limits=tuple(nearest.values()))
+
+
+def _limits(job: JobStatus, now: Observation) -> Iterator[Limit]:
+    def limit(kind: LimitKind, name: str, time_ms: int | None) -> Limit:
+        return Limit(kind=kind, what=_LIMITS[kind].format(name), left_s=_left_s(now, time_ms))
+
+    for subscription in now.subscriptions:
+        if subscription.expires_ms is not None:
+            yield limit("lease", subscription.id, subscription.expires_ms)
+    for expiry in now.expiries:
+        yield limit(expiry.kind, expiry.topic, expiry.time_ms)
+    if job.standby_sampling and job.lag_events and job.lag_s:
+        # A burst after a quiet time is no rate, so the average covers at least the time that shows an outage.
+        events_per_ms = job.lag_events / max(job.lag_s, SILENCE_S) / 1000
+        yield limit("max_unconfirmed", "", now.time_ms + round((MAX_UNCONFIRMED - job.lag_events) / events_per_ms))
 
 
 def _topics(now: Observation) -> tuple[TopicStatus, ...]:
@@ -236,7 +312,7 @@ def _subscription(
         lag_events=lag_events,
         lag_s=lag_s,
         saved_age_s=_age_s(now, found.saved_ms),
-        lease_left_s=None if found.expires_ms is None else max(0, found.expires_ms - now.time_ms) / 1000,
+        lease_left_s=_left_s(now, found.expires_ms),
         lost_events=lost,
     )
 
@@ -281,12 +357,12 @@ def _lag_remedy(now: Observation, before: Observation | None) -> str:
     return "Check that it runs, and look for stalls and long batches in its log"
 
 
-def _job_problems(job: JobStatus, lag_remedy: str, *, is_behind: bool) -> Iterator[Problem]:
+def _job_problems(job: JobStatus, delivery: DeliveryStatus, lag_remedy: str, *, is_behind: bool) -> Iterator[Problem]:
     if job.state == "down":
         since = "recently" if job.heartbeat_age_s is None else f"for {duration(job.heartbeat_age_s)}"
         yield Problem(
             kind="job_down",
-            what=f"The job is down: it has written no heartbeat {since}",
+            what=f"The job is down: it has written no heartbeat {since}. {_consequence(job, delivery)}",
             remedy="Read the end of its log, and start `totalorder sequence` with the same checkpoint",
         )
     elif is_behind:
@@ -295,6 +371,22 @@ def _job_problems(job: JobStatus, lag_remedy: str, *, is_behind: bool) -> Iterat
             what=f"The job is behind: {job.lag_events:,} events have no stamp, the oldest for {duration(job.lag_s)}",
             remedy=lag_remedy,
         )
+
+
+def _consequence(job: JobStatus, delivery: DeliveryStatus) -> str:
+    if delivery.state == "unknown":
+        return "It is unknown whether live delivery continues"
+    if delivery.state == "stopped" and job.standby_sampling:
+        return "Delivery has stopped at a backlog that only the job can order"
+    if delivery.state == "stopped":
+        return "Delivery has stopped, because no standby sampler (`totalorder sample`) runs"
+
+    left_s = delivery.limits[0].left_s if delivery.limits else None
+    if left_s is None:
+        return "Live delivery continues"
+    if left_s == 0:
+        return "Live delivery continues, but a limit has been reached"
+    return f"Live delivery continues, with {duration(left_s)} left until the nearest limit"
 
 
 def _transaction_problems(transactions: tuple[TransactionStatus, ...]) -> Iterator[Problem]:

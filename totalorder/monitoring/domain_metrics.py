@@ -5,7 +5,7 @@ from typing import get_args
 
 from prometheus_client.core import Metric
 
-from totalorder.monitoring.assessment import DomainStatus, Kind
+from totalorder.monitoring.assessment import DeliveryState, DeliveryStatus, DomainStatus, Kind
 from totalorder.monitoring.families import Families
 from totalorder.monitoring.server import Health
 
@@ -48,6 +48,15 @@ def _is_complete(status: DomainStatus | None) -> bool:
     return status is not None and status.kafka_responds
 
 
+def _delivery_metrics(families: Families, delivery: DeliveryStatus) -> Iterator[Metric]:
+    gauge = families.gauge
+    states = {state: state == delivery.state for state in get_args(DeliveryState)}
+    yield gauge("domain_delivery", "1 for the current state of delivery.", states, "state")
+    yield gauge("domain_waiting_subscriptions", "Subscriptions by stamps while the job is down.", len(delivery.waiting))
+    left_s = {limit.kind: limit.left_s for limit in delivery.limits if limit.left_s is not None}
+    yield gauge("domain_outage_left_seconds", "The time until each limit while the job is down.", left_s, "limit")
+
+
 def _subscription_metrics(families: Families, status: DomainStatus) -> Iterator[Metric]:
     counts = {
         state: sum(each.state == state for each in status.subscriptions) for state in ("ok", "slow", "lost", "expired")
@@ -85,4 +94,5 @@ class StatusMetrics:
         status = self.status
         yield from domain_metrics(self.families, status)
         if status is not None and status.kafka_responds:
+            yield from _delivery_metrics(self.families, status.delivery)
             yield from _subscription_metrics(self.families, status)

@@ -19,8 +19,7 @@ from totalorder.monitoring.backlog import backlogs
 from totalorder.monitoring.domain_metrics import domain_metrics
 from totalorder.monitoring.families import Families
 from totalorder.monitoring.observer import DomainObserver
-from totalorder.monitoring.refresher import Refresher
-from totalorder.monitoring.server import Health, serving
+from totalorder.monitoring.server import Health, Refresher, serving
 
 _BATCH_S = (0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 30, 60, 300)
 _COUNTED = {

@@ -2,9 +2,11 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from totalorder.kafka.topic_ids import NamedPartition
+
+ExpiryKind = Literal["retention", "compaction"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,6 +88,7 @@ class Subscription:
     Attributes:
         g: The saved position, or that of the grant if nothing was saved.
         expires_ms: The end of the lease, or None if it has no end or has expired.
+        is_live: Whether its last granted process was live. Earlier releases do not show that.
         shares_partitions: Whether the domain takes topics from keys or headers, so that the backlog includes events of
             other topics.
     """
@@ -97,8 +100,18 @@ class Subscription:
     saved_ms: int | None = None
     expires_ms: int | None = None
     is_expired: bool = False
+    is_live: bool = False
     shares_partitions: bool = False
     backlog: Backlog | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Expiry:
+    """When Kafka may remove a topic's oldest record that the job needs. The time is None if ACLs hide the configs."""
+
+    kind: ExpiryKind
+    topic: str
+    time_ms: int | None
 
 
 class DamageSign(NamedTuple):
@@ -130,3 +143,7 @@ class Observation:
     control_records: int | None = None
     cut_events: int = 0
     """The number of offsets in the newest cut."""
+    expiries: tuple[Expiry, ...] = ()
+    """It is read only while the job seems to be down, like the next attribute."""
+    has_backlog_slice: bool | None = False
+    """Whether an unstamped slice is so large that only the job can order it, or None if that is not known yet."""

@@ -14,11 +14,12 @@ from dataclasses import replace
 from typing import Any
 
 from totalorder.errors import BrokerUnavailable, SettingsError, WireError
-from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, TopicInfo, by_partition
+from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, Span, TopicInfo, by_partition
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.monitoring.assessment import MAX_LAG_S, SILENCE_S, DomainStatus, assess
 from totalorder.monitoring.backlog import backlogs, not_before, plausible
 from totalorder.monitoring.damage import CorruptionScan, lost_histories, stop_note, truncations
+from totalorder.monitoring.job_outage import BacklogSearch, expiries, has_unstamped
 from totalorder.monitoring.observation import (
     Backlog,
     Brokers,
@@ -80,6 +81,7 @@ class DomainObserver:
         self._starts: Offsets = {}
         self._lag = SubscriptionLag(probe)
         self._corruption = CorruptionScan(probe)
+        self._search = BacklogSearch(probe)
         self._newest_slice = 0, time.monotonic()
         """The timestamp of the slice log's newest record, and the monotonic time at which it was first seen."""
         self._open_since: dict[tuple[NamedPartition, int], int] = {}
@@ -161,6 +163,9 @@ class DomainObserver:
             facts["subscriptions"] = self._subscriptions(topics, stamped, ends)
             now = Observation(domain=names.domain, **facts)
             facts["damage"] = tuple(self._damage(now, topics, stamped or {}, highs))
+            if now.backlog is not None and assess(now, self._previous).job.state == "down":
+                facts["expiries"] = tuple(expiries(probe, names, now.backlog, now.time_ms))
+                facts["has_backlog_slice"] = self._has_backlog_slice(now.backlog, topics)
 
     def _damage(
         self, now: Observation, topics: Mapping[str, TopicInfo], stamped: Offsets, highs: Offsets
@@ -193,6 +198,7 @@ class DomainObserver:
         if own[names.grants].topic_id != self._table_id:
             self._table, self._table_id, self._read_to = SubscriptionTable(), own[names.grants].topic_id, {}
             self._lag = SubscriptionLag(self._probe)
+            self._search = BacklogSearch(self._probe)
         return own
 
     def _range(self, topic: str) -> tuple[NamedPartition, int, int]:
@@ -290,17 +296,16 @@ class DomainObserver:
         (backlog,) = backlogs(self._probe, [(stamped, ends)], self._now_ms())
         planned = by_partition(dict(zip(cut.sources, cut.ends.tolist(), strict=True)), topics)
         lost = sum(max(0, self._starts[at] - end) for at, end in planned.items() if at in ends and at.topic in topics)
-        known = {**self._own, **topics}
-        waiting = {
-            Source(at.topic, known[at.topic].topic_id, at.partition): backlog.offsets[at] for at in backlog.pending
-        }
+        waiting = self._waiting(backlog, topics)
         return replace(backlog, since_ms=self._sampled_ms(waiting, backlog.since_ms) if waiting else None, lost=lost)
 
-    def _sampled_ms(self, waiting: Mapping[Source, int], timestamp_ms: int | None) -> int | None:
-        """Returns when an offset sample first passed one of these offsets.
+    def _waiting(self, backlog: Backlog, topics: Mapping[str, TopicInfo]) -> dict[Source, int]:
+        """Returns the first unstamped offset of each partition that has one."""
+        known = {**self._own, **topics}
+        return {Source(at.topic, known[at.topic].topic_id, at.partition): backlog.offsets[at] for at in backlog.pending}
 
-        If none has, the records arrived after the last sample, and their own timestamp is the best estimate.
-        """
+    def _unstamped_slices(self, waiting: Mapping[Source, int]) -> Span | None:
+        """Returns the slice log from the last key record before these offsets, or None if it has no such record."""
 
         def is_earlier(key: KeyRecord) -> bool:
             ends = zip(key.layout.sources, key.ends.tolist(), strict=True)
@@ -308,12 +313,26 @@ class DomainObserver:
 
         at, first, end = self._range(self._names.slices)
         key = find_key(lambda *span: self._values(at, *span), first, end, is_earlier)
-        if key is None:
+        return None if key is None else (at, key.at, end)
+
+    def _has_backlog_slice(self, backlog: Backlog, topics: Mapping[str, TopicInfo]) -> bool | None:
+        if not (waiting := self._waiting(backlog, topics)):
+            return False
+        span = self._unstamped_slices(waiting)
+        return None if span is None else self._search.run(span, waiting)
+
+    def _sampled_ms(self, waiting: Mapping[Source, int], timestamp_ms: int | None) -> int | None:
+        """Returns when an offset sample first passed one of these offsets.
+
+        If none has, the records arrived after the last sample, and their own timestamp is the best estimate.
+        """
+        if (span := self._unstamped_slices(waiting)) is None:
             return timestamp_ms
+        at, begin, end = span
         log, last_ms = SliceLog(), None
-        for record in self._records(at, key.at, min(end, key.at + _SLICES_SEARCHED)):
+        for record in self._records(at, begin, min(end, begin + _SLICES_SEARCHED)):
             piece, last_ms = log.add(record.offset, record.value), record.timestamp_ms
-            if piece is not None and any(each.end > waiting.get(each.source, each.end) for each in piece.ranges):
+            if piece is not None and has_unstamped(piece, waiting):
                 return int(record.timestamp_ms)
         return not_before(last_ms, timestamp_ms)
 

@@ -3,7 +3,15 @@
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
-from totalorder.monitoring.assessment import DomainStatus, JobStatus, SubscriptionStatus, duration, producer_of
+from totalorder.monitoring.assessment import (
+    DeliveryStatus,
+    DomainStatus,
+    JobStatus,
+    Limit,
+    SubscriptionStatus,
+    duration,
+    producer_of,
+)
 from totalorder.text import few
 
 MAX_ROWS = 20
@@ -25,8 +33,11 @@ def status_lines(status: DomainStatus) -> Iterator[str]:
     brokers = status.brokers
     yield ""
     yield f"Job      {_job(status.job)}"
+    if status.job.state == "down":
+        yield f"Delivery {_delivery(status.delivery)}"
     yield f"Order    {_order(status.job)}"
     yield f"Brokers  {len(brokers.up)} up" + (f", {len(brokers.down)} down" if brokers.down else "")
+    yield from _table(("LIMIT", "TIME LEFT", "UNLESS THE JOB RETURNS"), list(map(_limit, status.delivery.limits)))
     topics = [(each.name, f"{each.partitions:,}", _number(each.lag_events)) for each in status.topics]
     yield from _table(("TOPIC", "PARTITIONS", "UNSTAMPED"), topics)
     transactions = [
@@ -57,6 +68,16 @@ def _job(job: JobStatus) -> str:
     if job.lag_events is not None:
         parts.append(f"{job.lag_events:,} events and {duration(job.lag_s)} behind" if job.lag_events else "no lag")
     return "; ".join(parts)
+
+
+def _delivery(delivery: DeliveryStatus) -> str:
+    state = delivery.state.replace("_", " ")
+    return f"{state}; waiting for stamps: {few(delivery.waiting, 5)}" if delivery.waiting else state
+
+
+def _limit(limit: Limit) -> tuple[str, ...]:
+    hint = " (the time needs DescribeConfigs on it)" if limit.left_s is None else ""
+    return limit.kind, duration(limit.left_s), limit.what + hint
 
 
 def _order(job: JobStatus) -> str:

@@ -4,22 +4,24 @@ import logging
 import socket
 import socketserver
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any, Protocol
+from typing import Any, Generic, Protocol, Self, TypeVar
 
 from prometheus_client import CollectorRegistry, MetricsHandler, ProcessCollector
 from prometheus_client.core import Metric
 
 from totalorder import __version__
-from totalorder.errors import SettingsError
+from totalorder.errors import Error, SettingsError
 from totalorder.monitoring.families import Families
 
 MAX_CONNECTIONS = 32
 """Further connections are closed at once, so that clients cannot use up the threads of the process."""
 _CLIENT_TIMEOUT_S = 5.0
+_REFRESH_S = 10.0
+T = TypeVar("T")
 _LOG = logging.getLogger("totalorder.monitoring")
 
 
@@ -160,3 +162,40 @@ def serving(component: Component, port: int, host: str = "127.0.0.1") -> Iterato
             yield server.server_address[1]
         finally:
             server.shutdown()
+
+
+class Refresher(Generic[T]):
+    """Repeats a slow measurement in the background, so that a scrape never waits for Kafka.
+
+    It calls `measure` at intervals during a `with` block, and `close` afterwards, both in its own thread.
+
+    Attributes:
+        value: The newest result. It is None before the first one and after a failure, so it is never out of date.
+    """
+
+    def __init__(
+        self, measure: Callable[[], T | None], close: Callable[[], None], interval_s: float = _REFRESH_S
+    ) -> None:
+        self.value: T | None = None
+        self._measure, self._close, self._interval_s = measure, close, interval_s
+        self._stopping = threading.Event()
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self._run, name="totalorder-refresher", daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopping.set()  # The process does not wait for a request to a broker that may be down.
+
+    def _run(self) -> None:
+        logged = ""
+        while not self._stopping.is_set():
+            try:
+                self.value, logged = self._measure(), ""
+            except Exception as error:  # Monitoring must neither stop the process nor end unnoticed.
+                self.value = None
+                if str(error) != logged:
+                    logged = str(error)
+                    _LOG.warning("Cannot measure the lag: %s", error, exc_info=not isinstance(error, Error))
+            self._stopping.wait(self._interval_s)
+        self._close()

@@ -7,6 +7,7 @@ from totalorder.errors import WireError
 from totalorder.monitoring.observation import Subscription
 from totalorder.sequencer.wire.control import Ended, Grant, Link, Renewed, Retired, Skipped, decode_answer
 from totalorder.sequencer.wire.damage import Damage, damage_in
+from totalorder.sequencer.wire.names import is_live_nonce
 from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved
 from totalorder.sequencer.wire.stamps import KafkaTopic
 
@@ -77,6 +78,7 @@ class SubscriptionTable:
                 saved_ms=saved_ms,
                 expires_ms=self._expires_ms(link, granted_ms),
                 is_expired=isinstance(link, Ended),
+                is_live=isinstance(link, Grant) and is_live_nonce(link.nonce),
                 shares_partitions=progress is not None and progress.topic_by != "topic",
             )
             yield found, progress

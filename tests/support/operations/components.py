@@ -116,7 +116,8 @@ def all_metrics():
     applier._source_s = 1
     found |= _scraped(applier)
     lost = StatusMetrics("shop")
-    lost.status = assess(observation(subscriptions=(subscription("late", replace(backlog(5, 5, 0), lost=1)),)))
+    late = subscription("late", replace(backlog(5, 5, 0), lost=1))
+    lost.status = assess(observation(subscriptions=(late,), heartbeat=Heartbeat(job=None)))
     export = ExportMetrics(Export(ExportSettings(id="billing", to="out")), SubscriberCollector(), "shop")
     for component in (sequencer_metrics()[0], status_metrics(1), lost, lineage, sampler, edge, export):
         found |= _scraped(component)

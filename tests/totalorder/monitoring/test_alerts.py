@@ -11,9 +11,21 @@ from operations.programs import program
 
 CONF = Path(__file__).resolve().parents[3] / "conf"
 (GROUP,) = yaml.safe_load((CONF / "alerts.yml").read_text())["groups"]
+JOB_DOWN = {'totalorder_domain_problem{kind="job_down"}': (0, "1x20")}
+LIVE_ONLY = JOB_DOWN | {
+    'totalorder_domain_delivery{state="live_only"}': (0, "1x20"),
+    "totalorder_domain_waiting_subscriptions": (0, "0x20"),
+    'up{job="totalorder",instance="job"}': (1, "0x20"),
+    'totalorder_info{component="sequencer",instance="job"}': (1, "stale"),
+    'totalorder_subscriber_wait_seconds{id="a",waits_for="stamps"}': (1, "100+60x20"),
+    'totalorder_subscriber_stalled{id="a"}': (0, "1x20"),
+    'totalorder_subscriber_live_total{id="a"}': (0, "0+9x20"),
+}
 # For each alert: series with their values while all is well, and their values for the 20 minutes after that.
 CASES = {
-    "JobDown": {'totalorder_domain_problem{kind="job_down"}': (0, "1x20")},
+    "JobDown": LIVE_ONLY,
+    "DeliveryStopped": JOB_DOWN | {'totalorder_domain_delivery{state="live_only"}': (0, "0x20")},
+    "OutageLimitNear": {'totalorder_domain_outage_left_seconds{limit="lease"}': (3700, "3700-60x20")},
     "BrokerDown": {'totalorder_domain_problem{kind="broker_down"}': (0, "1x20")},
     "TransactionOpen": {'totalorder_domain_problem{kind="transaction_open"}': (0, "1x20")},
     "UnreadEventsDeleted": {'totalorder_domain_problem{kind="events_lost"}': (0, "1x20")},
@@ -57,6 +69,11 @@ CASES = {
 }
 UP = 'up{job="totalorder",namespace="shop"}'
 MORE_CASES = [
+    ("DeliveryStopped", JOB_DOWN),  # an exporter of an earlier release
+    ("DeliveryStopped", LIVE_ONLY | {"totalorder_domain_waiting_subscriptions": (0, "1x20")}),
+    ("SubscriberStalled", LIVE_ONLY | {'totalorder_subscriber_live_total{id="a"}': (0, "9x20")}),
+    ("ProcessDown", LIVE_ONLY | {'up{job="totalorder",instance="relay"}': (1, "0x20")}),
+    ("ProcessMissing", {'totalorder_info{component="sequencer"}': (1, "stale")}),
     ("EventsLost", {'totalorder_subscriber_losses_total{id="skipped-before-the-first-scrape"}': ("_", "9x20")}),
     ("EventsLost", {"totalorder_sequencer_losses_total": ("_", "1x20")}),
     ("ProcessMissing", {UP: (1, "stale")}),
@@ -88,7 +105,10 @@ def test_each_alert_fires_for_its_cause_alone(tmp_path):
                 {
                     "expr": firing,
                     "eval_time": "30m",
-                    "exp_samples": [{"labels": f'{{alertname="Totalorder{name}"}}', "value": 1}],
+                    "exp_samples": [
+                        {"labels": f'{{alertname="Totalorder{each}"}}', "value": 1}
+                        for each in ({name, "JobDown"} if JOB_DOWN.keys() <= series.keys() else {name})
+                    ],
                 },
             ],
         }

@@ -5,11 +5,13 @@ from dataclasses import replace
 import pytest
 from operations.components import NOW_MS, backlog, observation, subscription
 
-from totalorder.monitoring.assessment import assess
-from totalorder.monitoring.observation import Brokers, Frontier, Heartbeat, OpenTransaction
+from totalorder.monitoring.assessment import MAX_UNCONFIRMED, DeliveryStatus, assess
+from totalorder.monitoring.observation import Brokers, Expiry, Frontier, Heartbeat, OpenTransaction
 from totalorder.monitoring.report import MAX_ROWS, status_lines
+from totalorder.subscriber.live.unconfirmed import Unconfirmed
 
 OLD_MS = NOW_MS - 100_000
+STANDBY = Heartbeat(job=None, standby_ms=NOW_MS)
 OPEN = OpenTransaction(topic="orders", partition=0, offset=5, blocked=9, since_ms=OLD_MS)
 
 
@@ -82,6 +84,51 @@ def test_short_waits_are_no_problem():
 def test_a_broker_comes_before_its_effects():
     now = observation(brokers=Brokers(up=(1, 3), down=(2,)), heartbeat=Heartbeat(job=None, standby_ms=NOW_MS))
     assert kinds(now) == ["broker_down", "job_down"]
+
+
+@pytest.mark.parametrize(
+    ("facts", "state", "text"),
+    [
+        ({}, "live_only", "Live delivery continues"),
+        ({"heartbeat": Heartbeat(job=(10, OLD_MS))}, "stopped", "no standby sampler"),
+        ({"heartbeat": Heartbeat(job=None, standby_ms=OLD_MS)}, "stopped", "no standby sampler"),
+        ({"has_backlog_slice": True}, "stopped", "at a backlog"),
+        ({"has_backlog_slice": None}, "unknown", "unknown whether"),
+    ],
+)
+def test_a_dead_job_is_one_problem_that_states_whether_delivery_continues(facts, state, text):
+    now = observation(**{"heartbeat": STANDBY} | facts)
+    status = assess(now, now)
+    assert (kinds(now, now), status.delivery.state) == (["job_down"], state)
+    assert text in status.problems[0].what
+
+
+def test_a_clock_that_is_ahead_does_not_hide_a_standby_sampler():
+    before, now = (observation(heartbeat=Heartbeat(job=None, standby_ms=OLD_MS + later)) for later in (0, 1))
+    assert assess(now, before).delivery.state == "live_only"
+
+
+def test_an_outage_lists_the_nearest_limit_of_each_kind():
+    facts = {
+        "backlog": backlog(0, 1_000_000, 100),
+        "subscriptions": (
+            replace(subscription("stamped", None), expires_ms=NOW_MS + 9_000_000),
+            replace(subscription("live", None, is_live=True), expires_ms=NOW_MS + 600_000),
+            replace(subscription("expired", None, is_expired=True), expires_ms=None),
+        ),
+        "expiries": (
+            Expiry(kind="retention", topic="hidden", time_ms=None),
+            Expiry(kind="retention", topic="orders", time_ms=NOW_MS + 5_000_000),
+        ),
+    }
+    status = assess(observation(heartbeat=STANDBY, **facts))
+    found = [(limit.kind, limit.left_s) for limit in status.delivery.limits]
+    assert found == [("lease", 600), ("max_unconfirmed", 1_900), ("retention", 5_000), ("retention", None)]
+    text = "\n".join(status_lines(status))
+    for part in ("with 10 min left", "the lease of live expires", "waiting for stamps: stamped\n", "DescribeConfigs"):
+        assert part in text
+    assert assess(observation(**facts)).delivery == DeliveryStatus(state="running")
+    assert Unconfirmed().limit == MAX_UNCONFIRMED
 
 
 def test_a_job_of_an_earlier_release_is_judged_by_its_lag():

@@ -7,6 +7,7 @@ import time
 from contextlib import closing
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from harness.secure_broker import ACLS, LOGIN, PASSWORD, USER, SecureBroker
 from kafka import TopicPartition
@@ -24,7 +25,7 @@ from totalorder.monitoring.domain_metrics import StatusMetrics
 from totalorder.monitoring.jobs import LineageMetrics
 from totalorder.monitoring.observer import DomainObserver
 from totalorder.monitoring.report import status_lines
-from totalorder.sequencer.wire.slices.records import ADVANCE, SampleRecord, encode_record
+from totalorder.sequencer.wire.slices.records import ADVANCE, SampleRecord, encode_record, topic_hash
 
 pytestmark = pytest.mark.broker
 
@@ -107,12 +108,34 @@ def test_the_job_is_dead(job, observer):
     status = until(observer, ["job_down"])
     assert (status.job.lag_events, status.topics[0].name, status.topics[0].lag_events) == (7, job.event_topics[1], 7)
     assert status.subscriptions[0].lag_events == 0, "the subscriber is not to blame"
+    assert (status.delivery.state, status.delivery.waiting) == ("stopped", ("billing",))
+
+
+def test_the_limits_of_an_outage_count_from_the_oldest_unstamped_timestamp(broker, new_topic, unique_name):
+    hour_ms = 3_600_000
+    brief = new_topic("brief", retention_ms=str(5 * hour_ms))
+    compacted = new_topic("compacted", cleanup_policy="compact", min_compaction_lag_ms=str(9 * hour_ms))
+    topics = [brief, compacted, new_topic("kept", retention_ms="-1")]
+    with CuttingSequencer(broker.bootstrap_servers, unique_name("shop"), topics) as job:
+        subscribe(job, "billing", lease_s=4 * 3_600).close()
+    for topic in topics:
+        publish(job.servers, topic, 1, key=b"k", timestamp_ms=round(1000 * time.time()) - 2 * hour_ms)
+
+    with closing(DomainObserver(KafkaProbe(job.servers, {}), job.domain, wall_clock=lambda: time.time() + 60)) as seen:
+        limits = until(seen, ["job_down"]).delivery.limits
+        hours = [(limit.kind, round(limit.left_s / 3_600)) for limit in limits]
+        assert hours == [("retention", 3), ("lease", 4), ("compaction", 7)]
+
+        reference = topic_hash(seen._probe.topics([brief])[brief].topic_id)
+        with clients.producer(job.servers) as producer:
+            for end, is_backlog in ((1, False), (200_000, True), (200_001, True)):
+                sample = SampleRecord(time_ms=1, advances=np.array([(reference, 0, end)], ADVANCE), is_standby=True)
+                producer.send(job.names.slices, encode_record(sample)).get(60)
+                assert seen.observe().has_backlog_slice is is_backlog
 
 
 @pytest.mark.long
 def test_a_standby_sampler_does_not_hide_a_dead_job(job):
-    import numpy as np
-
     with closing(DomainObserver(KafkaProbe(job.servers, {}), job.domain)) as observer:
         until(observer, [], lambda status: status.job.state == "running")
         job.die()

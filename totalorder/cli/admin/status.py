@@ -98,7 +98,7 @@ def _repeat(
             if shown != (shown := str(error)):
                 print(f"totalorder: {error}", file=sys.stderr, flush=True)
         else:
-            if shown != (shown := [problem.kind for problem in status.problems]) or watch:
+            if shown != (shown := [status.delivery.state, *(problem.kind for problem in status.problems)]) or watch:
                 if not as_json:
                     print(_CLEAR if watch and sys.stdout.isatty() else "\n", end="")
                 _show(status, as_json=as_json)

@@ -134,6 +134,10 @@ class KafkaProbe:
             )
         return found
 
+    def configs(self, names: Collection[str], keys: list[str]) -> dict[str, dict[str, str]]:
+        """Returns these configs of each topic. They are empty if ACLs hide them."""
+        return admin.topic_configs(self._admin, names, keys)
+
     def starts(self, partitions: Collection[NamedPartition]) -> Offsets:
         """Returns the oldest offsets that Kafka still has."""
         return admin.offsets(self._admin, partitions, admin.EARLIEST)
