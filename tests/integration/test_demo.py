@@ -68,6 +68,7 @@ def test_quick_run_keeps_every_guarantee_and_plain_consumers_do_not(tmp_path: Pa
     assert live["deliveries"] > 1_000
     assert live["agreement"]["disagreements"] == live["missing"] == live["repeated"] == live["foreign"] == 0
     assert found["plain"]["agreement"]["disagreements"] > 0
+    assert 0 < live["longest_pause_ms"] < ours["longest_pause_ms"], "only the stamps wait for the restarted job"
     assert found["stamps_bytes_per_event"] > 0
     proof = found["proof"]
     assert proof["events"] == 2_000

@@ -30,6 +30,8 @@ class Side:
     """Pairs of subscribers with at least one disagreement."""
     delay_p50_ms: float
     delay_p99_ms: float
+    longest_pause_ms: int
+    """The longest time after the job was killed in which a subscriber had a pending event and delivered nothing."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,16 +87,21 @@ def expected_events(grants: Grants, published: Rows, g: Ints, airports: Sequence
 
 
 def side(
-    rows: Mapping[str, Rows], expected: Mapping[str, Ints], measured: Rows, others: Mapping[str, Rows] | None = None
+    rows: Mapping[str, Rows],
+    expected: Mapping[str, Ints],
+    measured: Rows,
+    job_killed_ms: int,
+    others: Mapping[str, Rows] | None = None,
 ) -> tuple[Side, dict[str, Account], dict[tuple[str, str], Agreement]]:
     """Computes the figures of one side from its subscribers' journals. They are also compared with `others`.
 
-    `measured` has the published events whose latency counts.
+    `measured` has the published events whose times count.
     """
     accounts = {id_: account(expected[id_], each["event"], each["again"] != 0) for id_, each in rows.items()}
     compared = all_agreements({id_: each["event"] for id_, each in {**rows, **(others or {})}.items()})
     agreements = {pair: found for pair, found in compared.items() if rows.keys() & set(pair)}
-    p50, p99 = _delays(np.concatenate(list(rows.values())), measured)
+    times = [_times(each, measured) for each in rows.values()]
+    p50, p99 = _delays(times, job_killed_ms)
     found = Side(
         deliveries=sum(each.delivered for each in accounts.values()),
         missing=sum(each.missing for each in accounts.values()),
@@ -105,6 +112,7 @@ def side(
         disagreeing_pairs=sum(each.disagreements > 0 for each in agreements.values()),
         delay_p50_ms=p50,
         delay_p99_ms=p99,
+        longest_pause_ms=max(_longest_pause_ms(*each, job_killed_ms) for each in times),
     )
     return found, accounts, agreements
 
@@ -117,17 +125,19 @@ def figures(
     expected: Mapping[str, Ints],
     published: Rows,
     warm_ms: int,
+    job_killed_ms: int,
     stamps: Stamps,
     proof: Proof,
 ) -> Figures:
     """Computes all figures except the durations, which `timed` adds.
 
-    Latencies count only the events that were published from the time `warm_ms` on.
+    Latencies count only the events that were published from the time `warm_ms` on, and delivered before the job was
+    killed.
     """
     measured = published[published["at_ms"] >= warm_ms]
-    our_side, accounts, our_pairs = side(ours, expected, measured)
-    live_side, live_accounts, live_pairs = side(live, expected, measured, ours)
-    plain_side, _, plain_pairs = side(plain, expected, measured)
+    our_side, accounts, our_pairs = side(ours, expected, measured, job_killed_ms)
+    live_side, live_accounts, live_pairs = side(live, expected, measured, job_killed_ms, ours)
+    plain_side, _, plain_pairs = side(plain, expected, measured, job_killed_ms)
     accounts, our_pairs = accounts | live_accounts, our_pairs | live_pairs
     count = len(published)
     return Figures(
@@ -157,16 +167,28 @@ def timed(found: Figures, seconds: Mapping[str, float]) -> Figures:
     return replace(found, seconds={name: round(taken, 1) for name, taken in seconds.items()})
 
 
-def _delays(rows: Rows, published: Rows) -> tuple[float, float]:
-    """Median and 99th percentile of the time from publishing to delivery, in ms."""
-    order = np.argsort(published["event"])
-    events, sent_ms = published["event"][order], published["at_ms"][order]
-    if not len(events) or not len(rows):
-        return 0.0, 0.0
-    at = np.minimum(np.searchsorted(events, rows["event"]), len(events) - 1)
-    known = events[at] == rows["event"]
-    delays = (rows["at_ms"] - sent_ms[at])[known]
+def _times(rows: Rows, published: Rows) -> tuple[Ints, Ints]:
+    """Returns when each delivery of one of the `published` events was sent and was made, in delivery order."""
+    published = published[np.argsort(published["event"])]
+    rows = rows[np.isin(rows["event"], published["event"])]
+    return published["at_ms"][np.searchsorted(published["event"], rows["event"])], rows["at_ms"]
+
+
+def _delays(times: Sequence[tuple[Ints, Ints]], until_ms: int) -> tuple[float, float]:
+    """Median and 99th percentile of the time from publishing to delivery, in ms.
+
+    Only deliveries before `until_ms` count, unless the run is so short that there are none.
+    """
+    sent_ms, delivered_ms = np.concatenate(times, axis=1)
+    delays, is_early = delivered_ms - sent_ms, delivered_ms < until_ms
     if not len(delays):
         return 0.0, 0.0
-    p50, p99 = np.percentile(delays, [50, 99])
+    p50, p99 = np.percentile(delays[is_early] if is_early.any() else delays, [50, 99])
     return float(p50), float(p99)
+
+
+def _longest_pause_ms(sent_ms: Ints, delivered_ms: Ints, from_ms: int) -> int:
+    """A time without events, such as a night, is no pause."""
+    previous_ms = np.append(from_ms, delivered_ms)[:-1]
+    waits_from_ms = np.maximum(sent_ms, previous_ms).clip(min=from_ms)
+    return int((delivered_ms - waits_from_ms).max(initial=0))

@@ -2,8 +2,9 @@
 
 import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -27,7 +28,7 @@ from totalorder.demo.scenario import (
     producer_of,
 )
 from totalorder.demo.screen import Screen, format_event
-from totalorder.demo.sequencer import create_topics, start_sequencer
+from totalorder.demo.sequencer import SEQUENCER_READY, create_topics, launch_sequencer, start_sampler, start_sequencer
 from totalorder.local.broker import LocalBroker
 from totalorder.local.processes import Process, Processes, StallTimer
 
@@ -45,9 +46,11 @@ _SEND_EVERY_S = 0.1
 _FIRST_EVENTS = 50
 _OURS = (*LIVE_BOARDS, *BOARDS)
 _SUBSCRIBERS = f"{len(LIVE_BOARDS)} live, {len(BOARDS)} by stamps, {len(PLAIN_BOARDS)} plain consumers"
+_FLAGS = ("--topic-by=key", f"--trigger-ms={TRIGGER_MS}")
 _WARM_AT = 0.2
 _KILL_AT = 0.3
-_CHANGE_AT = 0.6
+_CHANGE_AT = 0.45
+_KILL_JOB_AT = 0.6
 """When the measurement of latency starts and the incidents happen, as fractions of the publishing time."""
 
 
@@ -65,6 +68,7 @@ def run_demo(*, events: int, publish_s: float, console: Console) -> Figures:
             run.start_subscribers()
             run.warm_up()
             run.publish()
+            run.await_job()
             run.drain()
             run.end()
             run.prove()
@@ -105,12 +109,12 @@ class _Run:
     # --- starting -----------------------------------------------------------------------------------------------------
 
     def start_sequencer(self) -> None:
-        """Creates the topics, starts `totalorder sequence` and waits until it is ready."""
-        self._screen.phase("sequencer", "Spark")
+        """Creates the topics, starts the job and a standby sampler, and waits until they are ready."""
+        self._screen.phase("sequencer", "Spark, and a standby sampler")
         # The events have timestamps from 2013, so time-based retention would delete them.
         create_topics(self._bootstrap_servers, KAFKA_TOPICS, {"retention.ms": "-1"})
-        flags = ("--topic-by=key", f"--trigger-ms={TRIGGER_MS}")
-        self._sequencer = start_sequencer(self._processes, self._bootstrap_servers, DOMAIN, KAFKA_TOPICS, *flags)
+        self._sequencer = start_sequencer(self._processes, self._bootstrap_servers, DOMAIN, KAFKA_TOPICS, *_FLAGS)
+        self._sampler = start_sampler(self._processes, self._bootstrap_servers, DOMAIN)
 
     def start_subscribers(self) -> None:
         """Starts the boards, their plain counterparts and the producers, and waits until all are ready."""
@@ -176,21 +180,23 @@ class _Run:
         self._wait_for_counts(wanted)
 
     def publish(self) -> None:
-        """Runs all producers. Meanwhile, one board is killed and another changes its airports."""
+        """Runs all producers. Meanwhile, one board is killed, another changes its airports, and the job is killed."""
         self._screen.phase("publishing")
         start = time.time() + _HEAD_START_S
         self._warm_ms = round(1000 * (start + _WARM_AT * self._publish_s))
         for producer in self._producers:
             producer.send(start=start)
-        incidents = [(_CHANGE_AT, self._change, board) for board in BOARDS if board.later is not None]
-        incidents += [(_KILL_AT, self._kill, board) for board in BOARDS if board.killed]
+        incidents: list[tuple[float, Callable[[], None]]] = [(_KILL_JOB_AT, self._kill_job)]
+        incidents += [(_CHANGE_AT, partial(self._change, board)) for board in BOARDS if board.later is not None]
+        incidents += [(_KILL_AT, partial(self._kill, board)) for board in BOARDS if board.killed]
 
         def tick() -> None:
             count = sum(_count(producer) for producer in self._producers)
-            self._screen.note(f"{count:,} of {len(self._events):,} events", (count, len(self._events)))
+            outage = "" if incidents else "; the Spark job was killed"
+            self._screen.note(f"{count:,} of {len(self._events):,} events{outage}", (count, len(self._events)))
             if incidents and time.time() - start > incidents[-1][0] * self._publish_s:
-                _, happen, board = incidents.pop()
-                happen(board)
+                _, happen = incidents.pop()
+                happen()
 
         self._processes.until(
             lambda: all(producer.status.get("done") for producer in self._producers) and not incidents,
@@ -199,7 +205,7 @@ class _Run:
             tick=tick,
         )
         self._published = np.concatenate([read_journal(self._journal("produce", name)) for name in PRODUCERS])
-        self._screen.note(f"{len(self._published):,} events acknowledged by Kafka")
+        self._screen.note(f"{len(self._published):,} events acknowledged by Kafka; the Spark job was killed")
 
     def _kill(self, board: Board) -> None:
         self._processes.crash(self._ours[board.id])
@@ -210,6 +216,20 @@ class _Run:
         assert board.later is not None
         self._ours[board.id].send(airports=sorted(board.later))
         self._state[board.id] = "changed"
+
+    def _kill_job(self) -> None:
+        self._processes.adopt_children()
+        self._job_killed_ms = time.time_ns() // 1_000_000
+        self._processes.crash(self._sequencer)
+        self._sequencer = launch_sequencer(
+            self._processes, self._bootstrap_servers, DOMAIN, KAFKA_TOPICS, *_FLAGS, name="restarted-sequencer"
+        )
+
+    def await_job(self) -> None:
+        """Waits until the restarted job is ready."""
+        self._screen.phase("restart", "Spark continues from its checkpoint")
+        what = "Restarting the sequencer"
+        self._processes.until_logged(self._sequencer, SEQUENCER_READY, what=what, timeout_s=_GRANT_TIMEOUT_S)
 
     def drain(self) -> None:
         """Waits for all stamps, and then until every board has its expected number of events."""
@@ -270,7 +290,8 @@ class _Run:
             process.send(stop=True)
         self._processes.dismiss(self._everyone(), timeout_s=_END_TIMEOUT_S)
         self._sequencer.terminate()
-        self._processes.dismiss([self._sequencer], timeout_s=_END_TIMEOUT_S)
+        self._sampler.terminate()
+        self._processes.dismiss([self._sequencer, self._sampler], timeout_s=_END_TIMEOUT_S)
 
     def prove(self) -> None:
         """Builds and audits the lineage tables, in a process that sees only the Kafka topics."""
@@ -295,6 +316,7 @@ class _Run:
             expected=self._expected,
             published=self._published,
             warm_ms=self._warm_ms,
+            job_killed_ms=self._job_killed_ms,
             stamps=self._stamps,
             proof=Proof.of(self._auditor.status),
         )

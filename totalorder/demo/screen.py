@@ -18,7 +18,7 @@ from totalorder.demo.report import Figures, Side
 from totalorder.demo.scenario import BOARDS, LIVE_BOARDS, PLAIN_BOARDS, TRIGGER_MS
 
 _LATENCY_NOTE = Text(
-    f"Latency is measured after the warm-up. To save CPU, Spark stamps a batch only every {TRIGGER_MS / 1000:g} s.",
+    f"Latency omits the warm-up and the outage. Spark stamps a batch every {TRIGGER_MS / 1000:g} s here.",
     "dim",
 )
 
@@ -150,6 +150,7 @@ def _summary(found: Figures) -> Table:
             table.add_row("", f"{board.name}: killed by kill -9, restarted, {found.ours.again:,} events redelivered")
         if board.later:
             table.add_row("", f"{board.name}: changed its topics during the run")
+    table.add_row("Spark job", "killed by kill -9 and restarted, beside a standby sampler")
     return table
 
 
@@ -161,6 +162,7 @@ def _lines(found: Figures) -> Iterable[tuple[RenderableType, ...]]:
 
     yield each("deliveries", lambda side: f"{side.deliveries:,}")
     yield each("latency, median / p99, ms", lambda side: f"{side.delay_p50_ms:,.0f} / {side.delay_p99_ms:,.0f}")
+    yield each("longest pause, job killed, s", lambda side: f"{side.longest_pause_ms / 1000:,.1f}")
     yield each("pairs of subscribers compared", lambda side: f"{side.agreement.subscriber_pairs:,}")
     yield each("  of which disagree", lambda side: _count(side.disagreeing_pairs))
     yield each("pairs of events compared", lambda side: f"{side.agreement.event_pairs:,}")

@@ -12,7 +12,7 @@ from rich.console import Console
 from totalorder.demo.audit import Stamps
 from totalorder.demo.journal import ROW
 from totalorder.demo.proof import Audited, Proof
-from totalorder.demo.report import Figures, expected_events, figures, timed
+from totalorder.demo.report import Figures, expected_events, figures, side, timed
 from totalorder.demo.screen import format_event, render
 
 _AIRPORTS = ["EWR", "JFK", "LGA"]
@@ -53,6 +53,7 @@ def _figures(
         expected={id_: np.arange(_COUNT) for id_ in "abc"},
         published=_rows(every) if sent is None else sent,
         warm_ms=warm_ms,
+        job_killed_ms=2_000,
         stamps=Stamps(event=event, g=event + 1, entries=60, batches=3, records=12, bytes=900),
         proof=Proof(events=proven, deliveries=60, audits=audits),
     )
@@ -66,6 +67,14 @@ def test_latency_counts_only_the_events_after_the_warm_up() -> None:
     assert [each.delay_p50_ms for each in (cold.live, cold.ours, cold.plain)] == [900, 900, 900]
     assert [each.delay_p99_ms for each in (warm.live, warm.ours, warm.plain)] == [7, 7, 7]
     assert warm.live.deliveries == warm.events == _COUNT
+
+
+def test_a_pause_needs_a_pending_event_and_is_no_latency() -> None:
+    sent, delivered = _rows([0, 1, 2, 3]), _rows([0, 1, 2, 3])
+    sent["at_ms"] = [0, 990, 1_010, 9_000]
+    delivered["at_ms"] = [700, 1_500, 1_900, 9_010]
+    found, _, _ = side({"a": delivered, "idle": _rows([])}, {"a": np.arange(4), "idle": np.arange(0)}, sent, 1_000)
+    assert (found.longest_pause_ms, found.delay_p99_ms) == (500, 700)
 
 
 def test_a_correct_run_is_ok() -> None:

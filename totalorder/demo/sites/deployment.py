@@ -8,14 +8,13 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from totalorder.demo.sequencer import create_topics, start_sequencer
+from totalorder.demo.sequencer import create_topics, start_sampler, start_sequencer
 from totalorder.demo.sites.proxy import FAR, NEAR, DelayingProxy
 from totalorder.local.broker import LocalBroker
 from totalorder.local.processes import Process, Processes
 from totalorder.sites.admin import FederationAdmin, create_membership_topic
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.threads import KafkaLinks
-from totalorder.streaming.standby import READY as SAMPLER_READY
 
 TIMEOUT_S = 600.0
 _HEAP_MB = 384
@@ -70,10 +69,7 @@ class Deployment:
     def replace_jobs_with_samplers(self) -> None:
         """Starts a standby sampler at each site and kills its job. Only live readers continue."""
         for site, job in self.jobs.items():
-            arguments = ["--domain", site, "--bootstrap-servers", self.brokers[site].bootstrap_servers]
-            sampler = self.processes.start_command(f"sampler-{site}", "sample", *arguments)
-            what = f"Starting the sampler of {site}"
-            self.processes.until_logged(sampler, SAMPLER_READY, what=what, timeout_s=TIMEOUT_S)
+            start_sampler(self.processes, self.brokers[site].bootstrap_servers, site)
             self.processes.crash(job)
         self.jobs = {}
 
