@@ -219,6 +219,14 @@ groups:
         annotations:
           summary: The relay at {{ $labels.instance }} serves events that are more than 30 s old.
           runbook: docs/operations/runbook.md#totalorderrelaylagging
+      - alert: TotalorderRelayFilling
+        expr: totalorder_relay_unconfirmed_ratio > 0.5
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: Unstamped events fill {{ $value | humanizePercentage }} of the limit of relay {{ $labels.instance }}.
+          runbook: docs/operations/runbook.md#totalorderrelayfilling
       - alert: TotalorderEdgeJournalFilling
         expr: >-
           totalorder_edge_journal_bytes / totalorder_edge_journal_limit_bytes > 0.8

@@ -70,6 +70,9 @@ class RelayMetrics:
         yield gauge("relay_idle_seconds", "The time since the order last advanced.", status["idle_s"])
         yield gauge("relay_trees", "Trees that the relay holds.", len(status["trees"]))
         yield gauge("relay_history_bytes", "Memory that recent events use.", status["history_bytes"])
+        yield gauge(
+            "relay_unconfirmed_ratio", "Unstamped events, as a share of their limit.", status["unconfirmed_share"]
+        )
         yield counter("relay_events", "Events that were sent to clients.", counts.get("events", 0))
         yield counter("relay_published", "Events that clients published.", counts.get("published", 0))
         yield counter("relay_replays", "Replays of older events.", counts.get("replays", 0))

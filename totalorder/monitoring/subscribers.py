@@ -28,6 +28,7 @@ _GAUGES = {
     "lag_seconds": ("lag_s", "The age of the oldest fetched event that is not delivered."),
     "unacknowledged_events": ("unacknowledged", "Delivered events that are not acknowledged."),
     "unconfirmed_events": ("unconfirmed", "Live deliveries whose stamps have not arrived."),
+    "live_ratio": ("live_share", "The share of recent events that were delivered before their stamps."),
     "running_handlers": ("running", "Concurrent handlers that are running."),
     "window_events": ("window", "Events from the oldest unfinished one on, with concurrent handlers."),
     "stalled": ("stalled", "1 while delivery is stalled."),

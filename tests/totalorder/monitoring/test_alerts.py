@@ -61,6 +61,7 @@ CASES = {
     "AuditViolated": {'totalorder_audit_violations{audit="gaps"}': (0, "2x20")},
     "ProofBehind": {"totalorder_audit_proof_age_seconds": (60, "1000x20")},
     "RelayLagging": {"totalorder_relay_lag_seconds": (5, "60x20")},
+    "RelayFilling": {"totalorder_relay_unconfirmed_ratio": (0.1, "0.6x20")},
     "EdgeJournalFilling": {
         "totalorder_edge_journal_bytes": (90, "90x20"),
         "totalorder_edge_journal_limit_bytes": (100, "100x20"),

@@ -17,8 +17,10 @@ from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.subscriber.live_position import UNBOUNDED, LivePosition, RecordRef, Window, fold, without_prefix
 from totalorder.subscriber.position import Position
 
-MAX_UNCONFIRMED = 100_000
-"""The most events without stamps that a lane holds."""
+MAX_UNCONFIRMED = 2_000_000
+"""The most events without stamps in all lanes together."""
+STEP_EVENTS = 2_000
+"""About the most events that a lane merges at a time, because a new one may find the tails of a long outage."""
 
 
 class Lead(NamedTuple):
@@ -50,6 +52,8 @@ class Lane:
         self.g, self.through = -1, START
         self.has_grown = False
         """Set when events are added. The caller clears it."""
+        self.is_behind = False
+        """Whether `advance` has left events for its next call."""
         self._view, self._origin, self._trees = view, origin, sorted(view.trees)
         self._tails: list[Tail | None] = []
         self._entries: list[LiveEntry] = []
@@ -60,6 +64,7 @@ class Lane:
 
     def advance(self, rings: RingStore, limit: int = MAX_UNCONFIRMED) -> None:
         """Drop the events that all rings have confirmed, and add new ones until there are `limit`."""
+        self.is_behind = False
         bounds, tails = self._view.bounds(rings), [rings.tails.get(tree) for tree in self._trees]
         if bounds is None or not bounds[0] <= self.g <= bounds[1] or tails != self._tails:
             self._clear()
@@ -70,7 +75,8 @@ class Lane:
         if len(usable) < len(tails) or len(self) >= limit:
             return
         after = max(self.through, *(key for _, key in usable))
-        through = min(tail.through for tail, _ in usable)
+        through = min(tail.reach(after, 1 + STEP_EVENTS // len(usable)) for tail, _ in usable)
+        self.is_behind = all(through < tail.through for tail, _ in usable)
         if through > after:
             merged = sorted((entry for tail, _ in usable for entry in tail.between(after, through)), key=SORT_KEY)
             selected, room = self._view.select(merged), limit - len(self)

@@ -100,7 +100,8 @@ class RingStore(Mapping[str, Ring]):
 
     Attributes:
         is_live: Whether the relay also keeps the events that have no stamp yet.
-        tails: Those events, by tree. They may take a quarter of `max_bytes` in addition.
+        tails: Those events, by tree. They may take a quarter of `max_bytes` in addition. While the job is down, they
+            grow to all of `max_bytes`, and the rings give up the difference.
     """
 
     def __init__(self, max_bytes: int, *, is_live: bool = False) -> None:
@@ -117,6 +118,11 @@ class RingStore(Mapping[str, Ring]):
 
     def __len__(self) -> int:
         return len(self._rings)
+
+    @property
+    def unconfirmed_bytes(self) -> int:
+        """The estimated memory of the events that wait for their stamps."""
+        return sum(tail.unconfirmed_bytes for tail in self.tails.values())
 
     def add(self, span: Span, *, oldest: bool = False) -> Outcome:
         """Offer a span to the ring of its tree. The first span of a tree creates the ring.
@@ -140,7 +146,8 @@ class RingStore(Mapping[str, Ring]):
             ring.extend(span)
             self.size += ring.size - before
             self._confirm(span.tree)
-            self._evict()
+            if span.entries:
+                self._evict()
         return outcome
 
     def add_live(self, span: LiveSpan) -> Outcome:
@@ -150,7 +157,7 @@ class RingStore(Mapping[str, Ring]):
         """
         tail = self.tails.get(span.tree)
         is_progress = tail is not None and not span.entries and span.after <= tail.through
-        if not is_progress and sum(each.unconfirmed_bytes for each in self.tails.values()) > self.max_bytes / 4:
+        if not is_progress and self.unconfirmed_bytes > self.max_bytes:
             return Outcome.KNOWN
         if not span.after:
             tail = self.tails[span.tree] = Tail(span.base)
@@ -161,6 +168,8 @@ class RingStore(Mapping[str, Ring]):
         elif span.after:
             return Outcome.KNOWN
         self._confirm(span.tree)
+        if span.entries:
+            self._evict()
         return Outcome.ADVANCED
 
     def _confirm(self, tree: str) -> None:
@@ -182,11 +191,13 @@ class RingStore(Mapping[str, Ring]):
             self.size -= ring.size
 
     def _evict(self) -> None:
-        if self.size <= self.max_bytes:
+        quarter = self.max_bytes // 4
+        limit = self.max_bytes + quarter - min(max(self.unconfirmed_bytes, quarter), self.max_bytes)
+        if self.size <= limit:
             return
         oldest = [(ring.oldest_g, tree) for tree, ring in self._rings.items() if len(ring)]
         heapq.heapify(oldest)
-        while self.size > self.max_bytes:
+        while self.size > limit:
             ring = self._rings[heapq.heappop(oldest)[1]]
             before = ring.size
             ring.evict()

@@ -82,6 +82,11 @@ class Tail:
         """Return whether the tail still has all its events after a key."""
         return after >= self._dropped
 
+    def reach(self, after: Key, count: int) -> Key:
+        """Return the key at which `count` events follow `after`, or else `through`."""
+        end = bisect_right(self._entries, after, key=SORT_KEY) + count
+        return self._entries[end - 1].sort_key if end < len(self._entries) else self.through
+
     def between(self, after: Key, through: Key) -> list[LiveEntry]:
         """Return the events with `after < sort_key <= through`."""
         assert self.has(after), "the tail does not reach back to this key"

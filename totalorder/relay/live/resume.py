@@ -30,8 +30,10 @@ async def check_in_memory(
             if rest is None:
                 return cursor, None, True
             lead = rest
-        elif view.live and lane_of(view).has(cursor, lead):
+        elif view.live and (lane := lane_of(view)).has(cursor, lead):
             return cursor, lead, True
+        elif view.live and lane.is_behind:
+            await asyncio.sleep(0)
         else:
             await trees.changed()
     raise failure

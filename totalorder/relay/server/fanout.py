@@ -1,6 +1,7 @@
 """Moves the cursors of all clients through the rings, and writes their frames."""
 
 import asyncio
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -18,9 +19,11 @@ from totalorder.subscriber.live_position import witness_of
 POLL_S = 0.02
 """How often full sockets are checked for room."""
 
+_LOG = logging.getLogger("totalorder.relay")
+_WARN_SHARE, _WARN_EVERY_S = 0.5, 60.0
 _SLICE_S = 0.005
-_LANE_EVENTS = 2_000_000
-"""The most events in all lanes together."""
+_LANE_LINGER_S = 5.0
+"""How long a lane without sessions is kept after its last use. A client that resumes has no session yet."""
 
 
 class Fanout:
@@ -41,6 +44,7 @@ class Fanout:
         self._trees, self._origin = trees, origin
         self._encoder = FrameEncoder(f"{origin.domain}/{origin.log}", lambda g: witness_of(origin.at(g)))
         self._lanes: dict[View, Lane] = {}
+        self._lane_used_at: dict[View, float] = {}
         self._heartbeat_s, self._stall_timeout_s = heartbeat_s, stall_timeout_s
         self._loop = asyncio.get_running_loop()
         self._sessions: dict[View, set[Session]] = {}
@@ -52,7 +56,7 @@ class Fanout:
         self._advanced: set[str] = set()
         self._advanced_live: set[str] = set()
         self._round_is_due = self._poll_is_due = False
-        self._round_s = 0.0
+        self._round_s = self._warn_at = 0.0
 
     def __iter__(self) -> Iterator[Session]:
         return iter([session for sessions in self._sessions.values() for session in sessions])
@@ -95,11 +99,22 @@ class Fanout:
         self._schedule()
 
     def lane(self, view: View) -> Lane:
-        """Return the lane of a live view, up to date."""
+        """Return the lane of a live view, after advancing it. If it is still behind, the next round continues."""
         if view not in self._lanes:
             self._lanes[view] = Lane(view, self._origin)
-        self._lanes[view].advance(self._trees.rings, min(MAX_UNCONFIRMED, _LANE_EVENTS // len(self._lanes)))
-        return self._lanes[view]
+        lane = self._lanes[view]
+        lane.advance(self._trees.rings, MAX_UNCONFIRMED // len(self._lanes))
+        if lane.is_behind:
+            self.advance_live(min(view.trees))
+        if view not in self._sessions:
+            self._lane_used_at[view] = time.monotonic()
+        return lane
+
+    @property
+    def unconfirmed_share(self) -> float:
+        """How full the tails or the longest lane are. At 1, live clients wait for the stamps."""
+        rings, longest = self._trees.rings, max(map(len, self._lanes.values()), default=0)
+        return max(rings.unconfirmed_bytes / max(1, rings.max_bytes), longest * len(self._lanes) / MAX_UNCONFIRMED)
 
     def resume(self, session: Session) -> None:
         """Take a session back from the replays."""
@@ -299,12 +314,24 @@ class Fanout:
         """Send heartbeats, and disconnect clients whose tokens have expired or that accept no data."""
         if self._trees.idle_s(now) > self._round_s + LAG_S:
             self._round_s = 0.0
-        self._lanes = {view: lane for view, lane in self._lanes.items() if view in self._sessions}
+        self._lane_used_at = {view: at for view, at in self._lane_used_at.items() if now - at < _LANE_LINGER_S}
+        for view in self._lanes.keys() - self._sessions.keys() - self._lane_used_at.keys():
+            del self._lanes[view]
+        self._warn_if_full(now)
         for session in self:
             try:
                 self._tick_session(session, now, wall_time)
             except Exception as error:
                 abort_sessions([session], error)
+
+    def _warn_if_full(self, now: float) -> None:
+        if now >= self._warn_at and (share := self.unconfirmed_share) >= _WARN_SHARE:
+            self._warn_at = now + _WARN_EVERY_S
+            _LOG.warning(
+                "Unstamped events fill %.0f%% of their limit, at which live clients wait for the job. "
+                "Start the job, raise --history-mb, or spread the clients over more relays",
+                100 * min(share, 1),
+            )
 
     def _tick_session(self, session: Session, now: float, wall_time: float) -> None:
         if wall_time >= session.expires_at:

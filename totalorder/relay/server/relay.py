@@ -255,6 +255,7 @@ class Relay:
             "replays": len(self._replays),
             "history_bytes": self._trees.rings.size,
             "history_limit_bytes": self._trees.rings.max_bytes,
+            "unconfirmed_share": self._fanout.unconfirmed_share,
             "counters": dict(self._fanout.counters),
             "trees": trees,
             **source,

@@ -12,6 +12,7 @@ from waiting import BOUND_S, wait_until
 
 from totalorder.errors import Contradiction, Error, EventsLost, SettingsError
 from totalorder.relay import AsyncRelayReader, RelayReader
+from totalorder.relay.core import lanes
 from totalorder.relay.core.spans import LossEntry
 from totalorder.relay.server import fanout
 from totalorder.relay.server.upstream import UpstreamFeed
@@ -230,16 +231,42 @@ def test_positions_of_another_order_or_of_the_future_are_refused(order, start_re
     assert (future["code"], "from the future" in future["remedy"]) == ("unavailable", True)
 
 
-def test_full_tails_fall_back_to_the_stamps_and_recover(order, start_relay):
+def test_full_tails_fall_back_to_the_stamps_and_recover(order, start_relay, caplog):
     relay = start_relay(live=True, history_mb=0.01)
     with read_live(relay) as reader:
-        order.publish("orders", *range(10))
-        events = take(reader, 10)
-        order.publish("orders", 10)
+        order.publish("orders", *range(30))
+        events = take(reader, 30)
+        wait_until(lambda: "Unstamped events fill 100%" in caplog.text, "a warning")
+        order.publish("orders", 30)
         relay.wait_for_g(order.stamp())
-        order.publish("orders", 11)
-        assert values(events + take(reader, 2)) == list(range(12))
+        order.publish("orders", 31)
+        assert values(events + take(reader, 2)) == list(range(32))
     assert relay.status()["trees"]["orders"]["unconfirmed"] == 1
+
+
+def test_unstamped_events_displace_the_history(order, start_relay):
+    order.add("orders", 0, count=26)
+    relay = start_relay(live=True, history_mb=0.01)
+    relay.wait_for_g(26)
+    with read_live(relay, start="now") as reader:
+        for value in range(25):
+            order.publish("orders", value)
+            assert values(take(reader, 1)) == [value]
+    tree = relay.status()["trees"]["orders"]
+    assert (tree["events"], tree["unconfirmed"]) == (7, 25)
+
+
+@pytest.mark.parametrize("where", [None, "_topic = 'payments'"])
+def test_a_relay_that_starts_late_in_an_outage_merges_its_tails_in_steps(order, start_relay, monkeypatch, where):
+    monkeypatch.setattr(lanes, "STEP_EVENTS", 2)
+    for value in range(1, 901):
+        order.publish("orders" if value % 300 else "payments", value)
+    expected = list(range(1, 901)) if where is None else [300, 600, 900]
+    with read_live(start_relay(live=True, topics=TOPICS), where=where) as reader:
+        events = take(reader, len(expected))
+    assert values(events) == expected
+    with read_live(start_relay(live=True, topics=TOPICS), where=where, start=events[-2].position) as reader:
+        assert values(take(reader, 1)) == [900]
 
 
 def test_a_relay_refuses_to_start_live_without_a_slice_log(order, start_relay):
