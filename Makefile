@@ -22,10 +22,10 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture soak wide mutants vectors reference api surface docs bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
+.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture outage soak wide mutants vectors reference api surface docs bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
 
 help:
-	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | soak | wide | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | outage | soak | wide | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
@@ -71,6 +71,11 @@ NODES ?= 3
 SECURE ?=
 torture: classes
 	@$(VENV)/python tests/support/torture.py --faults $(FAULTS) --nodes $(NODES) $(if $(SECURE),--secure) $(if $(SEED),--seed $(SEED)) $(ARGS)
+
+# Restarts and kills a bank, an export and a relay while the job is down for 15 minutes: make outage ARGS="--minutes 2"
+outage: classes
+	@$(PYTHON) scripts/setup.py --cdc
+	@$(VENV)/python tests/support/outage.py $(ARGS)
 
 # Runs the whole system under load and reports what grows: make soak MINUTES=10 ARGS="--rate 500"
 MINUTES ?= 60

@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -33,6 +33,7 @@ from fault_injection.participants import (
     Command,
     LineageProcess,
     Publisher,
+    SamplerProcess,
     Subscriber,
 )
 from harness.small_disk import NotMounted, small_disk
@@ -44,6 +45,7 @@ from totalorder.local.broker import LocalBroker
 from totalorder.local.cluster import LocalCluster
 from totalorder.local.java import SHORT_RUN
 from totalorder.sinks.runner import READY as LINEAGE_READY
+from totalorder.streaming.standby import READY as SAMPLER_READY
 
 _QUICK = f"spark.driver.extraJavaOptions={SHORT_RUN}"
 _DISK_MB = 1_024
@@ -138,6 +140,9 @@ class Storm:
         servers, kafka = self.cluster.bootstrap_servers, self.cluster.kafka
         common: dict[str, object] = {"domain": DOMAIN, "bootstrap_servers": servers, "spark": _QUICK}
         common["config"] = settings_file(folder / "kafka.toml", kafka)
+        properties = folder / "kafka.properties"
+        properties.write_text("".join(f"{name}={value}\n" for name, value in kafka.items()))
+        self._of_sampler = {"domain": DOMAIN, "bootstrap_servers": servers, "kafka_config": properties}
         own: dict[str, object] = {"topics": ",".join(TOPICS), "stamps_partitions": 2}
         state = self.disks.get("checkpoint", folder) / "state"
         self.job = Command(SequencerProcess, common | own | {"checkpoint_dir": state})
@@ -212,12 +217,23 @@ class Storm:
 
     def _alive(self, name: str) -> None:
         """Waits until each subscriber has an event that was published after the fault was over, and lineage runs."""
+        self.until_delivered(name, self.subscribers.values())
+        self._until_lineage_runs(name)
+
+    def until_delivered(self, name: str, subscribers: Collection[Subscriber]) -> None:
+        """Wait until each of these subscribers has an event that is published from now on."""
         mark = self.publisher.number
         self.until(
             f"each subscriber got an event published after {name} (seed {self.report.seed})",
-            lambda: all(one.events and one.events[-1].number >= mark for one in self.subscribers.values()),
+            lambda: all(one.events and one.events[-1].number >= mark for one in subscribers),
         )
-        self._until_lineage_runs(name)
+
+    @contextlib.contextmanager
+    def standby_sampler(self) -> Iterator[None]:
+        """Run a standby sampler during the block. The other faults meet a domain without one."""
+        with SamplerProcess(**self._of_sampler) as sampler:
+            sampler.until("the sampler is ready", lambda: bool(sampler.logged(SAMPLER_READY)))
+            yield
 
     def _until_lineage_runs(self, after: str) -> None:
         if (lineage := self.lineage) is not None:

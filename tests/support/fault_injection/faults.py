@@ -4,6 +4,7 @@ A fault is over when its function returns, but the process that it hit may still
 """
 
 import signal
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 _CLOCK_JUMP_MS = 3_600_000
 _FREEZE_S = 75
 """Longer than the default timeouts of the job and of Kafka's clients."""
+_JOB_OUTAGE_S = (70, 120)
+"""Longer than the default timeouts of subscribers."""
 _FULL = "Disk is full"
 Fault = Callable[["Storm"], None]
 
@@ -148,6 +151,29 @@ def _stop_machine_without_broker(storm: "Storm") -> None:
     storm.cluster.start()
 
 
+# --- outages of the job -----------------------------------------------------------------------------------------------
+
+
+def _job_outage(storm: "Storm", *, kills_broker: bool = False) -> None:
+    """Keep the job down beside a standby sampler. Live subscribers must make progress after each restart."""
+    live = [one for one in storm.subscribers.values() if one.is_live]
+    with storm.standby_sampler(), storm.job.down():
+        end = time.monotonic() + storm.pick(*_JOB_OUTAGE_S)
+        storm.until_delivered("the job was killed", live)
+        if kills_broker:
+            _kill_broker(storm)
+            storm.until_delivered("a broker was killed without the job", live)
+
+        while time.monotonic() < end:
+            for one in live:
+                if storm.pick(0, 1) < 0.5:
+                    one.restart()
+                else:
+                    signalled([one.pid], signal.SIGKILL)
+            storm.until_delivered("a restart without the job", live)
+            storm.pass_time(storm.pick(0, 20))
+
+
 # --- other faults -----------------------------------------------------------------------------------------------------
 
 
@@ -220,6 +246,8 @@ FAULTS: dict[str, Fault] = {
     "the machine stands still": _stop_machine,
     "the machine stands still without its broker": _stop_machine_without_broker,
     "the publisher's clock jumps": _clock_jump,
+    "the job stays down": _job_outage,
+    "the job stays down, and a broker is killed": lambda storm: _job_outage(storm, kills_broker=True),
     "kill everything": _kill_all,
 }
 OF_CLUSTERS: dict[str, Fault] = {

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import IO, Self
+from typing import IO, ClassVar, Self
 
 import torture_subscriber
 from confluent_kafka import KafkaException, Producer
@@ -83,6 +83,7 @@ class Subscriber:
 
     def __init__(self, name: str, servers: str, folder: Path, kafka: Mapping[str, str]) -> None:
         self.name = name
+        self.is_live = bool(OPTIONS.get(name, {}).get("live"))
         self.events: list[Delivered] = []
         self.ends: Counter[int] = Counter()
         """Exit codes of its processes."""
@@ -177,6 +178,13 @@ class LineageProcess(SequencerProcess):
     command = (str(Path(sys.executable).with_name("totalorder")), "lineage")
 
 
+class SamplerProcess(SequencerProcess):
+    """`totalorder sample` as a process of its own."""
+
+    command = (str(Path(sys.executable).with_name("totalorder")), "sample")
+    spark: ClassVar[Mapping[str, object]] = {}
+
+
 class Command:
     """A totalorder command that is restarted whenever it exits."""
 
@@ -185,11 +193,12 @@ class Command:
         self.ends: Counter[int] = Counter()
         self.said_last: list[str] = []
         """The last output of each process that has exited."""
+        self._stays_down = False
         self.process = kind(**settings)
 
     def look(self) -> None:
         """Start a process if none is running."""
-        if not self.process.running:
+        if not self.process.running and not self._stays_down:
             code = self.process.wait()
             self.process.kill()
             lines = self.process.lines
@@ -198,6 +207,16 @@ class Command:
             assert code in (-signal.SIGKILL, 1), "".join(lines)
             assert "recover" not in self.said_last[-1], self.said_last[-1]
             self.process = self._kind(**self._settings)
+
+    @contextlib.contextmanager
+    def down(self) -> Iterator[None]:
+        """Kill it, and do not restart it during the block."""
+        self.kill()
+        self._stays_down = True
+        try:
+            yield
+        finally:
+            self._stays_down = False
 
     def below(self, part: str = "") -> list[int]:
         """Return its descendant processes whose command line contains `part`."""
