@@ -12,7 +12,10 @@ from pathlib import Path
 from types import ModuleType
 from zlib import crc32
 
-MODULES = ("totalorder.kafka.decoding.kernel",)
+MODULES = (
+    "totalorder.kafka.decoding.kernel",
+    "totalorder.sequencer.wire.loops.kernel",
+)
 """The modules that Cython compiles at installation. A .pxd file beside a module gives its C types.
 
 Each must also run as Python while the others are compiled, so none may cimport another.

@@ -35,9 +35,9 @@ def numbered(column: Ints, *, size: int) -> tuple[Ints, Ints]:
 
 def sorted_order(column: Ints, *, size: int) -> Ints:
     """Returns the indexes that stably sort the column, whose values must be below `size`."""
-    # NumPy uses radix sort for 16-bit integers, which is much faster.
-    narrow = np.uint16 if size <= 1 << 16 else np.int64
-    return np.argsort(column.astype(narrow), kind="stable")
+    # NumPy uses radix sort for integers of up to 16 bits, which is much faster.
+    narrow = np.uint8 if size <= 1 << 8 else np.uint16 if size <= 1 << 16 else np.int64
+    return column.astype(narrow).argsort(kind="stable")
 
 
 def differences(column: Ints, before: int) -> Ints:
@@ -68,13 +68,16 @@ def running_max(column: Ints, starts: Ints) -> None:
 
 def spans(starts: Ints, lengths: Ints) -> Ints:
     """Concatenates `range(start, start + length)` for each start and length."""
-    before = np.cumsum(lengths) - lengths
-    return np.repeat(starts - before, lengths) + np.arange(lengths.sum(), dtype=np.int64)
+    found = (starts + lengths - lengths.cumsum()).repeat(lengths)
+    return found + np.arange(len(found), dtype=np.int64)
 
 
 def check_within(name: str, column: Ints, minimum: int, maximum: int | None = None) -> None:
     """Raises ValueError if a value in the column is below `minimum` or above `maximum`."""
-    if len(column) and (column.min() < minimum or (maximum is not None and column.max() > maximum)):
+    if not len(column):
+        return
+    # On a short column, `min` and `max` take several times as long.
+    if column[column.argmin()] < minimum or (maximum is not None and column[column.argmax()] > maximum):
         raise ValueError(f"{name} is out of range")
 
 
@@ -96,9 +99,8 @@ def from_planes(data: memoryview, count: int, width: int) -> tuple[Ints, memoryv
     """Decodes the first column in `data` and returns it with the rest. Raises ValueError if `data` is too short."""
     if not 1 <= width <= _WORD or not 0 <= count * width <= len(data):
         raise ValueError("a column does not fit its data")
-    planes = np.frombuffer(data[: count * width], dtype=np.uint8).reshape(width, count)
-    column = planes[-1].view(np.int8).astype(np.int64)
-    for plane in planes[-2::-1]:
+    column = np.frombuffer(data, np.int8, count, count * (width - 1)).astype(np.int64)
+    for plane in reversed(range(width - 1)):
         column <<= 8
-        column |= plane
+        column |= np.frombuffer(data, np.uint8, count, count * plane)
     return column, data[count * width :]

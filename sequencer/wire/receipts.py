@@ -30,6 +30,7 @@ from totalorder.sequencer.wire.limits import (
     MAX_TIME_MS,
     MAX_TOPIC_ID_CHARS,
 )
+from totalorder.sequencer.wire.loops import kernel
 from totalorder.sequencer.wire.names import DomainTopics, valid_id, valid_nonce, valid_topic
 from totalorder.sequencer.wire.safe_json import affordable
 from totalorder.sequencer.wire.stamps import Source
@@ -99,7 +100,8 @@ class Receipts:
             raise ValueError(f"id {self.id!r} or nonce {self.nonce!r} is invalid")
         if not all(valid_topic(name) for name in self.topics):
             raise ValueError("topics contains an invalid name")
-        if not all(_is_source(source) for source in self.sources):
+        kafka_topics = {source.topic for source in self.sources}
+        if not all(map(_is_source, self.sources)) or not all(map(valid_topic, kafka_topics)):
             raise ValueError("a source is not a valid event partition")
         if not len(self.compacted):
             object.__setattr__(self, "compacted", np.zeros(len(self), dtype=np.bool_))
@@ -122,7 +124,7 @@ class Receipts:
 
 def _is_source(source: Source) -> bool:
     is_partition = type(source.partition) is int and 0 <= source.partition <= MAX_PARTITION_NUMBER
-    return is_partition and valid_topic(source.topic) and len(source.topic_id) <= MAX_TOPIC_ID_CHARS
+    return is_partition and len(source.topic_id) <= MAX_TOPIC_ID_CHARS
 
 
 def encode_receipts(receipts: Receipts, max_part_bytes: int = MAX_PART_BYTES) -> tuple[WireRecord, ...]:
@@ -155,8 +157,8 @@ def _encode_rows(receipts: Receipts, start: int, end: int) -> bytes | None:
         "sequence": differences(receipts.sequence[rows], 0),
         "topic": topic,
         "source": source,
-        "offset": _steps(receipts.offset[rows], source),
-        "n": _steps(receipts.n[rows], topic),
+        "offset": _steps(receipts.offset[rows], source, len(sources)),
+        "n": _steps(receipts.n[rows], topic, len(topics)),
         "g": differences(receipts.g[rows], 0),
         "redelivered": receipts.redelivered[rows],
         "lost": receipts.lost[rows],
@@ -183,22 +185,18 @@ def _stream(columns: Mapping[str, npt.NDArray[Any]], rows: int, directory: bytes
     """Returns an Arrow IPC stream with one record batch."""
     schema, arrays, written = _SCHEMA.modify(metadata={METADATA: directory}), [], BytesIO()
     for child, (name, kind) in zip(schema.children, COLUMNS.items(), strict=True):
-        values = np.packbits(columns[name], bitorder="little") if kind == "bool" else columns[name].astype(kind)
+        values = np.packbits(columns[name], bitorder="little") if kind == "bool" else np.asarray(columns[name], kind)
         arrays.append(na.c_array_from_buffers(child, rows, [None, values], null_count=0))
     with StreamWriter.from_writable(written) as writer:
         writer.write_array(na.c_array_from_buffers(schema, rows, [None], children=arrays))
     return written.getvalue()
 
 
-def _steps(values: Ints, group: Ints) -> Ints:
+def _steps(values: Ints, group: Ints, groups: int) -> Ints:
     """Delta-codes the values within each group. The first value of a group is stored unchanged."""
-    order, first, _ = grouped(group)
-    ordered = values[order]
-    steps = differences(ordered, 0)
-    steps[first] = ordered[first]
-    found = np.empty_like(steps)
-    found[order] = steps
-    return found
+    steps = np.empty(len(values), np.int64)
+    kernel.steps_within(values.astype(np.int64, copy=False), group, groups, steps)
+    return steps
 
 
 def grouped(group: Ints) -> tuple[Ints, Ints, Ints]:

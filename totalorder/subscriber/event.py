@@ -151,7 +151,7 @@ def events_of(block: Deliveries, origin: Position | None) -> Iterator[Event]:
 def _made(block: Deliveries, origin: Position | None) -> Iterator[Event]:
     """Build events column by column, so that only `entries` runs Python code per event. `Event(...)` is slower."""
     rows, names, through = block.rows, block.names, block.delivered_through
-    ns, gs = rows.table[1:3].tolist()
+    ns, gs = rows.n.tolist(), rows.g.tolist()
     fields = zip(
         *block.columns.fields(),
         ns,

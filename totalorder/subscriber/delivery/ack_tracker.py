@@ -5,10 +5,11 @@ from collections.abc import Mapping
 
 from totalorder.errors import LimitExceeded
 from totalorder.sequencer.wire.control import Skipped
+from totalorder.sequencer.wire.loops import kernel
 from totalorder.sequencer.wire.position import Progress
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.events import SubscriptionBuffers
-from totalorder.subscriber.delivery.rows import BySource, Rows, counts, groups
+from totalorder.subscriber.delivery.rows import Rows, counts
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_set_change import PatternScope, TopicSetChange, granted
 from totalorder.subscriber.delivery.topic_sets import TopicSets
@@ -187,14 +188,14 @@ class AckTracker:
         if isinstance(item, Skipped):
             self.g = max(self.g, item.g)
             return
-        self.g = max(self.g, int(item.g.max()))
-        for topic, at in groups(item.topic):
+        self.g = max(self.g, item.g.item(-1))
+        for topic, _, last in kernel.tally(item.topic):
             if topic in self.clock:
-                self.clock[topic] = int(item.n[at][-1])
-        grouped = BySource(item)
-        for number, start, end in grouped.spans:
-            self.sources[self._events.sources[number]] = grouped.offset.item(end - 1) + 1
-            self._events.pending_offsets[number].acknowledge(end - start)
+                self.clock[topic] = item.n.item(last)
+        offsets = item.offset
+        for number, count, last in kernel.tally(item.source):
+            self.sources[self._events.sources[number]] = offsets.item(last) + 1
+            self._events.pending_offsets[number].acknowledge(count)
         self._stamps.acknowledge(item.mark)
 
     def _pass(self, switch: TopicSetChange) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 import numpy as np
 
 from totalorder.kafka.block import ROW_BYTES, RecordBlock
+from totalorder.sequencer.wire.loops import kernel
 from totalorder.subscriber.delivery.effects import Effect, PauseEvents, ReadEvents, ResumeEvents
 from totalorder.subscriber.delivery.event_partition import GONE, EventPartition, Ints
 from totalorder.subscriber.delivery.order import Found, Order, Taken
@@ -91,7 +92,7 @@ class Budget:
 def _ranks(state: EventPartition) -> Ints:
     """Return the g by which each buffered event is needed. Events without a stamp come after all others."""
     offsets, _, g = state.pending_offsets.pending
-    at = offsets.searchsorted(state.held[0])
+    at = offsets.searchsorted(state.held_offsets)
     stamped = at[at < len(g)]
     return np.concatenate((g[stamped], _UNSTAMPED + np.arange(len(at) - len(stamped))))
 
@@ -101,9 +102,8 @@ def pieces(rows: Rows, found: Found, state_of: Callable[[int], EventPartition]) 
 
     A piece also has a cost for each of its partitions, so with many it is up to four times as large.
     """
-    counts, size = np.bincount(rows.source), 0
-    numbers = counts.nonzero()[0]
-    for number, count in zip(numbers.tolist(), counts[numbers].tolist(), strict=True):
+    numbers, size = kernel.tally(rows.source), 0
+    for number, count, _ in numbers:
         records = state_of(number).records
         size += records.memory * count // (records.count or 1)
     if size <= (limit := BATCH_BYTES * min(4, 1 + len(numbers) // _PIECE_PARTITIONS)):

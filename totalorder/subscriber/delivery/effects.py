@@ -16,7 +16,7 @@ Tag = Literal["redelivered", "out_of_order"]
 
 
 class Deliveries:
-    """Deliver these events to the application next, in this order.
+    """Deliver these events to the application next, in this order. Their g ascend.
 
     Event r is row r of `rows` and has delivery number `first + r`. Delivery numbers start at 1 and also count
     DeliverLost and DeliverCompacted. Its Kafka record is row r of `records`. `sources` lists the

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.kafka.block import RecordBlock, RecordQueue
+from totalorder.kafka.block import EMPTY, RecordBlock, RecordQueue
 from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.pending import PendingOffsets
@@ -16,6 +16,8 @@ from totalorder.subscriber.delivery.rows import BySource, Rows
 
 Ints = npt.NDArray[np.int64]
 Bools = npt.NDArray[np.bool_]
+Here = Bools | slice
+"""Selects rows. A slice selects all or none, and needs no copy."""
 GONE = 2**63 - 1
 """Greater than any offset. Used as the start offset of a deleted topic."""
 NOT_YET, LOST, HERE, COMPACTED, LIVE = range(5)
@@ -25,6 +27,8 @@ NOT_YET: it, or an earlier event, has not arrived, or it is missing for a reason
 deleted or damaged it. HERE: it is the next event of its partition once all earlier ones are delivered. COMPACTED: log
 compaction has removed it. LIVE: the application has received it live, so its record is not needed.
 """
+_OFFSET, _TOPIC = range(2)
+"""The lines of `EventPartition.held`."""
 _NONE_HELD: Ints = np.zeros((2, 0), np.int64)
 
 
@@ -72,6 +76,21 @@ class EventPartition:
     damage: Sequence[Damage] = ()
     """The ranges whose records must not be used. Their stamped events are lost."""
 
+    @property
+    def held_offsets(self) -> Ints:
+        """The offsets of the buffered events."""
+        return self.held[_OFFSET, :]
+
+    @property
+    def first_held(self) -> int:
+        """The offset of the first buffered event. There must be one."""
+        return self.held.item(_OFFSET, 0)
+
+    @property
+    def first_topic(self) -> int:
+        """The topic id of that event."""
+        return self.held.item(_TOPIC, 0)
+
     def is_damaged(self, offsets: Ints) -> Bools:
         """Return which offsets lie in a damaged range."""
         found = np.zeros(len(offsets), np.bool_)
@@ -88,7 +107,7 @@ class EventPartition:
         """Record that the events below this offset were delivered live, and discard their records."""
         self.live_to, self.received_to = end, max(self.received_to, end)
         if self.records.count:
-            self.release(int(self.held[0].searchsorted(end)))
+            self.release(int(self.held_offsets.searchsorted(end)))
 
     def lose(self, begin: int, end: int) -> None:
         """Record that the records of `begin:end` are lost, unless they have arrived."""
@@ -107,7 +126,7 @@ class EventPartition:
 
     def missing(self, offset: int) -> MissingEvent | None:
         """Describe the next pending offset if its event has not arrived and is not known to be lost or compacted."""
-        if self.ready_batch or (self.records.count and self.held[0, 0] <= offset):
+        if self.ready_batch or (self.records.count and self.first_held <= offset):
             return None
         if offset < max(self.compacted_to, self.live_to) or any(begin <= offset < end for begin, end in self.lost):
             return None
@@ -118,7 +137,7 @@ class EventPartition:
     def hold(self, held: Ints, records: RecordBlock) -> None:
         """Append events to the buffer."""
         assert held.shape[1] == len(records), "each buffered event must have a record"
-        rises = not self.records.count or held.item(0, 0) > self.held.item(0, -1)
+        rises = not self.records.count or held.item(_OFFSET, 0) > self.held.item(_OFFSET, -1)
         assert rises, f"the buffered offsets of {source_name(self.source)} do not increase"
         self.held = np.concatenate((self.held, held), axis=1) if self.records.count else held
         self.records.append(records)
@@ -131,11 +150,11 @@ class EventPartition:
 
     def rewind(self, count: int) -> None:
         """Keep the first `count` buffered events, and forget all that has arrived or was reported after them."""
-        self.rewind_to(self.held.item(0, count))
+        self.rewind_to(self.held.item(_OFFSET, count))
 
     def rewind_to(self, end: int) -> None:
         """Forget all that has arrived or was reported from offset `end` on."""
-        self.received_to, count = end, int(self.held[0].searchsorted(end))
+        self.received_to, count = end, int(self.held_offsets.searchsorted(end))
         self.lost = [(begin, min(until, end)) for begin, until in self.lost if begin < end]
         self.compacted_to = min(self.compacted_to, end)
         kept, self.held = self.records.take(count), self.held[:, :count].copy()
@@ -152,7 +171,7 @@ class EventPartition:
 
     def check_whole(self, max_buffered: int) -> None:
         """Check expensive invariants (sequencer/wire/invariants.py)."""
-        name, offsets = source_name(self.source), self.held[0]
+        name, offsets = source_name(self.source), self.held_offsets
         assert self.held.shape == (2, self.records.count), f"{name} has different numbers of events and records"
         assert self.records.memory == sum(block.memory for block in self.records.blocks), f"{name} miscounts its bytes"
         assert (offsets[1:] > offsets[:-1]).all(), f"the buffered offsets of {name} do not increase"
@@ -163,14 +182,14 @@ class EventPartition:
 
     def found_after(self, offset: int) -> int:
         """Return the known offset at which reading resumed after a lost one, or GONE if the topic was deleted."""
-        at = int(np.searchsorted(self.held[0], offset))
-        return int(self.held[0, at]) if at < self.records.count else self.received_to
+        at = int(np.searchsorted(self.held_offsets, offset))
+        return int(self.held[_OFFSET, at]) if at < self.records.count else self.received_to
 
     def statuses(self, offsets: Ints) -> npt.NDArray[np.int8]:
         """Return the status of each of the next pending offsets."""
         if self.ready_batch or not (self.records.count or offsets[0] < self.received_to):
             return np.zeros(len(offsets), dtype=np.int8)
-        held = self.held[0]
+        held = self.held_offsets
         if not len(held):
             return self._absent(offsets).astype(np.int8)
         at = np.searchsorted(held, offsets)
@@ -192,7 +211,7 @@ class EventPartition:
 def held_of(records: RecordBlock, topic: int | list[int]) -> Ints:
     """Return the table for `EventPartition.hold`."""
     held = np.empty((2, len(records)), np.int64)
-    held[0], held[1] = records.offsets, topic
+    held[_OFFSET], held[_TOPIC] = records.offsets, topic
     return held
 
 
@@ -202,25 +221,33 @@ def statuses(rows: Rows, state_of: Callable[[int], EventPartition]) -> npt.NDArr
     One comparison decides for all partitions whose buffers start with the stamped offsets.
     """
     grouped, held, irregular, rest = BySource(rows), np.full(len(rows), -1), [], []
-    is_live = np.zeros(len(rows), np.bool_)
+    found = np.zeros(len(rows), np.int8)
     for number, first, end in grouped.spans:
         state, start = state_of(number), first
         if state.live_to and not state.ready_batch:
             start += int(grouped.offset[first:end].searchsorted(state.live_to))
-            is_live[first:start] = True
+            found[first:start] = LIVE
             if start == end:
                 continue
         rest.append(span := (number, start, end))
         if state.ready_batch or state.lost or state.compacted_to or (state.damage and state.has_damage):
             irregular.append(span)
         elif count := min(state.records.count, end - start):
-            held[start : start + count] = state.held[0, :count]
-    is_here = held == grouped.offset
-    found = np.empty(len(rows), np.int8)
-    found[grouped.order] = is_here * HERE + is_live * LIVE
-    for number, start, end in irregular if (is_here | (held < 0)).all() else rest:
-        found[grouped.order[start:end]] = state_of(number).statuses(grouped.offset[start:end])
-    return found
+            held[start : start + count] = state.held[_OFFSET, :count]
+
+    if rest:
+        is_here = held == grouped.offset
+        found[is_here] = HERE
+        for number, start, end in irregular if (is_here | (held < 0)).all() else rest:
+            found[start:end] = state_of(number).statuses(grouped.offset[start:end])
+    return found[grouped.places]
+
+
+def rows_here(found: npt.NDArray[np.int8]) -> Here:
+    """Select the rows whose status is HERE."""
+    is_here: Bools = found == HERE
+    count = int(np.count_nonzero(is_here))
+    return slice(count) if count in (0, len(found)) else is_here
 
 
 class Released(NamedTuple):
@@ -231,27 +258,31 @@ class Released(NamedTuple):
     counts: list[tuple[EventPartition, int]]
 
 
-def release(rows: Rows, here: Bools, state_of: Callable[[int], EventPartition]) -> Released:
+def release(rows: Rows, here: Here, state_of: Callable[[int], EventPartition]) -> Released:
     """Mark rows as delivered, and take the events of those that are `here` from the buffers."""
-    grouped, blocks, topics, counts = BySource(rows), [], [], []
-    arrived, offsets = here[grouped.order], grouped.offset
-    before_row = np.append(0, arrived.cumsum())
+    grouped, counts = BySource(rows), []
     for number, start, end in grouped.spans:
-        state, count = state_of(number), before_row.item(end) - before_row.item(start)
-        assert state.pending_offsets.next == offsets.item(start), "g order must follow offset order"
-        before, state.delivered_to = state.delivered_to, offsets.item(end - 1) + 1
+        state = state_of(number)
+        assert state.pending_offsets.next == grouped.offset.item(start), "g order must follow offset order"
+        before, state.delivered_to = state.delivered_to, grouped.offset.item(end - 1) + 1
         assert before < state.delivered_to, f"{source_name(state.source)} is delivered again below offset {before}"
         state.pending_offsets.deliver(end - start)
-        topics.append(state.held[1, :count])
-        blocks += state.release(count)
         counts.append((state, end - start))
-    in_blocks = np.empty(len(rows), np.int64)
-    in_blocks[grouped.order] = before_row[:-1]
-    order = in_blocks[here]
+
+    if not len(offsets := rows.offset[here]):
+        return Released(EMPTY, offsets, counts)
+    if not isinstance(here, slice):
+        grouped = BySource(rows.take(here.nonzero()[0]))
+
+    blocks, topics = [], []
+    for number, start, end in grouped.spans:
+        state = state_of(number)
+        topics.append(state.held[_TOPIC, : end - start])
+        blocks += state.release(end - start)
     joined = RecordBlock.joined(blocks)
-    records = RecordBlock(joined.table.take(order, axis=0), joined.data)  # faster than indexing
-    assert (records.offsets == rows.offset[here]).all(), "the delivered events must be the first buffered ones"
-    return Released(records, np.concatenate(topics)[order], counts)
+    records = RecordBlock(joined.table.take(grouped.places, axis=0), joined.data)  # faster than indexing
+    assert (records.offsets == offsets).all(), "the delivered events must be the first buffered ones"
+    return Released(records, np.concatenate(topics)[grouped.places], counts)
 
 
 def runs(rows: Rows, found: npt.NDArray[np.int8], records: RecordBlock) -> Iterator[tuple[int, int, int, RecordBlock]]:
@@ -259,7 +290,11 @@ def runs(rows: Rows, found: npt.NDArray[np.int8], records: RecordBlock) -> Itera
 
     LIVE events count as HERE, with stand-ins for their records. They only confirm the live deliveries.
     """
-    starts = np.flatnonzero((found[1:] != found[:-1]) | (found[1:] == LOST)) + 1
+    if len(records) == len(found):
+        yield HERE, 0, len(found), records
+        return
+
+    starts = ((found[1:] != found[:-1]) | (found[1:] == LOST)).nonzero()[0] + 1
     for start, end in pairwise([0, *starts.tolist(), len(found)]):
         if found[start] == LIVE:
             yield HERE, start, end, RecordBlock.without_contents(rows.offset[start:end], rows.crc[start:end])

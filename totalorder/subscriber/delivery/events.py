@@ -20,6 +20,7 @@ from totalorder.subscriber.delivery.event_partition import (
     GONE,
     Bools,
     EventPartition,
+    Here,
     Ints,
     MissingEvent,
     held_of,
@@ -30,14 +31,12 @@ from totalorder.subscriber.delivery.event_partition import (
 )
 from totalorder.subscriber.delivery.order import Order
 from totalorder.subscriber.delivery.partition import StampsPartition
-from totalorder.subscriber.delivery.pending import PendingOffsets
-from totalorder.subscriber.delivery.rows import BySource, Rows, among, groups
+from totalorder.subscriber.delivery.pending import PendingOffsets, offsets_in
+from totalorder.subscriber.delivery.rows import OFFSET, TOPIC, BySource, G, Rows, among, groups
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 _UNKNOWN = -1
-_OFFSET_TOPIC_G = [4, 0, 2]
-"""Row indexes into Rows.table."""
 NONE: Ints = np.zeros((3, 0), dtype=np.int64)
 """An empty table of offsets, topic ids and g."""
 
@@ -181,7 +180,7 @@ class EventBuffers:
             return
 
         state.damage = known
-        state.keep(~state.is_damaged(state.held[0]))
+        state.keep(~state.is_damaged(state.held_offsets))
         self._budget.resume(state)
         # A truncated log may have had records after the range, if the job never saw them.
         self.refetch(damage.source, damage.begin)
@@ -219,10 +218,10 @@ class EventBuffers:
         """Call EventPartition.found_after for partition `number`."""
         return self.state(number).found_after(offset)
 
-    def _check_values(self, rows: Rows, here: Bools, records: RecordBlock) -> None:
+    def _check_values(self, rows: Rows, here: Here, records: RecordBlock) -> None:
         """Raise RecordReplaced if the checksum of a released record differs from its stamp's."""
-        if len(wrong := np.flatnonzero(records.crcs != rows.crc[here])):
-            number, offset, stamped = rows.table[3:6, here][:, wrong[0]].tolist()
+        if len(wrong := (records.crcs != rows.crc[here]).nonzero()[0]):
+            number, offset, stamped = (line[here].item(wrong[0]) for line in (rows.source, rows.offset, rows.crc))
             at, crc = record_label(self.sources[number], offset), records.crcs.item(wrong[0])
             error = self._contradicts(f"{at} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}")
             raise RecordReplaced(error.what, remedy=f"{error.remedy}. {truncation_remedy(self.sources[number])}")
@@ -286,7 +285,7 @@ class SubscriptionBuffers(EventBuffers):
             self.begin(source, offset)
         elif self._sets.topic_by != "topic" and again and offset < state.received_to:
             # Events of the new topics were discarded when they were first read.
-            self.begin(source, min(offset, int(state.held[0, 0])) if state.records.count else offset)
+            self.begin(source, min(offset, state.first_held) if state.records.count else offset)
 
     def seek_stamped(self, topic: str) -> None:
         """Read a topic's partitions from their next stamped events, because no grant gives their offsets."""
@@ -321,9 +320,9 @@ class SubscriptionBuffers(EventBuffers):
             ids.get(source.topic, _UNKNOWN) if topics is None else [ids.get(name or "", _UNKNOWN) for name in topics]
         )
         held = held_of(records, topic)
-        if topics is not None or not self._wants_all(held, state):
+        if topics is not None or not self._wants_all(records, state):
             wanted = self._wanted(held, state)
-            self._check_unwanted(state, held[0], ~wanted, topics)
+            self._check_unwanted(state, records.offsets, ~wanted, topics)
             state.foreign += 0 if topics is None else len(records)
             held, records = held[:, wanted], records.only(wanted)
         if len(records):
@@ -348,9 +347,10 @@ class SubscriptionBuffers(EventBuffers):
         if self._unstamped.pop(source, None) is not None:
             self.check_first(self.read[source])
 
-    def _wants_all(self, held: Ints, state: EventPartition) -> bool:
-        """Check cheaply that events of a single topic are all `_wanted`."""
-        is_active = held.item(1, 0) in self._sets.topics and held.item(0, 0) >= state.delivered_to
+    def _wants_all(self, records: RecordBlock, state: EventPartition) -> bool:
+        """Check cheaply that events of the partition's own topic are all `_wanted`."""
+        topic = self._sets.ids.get(state.source.topic)
+        is_active = topic in self._sets.topics and records.first_offset >= state.delivered_to
         return is_active and not state.closed and state.source not in self._skipped
 
     @property
@@ -364,7 +364,7 @@ class SubscriptionBuffers(EventBuffers):
         super().remove(source, end, is_compacted=is_compacted)
         self.check_first(state := self.read[source])
         if self._unstamped.pop(source, None) is not None and (part := self._passed_first(state)) is not None:
-            offset, topic = state.held[:2, 0].tolist()
+            offset, topic = state.first_held, state.first_topic
             raise self._contradicts(
                 f"{record_label(source, offset)} of topic {self._sets.names[topic]!r} has no stamp, though "
                 f"{part.name} is complete through offset {part.frontier[source] - 1} of that partition"
@@ -372,7 +372,7 @@ class SubscriptionBuffers(EventBuffers):
 
     def _wanted(self, held: Ints, state: EventPartition) -> Bools:
         """Return which events belong, or may turn out to belong, to the active set or an upcoming one."""
-        offsets, ids = held[0], held[1]
+        offsets, ids = held
         wanted: Bools = among(ids, self._sets.topics) & (offsets >= state.delivered_to)
         for switch in self._sets.switches:
             wanted |= among(ids, switch.topics) & (offsets >= switch.next_offsets.get(state.source, 0))
@@ -403,7 +403,7 @@ class SubscriptionBuffers(EventBuffers):
         may deliver it then. Until the partition is known to be compacted, the event is reported as `unstamped`.
         """
         while (part := self._passed_first(state)) is not None:
-            offsets, topics = state.held[:2]
+            offsets, topics = state.held
             if not state.compacted_to:
                 self._unstamped[state.source] = int(offsets[0])
                 return
@@ -418,13 +418,13 @@ class SubscriptionBuffers(EventBuffers):
         """Return the stamps partition that is complete beyond the first buffered event without having stamped it."""
         if not state.records.count:
             return None
-        offset, topic = state.held.item(0, 0), state.held.item(1, 0)
+        offset, topic = state.first_held, state.first_topic
         if state.pending_offsets.next == offset or topic not in self._sets.topics:
             return None
         dropped = next((switch.g for switch in self._sets.switches if topic not in switch.topics), None)
         if dropped is not None:
-            later = state.pending_offsets.pending[:, :1].ravel().tolist()
-            if not (later and offset < later[0] and later[2] <= dropped):
+            pending = state.pending_offsets
+            if pending.next is None or offset >= pending.next or pending.next_g > dropped:
                 return None  # it may come after the change that drops its topic
         part = self._stamps.holding(topic)
         is_passed = part.frontier.get(state.source, 0) > offset and not state.pending_offsets.has(np.array([offset]))[0]
@@ -450,12 +450,12 @@ class SubscriptionBuffers(EventBuffers):
                 else f"{record_label(source, offset)} is stamped as g {g}, "
                 f"but {record_label(source, other_offset)} as g {other}"
             )
-        if source in self._skipped and len(skipped := np.flatnonzero(self._is_skipped(source, stamped[0]))):
+        if source in self._skipped and len(skipped := np.flatnonzero(self._is_skipped(source, offsets_in(stamped)))):
             offset, _, g = stamped[:, skipped[0]].tolist()
             raise self._contradicts(
                 f"{record_label(source, offset)} is stamped as g {g}, but was already reported as lost"
             )
-        state, first = self.read.get(source), stamped.item(0, 0)
+        state, first = self.read.get(source), offsets_in(stamped).item(0)
         if state is None:
             state = self.begin(source, first)
         elif first < state.delivered_to:
@@ -478,19 +478,20 @@ class SubscriptionBuffers(EventBuffers):
             self.read[source].ready_batch = 0
         self._close_retired(through_g)
         for state in self.read.values():
-            self.check_first(state)
+            if state.records.count:
+                self.check_first(state)
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 
-    def release(self, rows: Rows, here: Bools) -> tuple[RecordBlock, list[EventPartition]]:
-        """Mark rows as delivered. `here` is true for those whose events have arrived.
+    def release(self, rows: Rows, here: Here) -> tuple[RecordBlock, list[EventPartition]]:
+        """Mark rows as delivered. `here` selects those whose events have arrived.
 
         Returns the records of those, and the affected partitions, which the caller passes to `after_delivery`.
         """
         released = release(rows, here, self.state)
         stamped = rows.topic[here]
-        if len(wrong := np.flatnonzero(released.topics != stamped)):
-            topic, _, _, number, offset = rows.table[:5, here][:, wrong[0]].tolist()
+        if len(wrong := (released.topics != stamped).nonzero()[0]):
+            topic, number, offset = (line[here].item(wrong[0]) for line in (rows.topic, rows.source, rows.offset))
             raise self._mistaken(self.state(number), offset, topic, self._sets.names[released.topics[wrong[0]]])
         self._check_values(rows, here, released.records)
         return released.records, [state for state, _ in released.counts]
@@ -524,7 +525,7 @@ class SubscriptionBuffers(EventBuffers):
         self._stamps.forget_retired(over)
         for state in [state for source, state in self.read.items() if source.kafka_topic in over]:
             state.closed = True
-            state.keep(state.pending_offsets.has(state.held[0]))
+            state.keep(state.pending_offsets.has(state.held_offsets))
             self._resume_or_stop(state)
 
     def skip(self, answer: Skipped) -> bool:
@@ -534,7 +535,7 @@ class SubscriptionBuffers(EventBuffers):
                 return False
             self._skipped[source].append((begin, end))
             if (state := self.read.get(source)) is not None:
-                state.keep((state.held[0] < begin) | (state.held[0] >= end))
+                state.keep((state.held_offsets < begin) | (state.held_offsets >= end))
                 self._budget.resume(state)
                 self.check_first(state)
         return True
@@ -545,7 +546,7 @@ class SubscriptionBuffers(EventBuffers):
         for number, (source, pending_offsets) in enumerate(zip(self.sources, self.pending_offsets, strict=True)):
             name, state = source_name(source), self.read.get(source)
             stamped = in_order.get(number, NONE)
-            stamped = stamped[:, np.argsort(stamped[0], kind="stable")]
+            stamped = stamped[:, np.argsort(offsets_in(stamped), kind="stable")]
             assert np.array_equal(stamped, pending_offsets.pending), (
                 f"the queued rows of {name} differ from its pending events"
             )
@@ -569,7 +570,7 @@ class SubscriptionBuffers(EventBuffers):
 
 def by_source(rows: Rows) -> dict[int, Ints]:
     """Return the offsets, topic ids and g of rows, grouped by event partition number."""
-    return {number: rows.table[_OFFSET_TOPIC_G][:, at] for number, at in groups(rows.source)} if len(rows) else {}
+    return {number: rows.table[[OFFSET, TOPIC, G]][:, at] for number, at in groups(rows.source)} if len(rows) else {}
 
 
 def truncation_remedy(source: Source) -> str:

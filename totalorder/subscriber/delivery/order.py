@@ -16,8 +16,9 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
+from totalorder.sequencer.wire.loops import kernel
 from totalorder.subscriber.delivery.event_partition import NOT_YET
-from totalorder.subscriber.delivery.rows import Rows, counts, groups
+from totalorder.subscriber.delivery.rows import SOURCE, TOPIC, G, N, Rows, clock_columns, counts
 
 Found = npt.NDArray[np.int8]
 Taken = tuple[Rows, Found]
@@ -110,7 +111,8 @@ class Line:
     @property
     def first_g(self) -> int | None:
         """See Order."""
-        return None if (first := self.first) is None else int(first.g[0])
+        firsts = [queue[0].g.item(0) for queue in (self._placed, *self._unplaced.values()) if queue]
+        return min(firsts, default=None)
 
     @property
     def first(self) -> Rows | None:
@@ -177,8 +179,8 @@ class Line:
         return [front for queue in queues for front in _fronts(queue, through)]
 
     def _enqueue(self, rows: Rows) -> None:
-        for topic, at in groups(rows.topic):
-            self._clock[topic] = int(rows.n[at][-1])
+        for topic, _, last in kernel.tally(rows.topic):
+            self._clock[topic] = rows.n.item(last)
         while self._placed and (len(self._placed[-1]) < _SMALL or self._placed[-1].g[-1] > rows.g[0]):
             # Merge small batches to avoid many small deliveries. Also keep g order if entries missed an earlier row.
             rows = _merged([self._placed.pop(), rows])
@@ -188,10 +190,11 @@ class Line:
         """Queue some rows on the basis of their entries. Returns whether more may follow."""
         # Entries protect the rows beyond the look-ahead in the same way as rows that are not known yet.
         heads = [queue[0].part(0, _LOOK_AHEAD) for queue in self._unplaced.values() if queue]
+        if not heads or not self._certain(min(heads, key=lambda rows: rows.g.item(0)).part(0, 1), last):
+            return False
+
         merged = _merged(heads)
         count = self._certain(merged, last)
-        if not count:
-            return False
         through = int(merged.g[count - 1])
         for queue in self._unplaced.values():
             _fronts(queue, through)
@@ -201,7 +204,7 @@ class Line:
     def _certain(self, rows: Rows, last: int) -> int:
         """Return how many leading rows, up to g `last`, have entries that show that no earlier row is missing."""
         clock, count = dict(self._clock), 0
-        for topic, n, g, gates in zip(*rows.table[:3].tolist(), rows.each_gates(), strict=True):
+        for topic, n, g, gates in zip(*rows.lists(TOPIC, N, G), rows.each_gates(), strict=True):
             if g > last or any(clock[gate] < least for gate, least in gates):
                 break
             clock[topic] = n
@@ -216,12 +219,12 @@ class Line:
         if not events.has_come(int(rows.source[0]), int(rows.offset[0])):
             return None
         rows = self._join_front(events)
-        limit = min(_MAX_SIZE, int(np.searchsorted(rows.g, through, side="right")))
+        limit = min(_MAX_SIZE, int(rows.g.searchsorted(through, side="right")))
         count = min(_FIRST, limit)
         while count < limit and events.has_come(int(rows.source[count - 1]), int(rows.offset[count - 1])):
             count = min(4 * count, limit)
         found = events.statuses(rows.part(0, count))
-        missing = np.flatnonzero(found == NOT_YET)
+        missing = (found == NOT_YET).nonzero()[0]
         arrived = int(missing[0]) if len(missing) else count
         if not arrived:
             return None
@@ -298,8 +301,8 @@ class Pool:
         # An event depends only on events with a smaller g, so one pass finds all deliverable rows.
         picked = np.zeros(len(self._rows), dtype=np.bool_)
         reached, stuck = self._clock, set()
-        columns = (*rows.table[:4].tolist(), found.tolist(), rows.each_gates())
-        for at, (topic, n, _, source, status, gates) in enumerate(zip(*columns, strict=True)):
+        columns = (*rows.lists(TOPIC, N, SOURCE), found.tolist(), rows.each_gates())
+        for at, (topic, n, source, status, gates) in enumerate(zip(*columns, strict=True)):
             if (
                 status == NOT_YET
                 or source in stuck
@@ -320,7 +323,7 @@ class Pool:
 def _fronts(queue: deque[Rows], through: int) -> list[Rows]:
     """Remove all rows up to g `through` from a queue."""
     found = []
-    while queue and (count := int(np.searchsorted(queue[0].g, through, side="right"))):
+    while queue and (count := int(queue[0].g.searchsorted(through, side="right"))):
         rows = queue.popleft()
         found.append(rows.part(0, count))
         if count < len(rows):
@@ -332,8 +335,7 @@ def _fronts(queue: deque[Rows], through: int) -> list[Rows]:
 def _merged(parts: list[Rows]) -> Rows:
     """Merge the parts in g order."""
     rows = Rows.joined(parts)
-    rising = bool((rows.g[1:] >= rows.g[:-1]).all())
-    return rows if rising else rows.take(np.argsort(rows.g, kind="stable"))
+    return rows if kernel.count_rising(rows.g, 0) == len(rows) else rows.take(rows.g.argsort(kind="stable"))
 
 
 def _ahead_of_entries(rows: Rows, clock: Clock) -> int | None:
@@ -341,12 +343,6 @@ def _ahead_of_entries(rows: Rows, clock: Clock) -> int | None:
 
     `rows` are in g order, and `clock` is the clock before them.
     """
-    begin, end = int(rows.starts[0]), int(rows.starts[-1])
-    topics, least = rows.gates[:, begin:end]
-    row = np.repeat(np.arange(len(rows)), np.diff(rows.starts))
-    indexes = {topic: np.arange(len(rows))[at] for topic, at in groups(rows.topic)}
-    wrong = []
-    for topic, at in groups(topics):
-        before = np.searchsorted(indexes[topic], row[at]) if topic in indexes else 0
-        wrong += row[at][clock[topic] + before < least[at]].tolist()[:1]
-    return min(wrong, default=None)
+    gate_topics, _ = rows.gates[:, rows.starts[0] : rows.starts[-1]]
+    count = kernel.count_open(rows.topic, rows.starts, rows.gates, *clock_columns(clock, rows.topic, gate_topics))
+    return None if count == len(rows) else count

@@ -4,9 +4,16 @@ import numpy as np
 import numpy.typing as npt
 
 Ints = npt.NDArray[np.int64]
+_OFFSET, _TOPIC, _G = range(3)
+"""The lines of a table of pending events."""
 _MIN_SIZE = 16
 _EMPTY: Ints = np.empty((3, 0), dtype=np.int64)
 """Shared by all partitions without pending events, so that one that is no longer read uses no memory."""
+
+
+def offsets_in(table: Ints) -> Ints:
+    """Return the offsets of a table of pending events."""
+    return table[_OFFSET, :]
 
 
 class PendingOffsets:
@@ -24,21 +31,26 @@ class PendingOffsets:
     @property
     def oldest(self) -> int | None:
         """The first offset that is not acknowledged."""
-        return self._table.item(0, self._acknowledged) if self._acknowledged < self._end else None
+        return self._table.item(_OFFSET, self._acknowledged) if self._acknowledged < self._end else None
 
     @property
     def next(self) -> int | None:
         """The first offset that is not delivered."""
-        return self._table.item(0, self._delivered) if self._delivered < self._end else None
+        return self._table.item(_OFFSET, self._delivered) if self._delivered < self._end else None
 
     @property
     def pending(self) -> Ints:
         """The undelivered events, as rows of offsets, topic ids and g."""
         return self._table[:, self._delivered : self._end]
 
+    @property
+    def next_g(self) -> int:
+        """The g of the first event that is not delivered. There must be one."""
+        return self._table.item(_G, self._delivered)
+
     def has(self, offsets: Ints) -> npt.NDArray[np.bool_]:
         """Return which of these offsets are pending."""
-        pending: Ints = self.pending[0]
+        pending: Ints = self.pending[_OFFSET]
         found = np.zeros(len(offsets), dtype=np.bool_)
         if len(pending):
             found |= pending.take(np.searchsorted(pending, offsets), mode="clip") == offsets
@@ -51,17 +63,17 @@ class PendingOffsets:
         if (first := self.next) is None or begin < first:
             return False
         last = self._delivered + end - 1 - first
-        return last < self._end and self._table.item(0, last) == end - 1
+        return last < self._end and self._table.item(_OFFSET, last) == end - 1
 
     def is_due(self, offset: int, g: int) -> bool:
         """Return whether an event at or after this offset is pending with at most this g."""
-        at = self._delivered + int(self._table[0, self._delivered : self._end].searchsorted(offset))
-        return at < self._end and self._table.item(2, at) <= g
+        at = self._delivered + int(self._table[_OFFSET, self._delivered : self._end].searchsorted(offset))
+        return at < self._end and self._table.item(_G, at) <= g
 
     def topic_of(self, offset: int) -> int:
         """Return the topic id of a pending offset."""
         pending = self.pending
-        return int(pending[1, np.searchsorted(pending[0], offset)])
+        return int(pending[_TOPIC, np.searchsorted(pending[_OFFSET], offset)])
 
     def add(self, more: Ints, *, is_rising: bool = False) -> tuple[Ints, Ints] | None:
         """Add columns of offset, topic id and g. They must be in g order and after all delivered events.
@@ -70,17 +82,21 @@ class PendingOffsets:
         `is_rising`, the caller has checked that within `more`.
         """
         self._grow(more.shape[1])
-        before = self._end > self._delivered and self._table.item(0, self._end - 1) >= more.item(0, 0)
+        before = self._end > self._delivered and self._table.item(_OFFSET, self._end - 1) >= more.item(_OFFSET, 0)
         start, self._end = self._end, self._end + more.shape[1]
         self._table[:, start : self._end] = more
-        if is_rising and not before and (start == self._delivered or self._table.item(2, start - 1) < more.item(2, 0)):
+        if (
+            is_rising
+            and not before
+            and (start == self._delivered or self._table.item(_G, start - 1) < more.item(_G, 0))
+        ):
             return None
         pending = self.pending
         if before:
-            pending[:] = pending[:, np.argsort(pending[0], kind="stable")]
+            pending[:] = pending[:, np.argsort(pending[_OFFSET], kind="stable")]
         else:
             pending = self._table[:, max(start - 1, self._delivered) : self._end]
-        rises = (pending[::2, 1:] > pending[::2, :-1]).all(axis=0)
+        rises = (pending[[_OFFSET, _G], 1:] > pending[[_OFFSET, _G], :-1]).all(axis=0)
         if rises.all():
             return None
         wrong = int(np.argmin(rises))
@@ -102,7 +118,7 @@ class PendingOffsets:
     def check_whole(self) -> None:
         """Check expensive invariants (sequencer/wire/invariants.py)."""
         assert 0 <= self._acknowledged <= self._delivered <= self._end <= self._table.shape[1], "indexes out of order"
-        kept = self._table[::2, self._acknowledged : self._end]
+        kept = self._table[[_OFFSET, _G], self._acknowledged : self._end]
         assert (kept[:, 1:] > kept[:, :-1]).all(), "pending offsets and their g do not increase together"
 
     def _grow(self, count: int) -> None:

@@ -1,29 +1,42 @@
 """Pending stamps in columnar form: the part of a batch of stamps that one subscription needs."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.sequencer.wire.arrays import sorted_order, spans
+from totalorder.sequencer.wire.loops import kernel
 
 Ints = npt.NDArray[np.int64]
 NEVER = 2**63 - 1
 """Greater than any global sequence number."""
 _FEW = 16
-_CLOSE = 8
-"""For a range of fewer values than this, searching for each value is faster than sorting the column."""
+FIELDS = 7
+TOPIC, N, G, SOURCE, OFFSET, CRC, MARK = range(FIELDS)
+"""The lines of `Rows.table`."""
+
+
+class Row(NamedTuple):
+    """One stamp of `Rows`, without its gates."""
+
+    topic: int
+    n: int
+    g: int
+    source: int
+    offset: int
+    crc: int
+    mark: int
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rows:
     """Stamps as NumPy arrays. Stamp r is `table[:, r]`, and its gates are `gates[:, starts[r] : starts[r + 1]]`.
 
-    The first axis of `table` is topic id, n, g, event partition number, offset, crc32 and batch mark number. That of
-    `gates` is topic id and n: the stamp's entries for topics of the set that is active at the stamp. Using a single
-    table keeps slicing and joining to a few NumPy calls.
+    The first axis of `table` has the fields of `Row`. That of `gates` is topic id and n: the stamp's entries for topics
+    of the set that is active at the stamp. Using a single table keeps slicing and joining to a few NumPy calls.
     """
 
     table: Ints
@@ -33,7 +46,7 @@ class Rows:
     @classmethod
     def empty(cls) -> "Rows":
         """Return an empty table."""
-        return cls(np.zeros((7, 0), np.int64), np.zeros(1, np.int64), np.zeros((2, 0), np.int64))
+        return cls(np.zeros((FIELDS, 0), np.int64), np.zeros(1, np.int64), np.zeros((2, 0), np.int64))
 
     @classmethod
     def joined(cls, parts: Sequence["Rows"]) -> "Rows":
@@ -43,8 +56,8 @@ class Rows:
         if not parts:
             return cls.empty()
         gates = [part.gates[:, part.starts[0] : part.starts[-1]] for part in parts]
-        shifts = np.cumsum([0] + [each.shape[1] for each in gates])
-        starts = [part.starts[:-1] - part.starts[0] + shift for part, shift in zip(parts, shifts[:-1], strict=True)]
+        shifts = list(accumulate((each.shape[1] for each in gates), initial=0))
+        starts = [part.starts[:-1] + (shift - part.starts[0]) for part, shift in zip(parts, shifts[:-1], strict=True)]
         return cls(
             np.concatenate([part.table for part in parts], axis=1),
             np.concatenate([*starts, shifts[-1:]]),
@@ -54,44 +67,48 @@ class Rows:
     def __len__(self) -> int:
         return int(self.table.shape[1])
 
-    def _line(self, number: int) -> Ints:
-        line: Ints = self.table[number]
-        return line
-
     @property
     def topic(self) -> Ints:
         """Topic ids."""
-        return self._line(0)
+        return self.table[TOPIC, :]
 
     @property
     def n(self) -> Ints:
         """Topic sequence numbers."""
-        return self._line(1)
+        return self.table[N, :]
 
     @property
     def g(self) -> Ints:
         """Global sequence numbers."""
-        return self._line(2)
+        return self.table[G, :]
 
     @property
     def source(self) -> Ints:
         """Event partition numbers, as assigned by EventBuffers."""
-        return self._line(3)
+        return self.table[SOURCE, :]
 
     @property
     def offset(self) -> Ints:
         """Offsets in the event partitions."""
-        return self._line(4)
+        return self.table[OFFSET, :]
 
     @property
     def crc(self) -> Ints:
         """crc32 of the values."""
-        return self._line(5)
+        return self.table[CRC, :]
 
     @property
     def mark(self) -> Ints:
         """The mark numbers of the rows' batches."""
-        return self._line(6)
+        return self.table[MARK, :]
+
+    def row(self, index: int) -> Row:
+        """Return one stamp."""
+        return Row(*self.table[:, index].tolist())
+
+    def lists(self, *fields: int) -> list[list[int]]:
+        """Return some lines of the table."""
+        return [self.table[field].tolist() for field in fields]
 
     def part(self, start: int, end: int) -> "Rows":
         """Return the rows `start:end` as a view. `end` may exceed the length."""
@@ -99,12 +116,11 @@ class Rows:
 
     def take(self, at: Ints) -> "Rows":
         """Return the rows at these indexes."""
-        begins = self.starts[:-1][at]
-        lengths = self.starts[1:][at] - begins
-        starts = np.zeros(len(at) + 1, np.int64)
-        np.cumsum(lengths, out=starts[1:])
+        starts = np.empty(len(at) + 1, np.int64)
+        topics, ns = self.gates
+        gates = kernel.take_gates(self.starts, topics, ns, at, starts)
         # table[:, at] would not be contiguous per field, so every search would have to copy the field first.
-        return Rows(self.table.take(at, axis=1), starts, self.gates.take(spans(begins, lengths), axis=1))
+        return Rows(self.table.take(at, axis=1), starts, gates)
 
     def entries(self, names: Mapping[int, str]) -> list[dict[str, int]]:
         """Return the gates of each row, by topic name."""
@@ -129,22 +145,21 @@ class BySource:
 
     Attributes:
         order: The indexes of the rows. Those of one partition are adjacent and ascend.
+        places: The index of each row in `order`.
         spans: The number of each partition, with its start and end in `order`.
         offset: The offsets in that order.
     """
 
     def __init__(self, rows: Rows) -> None:
-        counts = np.bincount(rows.source)
-        numbers = counts.nonzero()[0]
-        ends = counts[numbers].cumsum().tolist()
-        self.rows, self.order = rows, sorted_order(rows.source, size=len(counts))
-        self.spans: list[tuple[int, int, int]] = list(zip(numbers.tolist(), [0, *ends], ends, strict=False))
+        self.rows, self.order, self.places = rows, np.empty(len(rows), np.int64), np.empty(len(rows), np.int64)
+        self.spans = kernel.group(rows.source, self.order, self.places)
         self.offset: Ints = rows.offset[self.order]
 
     def pending(self) -> tuple[Ints, bool]:
         """Return the offsets, topic ids and g in `order`, and whether offsets and g rise within every partition."""
-        table = self.rows.table[[4, 0, 2]].take(self.order, axis=1)
-        rises = (table[0, 1:] > table[0, :-1]) & (table[2, 1:] > table[2, :-1])
+        offset, g = self.offset, self.rows.g[self.order]
+        table = np.array((offset, self.rows.topic[self.order], g))
+        rises = (offset[1:] > offset[:-1]) & (g[1:] > g[:-1])
         rises[[end - 1 for _, _, end in self.spans[:-1]]] = True
         return table, bool(rises.all())
 
@@ -154,19 +169,10 @@ def groups(column: Ints) -> Iterator[tuple[int, Ints | slice]]:
     if len(column) <= _FEW:
         yield from _few_groups(column.tolist())
         return
-    if bool((column == column[0]).all()):
-        yield int(column[0]), slice(None)
-        return
-    lowest, highest = int(column.min()), int(column.max())
-    if highest - lowest < _CLOSE:
-        found = ((number, (column == number).nonzero()[0]) for number in range(lowest, highest + 1))
-        yield from ((number, indexes) for number, indexes in found if len(indexes))
-        return
-    order = sorted_order(column, size=highest + 1)
-    ordered = column[order]
-    bounds = np.flatnonzero(ordered[1:] != ordered[:-1]) + 1
-    for start, end in pairwise([0, *bounds.tolist(), len(column)]):
-        yield int(ordered[start]), order[start:end]
+    order = np.empty(len(column), np.int64)
+    spans = kernel.group(column, order, np.empty_like(order))
+    for number, start, end in spans:
+        yield number, slice(None) if len(spans) == 1 else order[start:end]
 
 
 def _few_groups(column: list[int]) -> Iterator[tuple[int, Ints | slice]]:
@@ -189,5 +195,35 @@ def among(column: Ints, numbers: Collection[int]) -> npt.NDArray[np.bool_]:
 
 def counts(column: Ints) -> Iterator[tuple[int, int]]:
     """Yield each distinct value of a column with its count."""
-    for number, at in groups(column):
-        yield number, len(column[at])
+    for number, count, _ in kernel.tally(column):
+        yield number, count
+
+
+def renumber(column: Ints, number_of: Callable[[int], int]) -> Ints:
+    """Map the values of a non-empty column, with one call for each distinct value."""
+    values = [value for value, _, _ in kernel.tally(column)]
+    numbers = np.array(list(map(number_of, values)), np.int64)
+    if values[-1] > len(column):
+        return numbers[np.searchsorted(values, column)]
+    table = np.empty(values[-1] + 1, np.int64)
+    table[values] = numbers
+    return table[column]
+
+
+def topic_runs(topic: Ints) -> list[tuple[int, int, int]]:
+    """Return the value, start and end of each run of equal values."""
+    if not len(topic):
+        return []
+    bounds = [0, *((topic[1:] != topic[:-1]).nonzero()[0] + 1).tolist(), len(topic)]
+    return [(topic.item(start), start, end) for start, end in pairwise(bounds)]
+
+
+def are_next(n: Ints, expected: int) -> bool:
+    """Return whether a non-empty column counts up from `expected`."""
+    return n.item(-1) == expected + len(n) - 1 and kernel.count_rising(n, expected - 1) == len(n)
+
+
+def clock_columns(clock: Mapping[int, int], *topics: Ints) -> tuple[Ints, Ints]:
+    """Return sorted topic ids and their n. Of a large clock, only the topics in the given columns are converted."""
+    ids = sorted(clock if len(clock) <= _FEW else {topic for column in topics for topic, _ in counts(column)})
+    return np.array(ids, np.int64), np.array([clock[topic] for topic in ids], np.int64)

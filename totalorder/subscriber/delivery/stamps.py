@@ -1,21 +1,21 @@
 """Tracks the stamps partitions: where each is read, how far stamps are complete, and each batch's pending rows."""
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import pairwise
 
 import numpy as np
 import numpy.typing as npt
 
-from totalorder.sequencer.wire.arrays import spans
 from totalorder.sequencer.wire.control import Grant
+from totalorder.sequencer.wire.loops import kernel
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch, StampRows
 from totalorder.subscriber.delivery.effects import Effect, PauseStamps, ReadStamps, ResumeStamps, StopStamps
 from totalorder.subscriber.delivery.partition import BatchMark, StampsPartition
-from totalorder.subscriber.delivery.rows import Rows, among, counts, groups
+from totalorder.subscriber.delivery.rows import FIELDS, TOPIC, Rows, counts, renumber, topic_runs
 from totalorder.subscriber.delivery.topic_set_change import (
     PatternScope,
     TopicSetChange,
@@ -114,37 +114,30 @@ class Stamps:
         rows = batch.rows
         if not len(rows):
             return Rows.empty()
-        parts, before = [], -1.0
+        parts, before, runs = [], -1.0, topic_runs(rows.topic)
         for interval in self._sets.intervals():
             self._sets.admit(batch, interval)
-            wanted = np.flatnonzero(among(rows.topic, interval.topics))
-            g, through = rows.g[wanted], interval.through
-            within = wanted[(g > before) & (g <= through)]
-            if len(within):
-                parts.append(self._of(rows, within, interval.topics))
-            before = through
-        pending = Rows.joined([part for part in parts if len(part)])
+            wanted = [(topic, start, end) for topic, start, end in runs if topic in interval.topics]
+            if len(new := self._new_rows(rows, wanted, before, interval.through)):
+                parts.append(_rows_at(rows, new, batch.names.keys() & interval.topics.keys()))
+            before = interval.through
+
+        pending = Rows.joined(parts)
         if len(pending):
-            for number, at in groups(pending.source.copy()):
-                pending.source[at] = number_of(batch.sources[number])
+            pending.source[:] = renumber(pending.source, lambda index: number_of(batch.sources[index]))
         return pending
 
-    def _of(self, rows: StampRows, at: Ints, topics: Mapping[int, str]) -> Rows:
-        """Return the rows at `at` that belong to `topics` and are not duplicates. `source` still indexes the batch."""
-        new = [at[:0]]
-        topic = rows.topic[at]
-        bounds = np.flatnonzero(topic[1:] != topic[:-1]) + 1
-        for start, end in pairwise([0, *bounds.tolist(), len(at)]):
-            if int(topic[start]) in topics:
-                indexes = at[start:end]
-                new.append(indexes[self._sets.count(int(topic[start]), rows.n[indexes], rows.g[indexes])])
+    def _new_rows(self, rows: StampRows, runs: list[tuple[int, int, int]], before: float, through: float) -> Ints:
+        """Return, in g order, the indexes of the runs' rows that lie in an interval and are not duplicates."""
+        new = [rows.g[:0]]
+        for topic, start, end in runs:
+            at, n, g = np.arange(start, end), rows.n[start:end], rows.g[start:end]
+            if before >= 0 or through < math.inf:
+                within = (g > before) & (g <= through)
+                at, n, g = at[within], n[within], g[within]
+            new.append(at[self._sets.count(topic, n, g)])
         found = np.concatenate(new)
-        found = found[np.argsort(rows.g[found], kind="stable")]
-        columns = (rows.topic, rows.n, rows.g, rows.source, rows.offset, rows.crc)
-        table = np.zeros((7, len(found)), dtype=np.int64)
-        for line, column in zip(table, columns, strict=False):
-            line[:] = column[found]
-        return Rows(table, *_gates(rows, found, topics))
+        return found[rows.g[found].argsort(kind="stable")]
 
     # --- splits (docs/adr/0030) ---------------------------------------------------------------------------------------
 
@@ -275,16 +268,13 @@ class Stamps:
             self._effects.append(ResumeStamps(partition=part.partition))
 
 
-def _gates(rows: StampRows, at: Ints, topics: Mapping[int, str]) -> tuple[Ints, Ints]:
-    """Return `starts` and `gates` for the rows at `at`: their entries for the other topics of a set."""
-    begins = rows.entry_start[at]
-    lengths = rows.entry_start[at + 1] - begins
-    indexes = spans(begins, lengths)
-    topic = rows.entry_topic[indexes]
-    kept = among(topic, topics) & (topic != np.repeat(rows.topic[at], lengths))
-    if not kept.all():
-        lengths = np.bincount(np.repeat(np.arange(len(at)), lengths)[kept], minlength=len(at))
-        indexes, topic = indexes[kept], topic[kept]
-    starts = np.zeros(len(at) + 1, dtype=np.int64)
-    np.cumsum(lengths, out=starts[1:])
-    return starts, np.stack((topic, rows.entry_n[indexes]))
+def _rows_at(rows: StampRows, at: Ints, topics: set[int]) -> Rows:
+    """Return some rows, with their entries for the other `topics` as gates. `source` still indexes the batch."""
+    table = np.zeros((FIELDS, len(at)), np.int64)
+    for line, column in zip(table, (rows.topic, rows.n, rows.g, rows.source, rows.offset, rows.crc), strict=False):
+        column.take(at, out=line, mode="clip")  # this mode needs no buffer
+
+    starts = np.empty(len(at) + 1, np.int64)
+    gates = kernel.take_gates(rows.entry_start, rows.entry_topic, rows.entry_n, at, starts)
+    kernel.keep_gates(table[TOPIC], starts, gates, np.array(sorted(topics), np.int64))
+    return Rows(table, starts, gates if starts[-1] == gates.shape[1] else gates[:, : starts[-1]].copy())

@@ -14,6 +14,7 @@ from totalorder.sequencer.wire.control import Link
 from totalorder.sequencer.wire.names import is_split
 from totalorder.sequencer.wire.position import Progress, partitions_of
 from totalorder.sequencer.wire.stamps import StampedBatch
+from totalorder.subscriber.delivery.rows import are_next
 from totalorder.subscriber.delivery.topic_set_change import (
     PatternScope,
     TopicSetChange,
@@ -228,10 +229,14 @@ class TopicSets:
             found.append(Interval(math.inf, switch.topics, switch.scope, switch))
         return found
 
-    def count(self, topic: int, n: Ints, g: Ints) -> npt.NDArray[np.bool_]:
+    def count(self, topic: int, n: Ints, g: Ints) -> npt.NDArray[np.bool_] | slice:
         """Count a topic's stamps, given in g order, and return which are new. Raises EventsLost if some are missing."""
-        new = np.zeros(len(n), dtype=np.bool_)
         joins = self._joins.get(topic)
+        if not joins and len(n) and are_next(n, self._expected[topic]):
+            self._expected[topic] += len(n)
+            return slice(None)
+
+        new = np.zeros(len(n), dtype=np.bool_)
         start = 0
         while start < len(n):
             self._join(topic, int(g[start]))

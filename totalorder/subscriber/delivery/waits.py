@@ -91,13 +91,12 @@ def waits(
         if stamps.complete_g < through:
             found.append(_stamps(stamps, None, None, None, through))
     elif first is not None:
-        topic, _, g, number, offset = first.table[:5, 0].tolist()
-        source = events.sources[number]
-        name = sets.names[topic]
-        if events.has_come(number, offset) and events.missing(first) is None:
-            found.append(_stamps(stamps, name, source, offset, g))
+        row = first.row(0)
+        source, name = events.sources[row.source], sets.names[row.topic]
+        if events.has_come(row.source, row.offset) and events.missing(first) is None:
+            found.append(_stamps(stamps, name, source, row.offset, row.g))
         else:
-            found.append(Wait(kind="event", topic=name, source=source, offset=offset, g=g))
+            found.append(Wait(kind="event", topic=name, source=source, offset=row.offset, g=row.g))
     unstamped = (_unstamped(sets, stamps, state) for state in events.read.values() if state.records.count)
     return found + [wait for wait in unstamped if wait is not None]
 
@@ -116,7 +115,7 @@ def _stamps(stamps: Stamps, topic: str | None, source: Source | None, offset: in
 
 
 def _unstamped(sets: TopicSets, stamps: Stamps, state: EventPartition) -> Wait | None:
-    offset, topic = int(state.held[0, 0]), int(state.held[1, 0])
+    offset, topic = state.first_held, state.first_topic
     if topic not in sets.names or state.pending_offsets.next is not None:
         return None  # a stamped event is already queued in the order
     if not sets.partitions_of({topic: sets.names[topic]}) <= stamps.parts.keys():

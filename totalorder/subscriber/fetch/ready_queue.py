@@ -3,8 +3,6 @@
 from collections import deque
 from collections.abc import Iterator
 
-import numpy as np
-
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost
@@ -102,6 +100,8 @@ class ReadyQueue:
         return item.part(self._at, self._end(item, max_events)) if isinstance(item, Deliveries) else None
 
     def _end(self, item: Deliveries, max_events: int) -> int:
+        if len(item.records.data) < budget.BATCH_BYTES:
+            return min(len(item), self._at + max_events)
         return self._at + item.records[self._at : self._at + max_events].count_reaching(budget.BATCH_BYTES)
 
     def max_g(self, max_events: int) -> int:
@@ -116,7 +116,7 @@ class ReadyQueue:
                 found, max_events = max(found, item.g), max_events - 1
             else:
                 g = item.rows.g[start : start + max_events]
-                found, max_events = max(found, int(g.max())), max_events - len(g)
+                found, max_events = max(found, g.item(-1)), max_events - len(g)
             start = 0
         return found
 
@@ -140,8 +140,8 @@ class ReadyQueue:
         if isinstance(item, DeliverLost):
             return None if events_only or item.g > through else self.pop()[1]
         end = self._end(item, max_events)
-        beyond = np.flatnonzero(item.rows.g[self._at : end] > through)
-        end = self._at + int(beyond[0]) if len(beyond) else end
+        if item.rows.g.item(end - 1) > through:
+            end = self._at + int(item.rows.g[self._at : end].searchsorted(through, side="right"))
         return None if end == self._at else self.take_block(end - self._at)
 
     def take_block(self, count: int) -> Deliveries:

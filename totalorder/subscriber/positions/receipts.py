@@ -3,6 +3,7 @@
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import groupby
 from typing import Generic, NamedTuple, TypeVar
 
@@ -13,7 +14,7 @@ from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.receipts import Receipts, encode_receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost
-from totalorder.subscriber.delivery.rows import groups
+from totalorder.subscriber.delivery.rows import OFFSET, SOURCE, TOPIC, G, N, Row, renumber
 from totalorder.subscriber.positions import carried_receipts
 
 T = TypeVar("T")
@@ -26,7 +27,7 @@ _MAX_RECEIPTS = 10_000
 class _Span(NamedTuple):
     """Consecutive deliveries made in the same millisecond.
 
-    `columns` has one row each for topic, n, g, source and offset. Topic and source index `names` and `sources`.
+    `columns` is a part of `Rows.table`. Topic and source index `names` and `sources`.
     Payloads are not kept.
     """
 
@@ -44,13 +45,14 @@ class _Span(NamedTuple):
     def of(cls, item: _Item, start: int, end: int, generation: int, delivered_ms: int) -> "_Span":
         """Create the span for events `start:end` of a block, or for a loss, which ignores the range."""
         if isinstance(item, Deliveries):
-            columns, first = item.rows.table[:5, start:end], item.first + start
+            columns, first = item.rows.table[:, start:end], item.first + start
             through, lost = item.delivered_through, False
             return cls(columns, item.names, item.sources, generation, first, through, lost, delivered_ms)
         if isinstance(item, DeliverCompacted):
-            columns, first = item.rows.table[:5, start:end], item.first + start
+            columns, first = item.rows.table[:, start:end], item.first + start
             return cls(columns, item.names, item.sources, generation, first, 0, True, delivered_ms, compacted=True)
-        columns = np.array([[0], [item.n], [item.g], [0], [item.begin + item.reused]], dtype=np.int64)
+        row = Row(topic=0, n=item.n, g=item.g, source=0, offset=item.begin + item.reused, crc=0, mark=0)
+        columns = np.array([row], np.int64).T
         names, through = {0: item.topic or item.source.topic}, item.g if item.tag else 0
         return cls(columns, names, [item.source], generation, item.sequence, through, True, delivered_ms)
 
@@ -176,11 +178,11 @@ class ReceiptLog:
             return False
         self._close_span()
         for span in self._waiting[self._carried_spans :]:
-            for at, (topic, n, g, source, offset) in enumerate(span.columns.T.tolist()):
-                flags = int(g <= span.delivered_through), int(span.lost), int(span.compacted)
-                numbers = offset, n, g, span.generation, span.first + at, span.delivered_ms
+            for at, row in enumerate(map(Row._make, span.columns.T.tolist())):
+                flags = int(row.g <= span.delivered_through), int(span.lost), int(span.compacted)
+                numbers = row.offset, row.n, row.g, span.generation, span.first + at, span.delivered_ms
                 self._carried.append(
-                    carried_receipts.encode_row(span.names[topic], span.sources[source], *numbers, *flags)
+                    carried_receipts.encode_row(span.names[row.topic], span.sources[row.source], *numbers, *flags)
                 )
         self._carried_spans = len(self._waiting)
         return True
@@ -215,27 +217,26 @@ class ReceiptLog:
 
     def _receipts(self) -> Receipts:
         spans, topics, sources = self._waiting, _Directory[str](), _Directory[Source]()
-        sizes = [span.columns.shape[1] for span in spans]
-        columns = np.concatenate([span.columns for span in spans], axis=1)
-        firsts = np.repeat([span.first for span in spans], sizes)
-        within = np.arange(len(firsts)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+        sizes = np.array([span.columns.shape[1] for span in spans])
+        n, g, offset = (np.concatenate([span.columns[field] for span in spans]) for field in (N, G, OFFSET))
+        starts = sizes.cumsum() - sizes
         return Receipts(
             domain=self._domain,
             id=self._id,
             nonce=self._nonce,
-            topic=topics.indexes([(span.columns[0], span.names) for span in spans]),
-            source=sources.indexes([(span.columns[3], span.sources) for span in spans]),
+            topic=topics.indexes([(span.columns[TOPIC], span.names) for span in spans]),
+            source=sources.indexes([(span.columns[SOURCE], span.sources) for span in spans]),
             topics=topics.values,
             sources=sources.values,
-            generation=np.repeat([span.generation for span in spans], sizes),
-            sequence=firsts + within,
-            n=columns[1],
-            g=columns[2],
-            offset=columns[4],
-            redelivered=columns[2] <= np.repeat([span.delivered_through for span in spans], sizes),
-            lost=np.repeat([span.lost for span in spans], sizes),
-            compacted=np.repeat([span.compacted for span in spans], sizes),
-            delivered_ms=np.repeat([span.delivered_ms for span in spans], sizes),
+            generation=np.array([span.generation for span in spans]).repeat(sizes),
+            sequence=(np.array([span.first for span in spans]) - starts).repeat(sizes) + np.arange(len(g)),
+            n=n,
+            g=g,
+            offset=offset,
+            redelivered=g <= np.array([span.delivered_through for span in spans]).repeat(sizes),
+            lost=np.array([span.lost for span in spans]).repeat(sizes),
+            compacted=np.array([span.compacted for span in spans]).repeat(sizes),
+            delivered_ms=np.array([span.delivered_ms for span in spans]).repeat(sizes),
         )
 
 
@@ -261,8 +262,8 @@ class _Directory(Generic[T]):
         for _, alike in groupby(columns, lambda column: id(column[1])):
             parts = list(alike)
             numbers, values = np.concatenate([part for part, _ in parts]), parts[0][1]
-            column = np.empty(len(numbers), dtype=np.int64)
-            for number, at in groups(numbers):
-                column[at] = self._indexes.setdefault(values[number], len(self._indexes))
-            found.append(column)
+            found.append(renumber(numbers, partial(self._index, values)))
         return np.concatenate(found)
+
+    def _index(self, values: Mapping[int, T] | Sequence[T], number: int) -> int:
+        return self._indexes.setdefault(values[number], len(self._indexes))

@@ -11,6 +11,7 @@ from totalorder.subscriber.delivery.effects import Effect
 from totalorder.subscriber.delivery.event_partition import (
     Bools,
     EventPartition,
+    Here,
     Ints,
     held_of,
     record_label,
@@ -18,6 +19,7 @@ from totalorder.subscriber.delivery.event_partition import (
     source_name,
 )
 from totalorder.subscriber.delivery.events import NONE, EventBuffers, by_source
+from totalorder.subscriber.delivery.pending import offsets_in
 from totalorder.subscriber.delivery.rows import BySource, Rows
 from totalorder.subscriber.reading.stamps import CompleteBatch
 
@@ -55,7 +57,8 @@ class ReaderBuffers(EventBuffers):
 
     def _add_pending(self, source: Source, stamped: Ints, end: int, *, is_rising: bool) -> int:
         """Mark a partition's events as pending, and return its number."""
-        first, last = stamped.item(0, 0), stamped.item(0, -1)
+        offsets = offsets_in(stamped)
+        first, last = offsets.item(0), offsets.item(-1)
         if source not in self.read:
             if source in self.closed:
                 raise self._contradicts(f"{record_label(source, first)} is stamped after its topic was retired")
@@ -71,8 +74,8 @@ class ReaderBuffers(EventBuffers):
 
     def _discard_unchosen(self, state: EventPartition) -> None:
         """Discard buffered events that the stamps now show are not chosen."""
-        if state.records.count and not self._are_chosen(state, state.held.item(0, 0), state.received_to):
-            state.keep(self._chosen(state, state.held[0]))
+        if state.records.count and not self._are_chosen(state, state.first_held, state.received_to):
+            state.keep(self._chosen(state, state.held_offsets))
             self._budget.resume(state)
 
     def _chosen(self, state: EventPartition, offsets: Ints) -> Bools:
@@ -92,7 +95,7 @@ class ReaderBuffers(EventBuffers):
             state.hold(held_of(records, 0), records)
             self._budget.added(state, records)
 
-    def release(self, rows: Rows, here: Bools) -> RecordBlock:
+    def release(self, rows: Rows, here: Here) -> RecordBlock:
         """Mark rows as delivered, and return the records of those that are `here`."""
         released = release(rows, here, self.state)
         self._check_values(rows, here, released.records)
@@ -105,7 +108,7 @@ class ReaderBuffers(EventBuffers):
         """Yield the first buffered event of each partition that has no pending stamp."""
         for state in self.read.values():
             if state.records.count and state.pending_offsets.next is None:
-                yield state.source, int(state.held[0, 0])
+                yield state.source, state.first_held
 
     def retire(self, topics: Collection[KafkaTopic]) -> None:
         """Record that these topics will get no more stamps."""
@@ -129,4 +132,4 @@ class ReaderBuffers(EventBuffers):
             assert np.array_equal(stamped, state.pending_offsets.pending[:, : stamped.shape[1]]), (
                 f"the pending events of {name} differ from the queued rows"
             )
-            assert self._chosen(state, state.held[0]).all(), f"{name} buffers an event that is not chosen"
+            assert self._chosen(state, state.held_offsets).all(), f"{name} buffers an event that is not chosen"

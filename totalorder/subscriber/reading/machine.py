@@ -3,8 +3,6 @@
 from collections import deque
 from collections.abc import Mapping, Sequence
 
-import numpy as np
-
 from totalorder.errors import Contradiction
 from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.control import Answer, Grant, Retired, Skipped
@@ -15,17 +13,14 @@ from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 from totalorder.subscriber.delivery.budget import pieces
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost, Effect
-from totalorder.subscriber.delivery.event_partition import HERE, LOST, MissingEvent, runs
+from totalorder.subscriber.delivery.event_partition import HERE, LOST, MissingEvent, rows_here, runs
 from totalorder.subscriber.delivery.events import EventBlock, ranges, with_damage
 from totalorder.subscriber.delivery.order import Found, Line
-from totalorder.subscriber.delivery.rows import Rows
+from totalorder.subscriber.delivery.rows import NEVER, Row, Rows
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.reading.events import ReaderBuffers
 from totalorder.subscriber.reading.stamps import Batches, CompleteBatch
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-
-_NEVER = 2**63 - 1
-"""Greater than any global sequence number."""
 
 
 def losses_in(answers: Sequence[Answer], choice: TopicFilter) -> list[Skipped]:
@@ -54,8 +49,8 @@ class ReaderMachine:
         choice: TopicFilter,
         marks: Mapping[int, StampsMark],
         after: int = 0,
-        through: int = _NEVER,
-        until_ms: int = _NEVER,
+        through: int = NEVER,
+        until_ms: int = NEVER,
         max_buffered: int = 1_000,
         max_waiting: int = 50_000,
     ) -> None:
@@ -228,9 +223,9 @@ class ReaderMachine:
         """
         first = self._line.first
         if first is not None:
-            topic, _, g, number, offset = first.table[:5, 0].tolist()
-            source = self._events.sources[number]
-            return [Wait(kind="event", topic=self._batches.names[topic], source=source, offset=offset, g=g)]
+            row = first.row(0)
+            topic, source = self._batches.names[row.topic], self._events.sources[row.source]
+            return [Wait(kind="event", topic=topic, source=source, offset=row.offset, g=row.g)]
         if self._all_known:
             return []
         return [
@@ -277,12 +272,12 @@ class ReaderMachine:
             self._know_all()
             return
         rows = self._events.mark_pending(whole)
-        beyond = int(np.searchsorted(rows.g, self._through, side="right"))
+        beyond = int(rows.g.searchsorted(self._through, side="right"))
         if beyond < len(rows):
             rows = rows.part(0, beyond)
         if len(rows):
             self._line.add(0, rows)
-            self._line.settle(_NEVER, _NEVER, by_entries=False)
+            self._line.settle(NEVER, NEVER, by_entries=False)
         for key in sorted(key for key in self._skipped if key[0] <= min(whole.g, self._through)):
             notice = self._skipped.pop(key)
             if self._concerns(notice):
@@ -303,7 +298,7 @@ class ReaderMachine:
 
     def _deliver_what_may_go(self) -> None:
         while True:
-            through = self._notices[0].g if self._notices else _NEVER
+            through = self._notices[0].g if self._notices else NEVER
             while taken := self._line.take(through, self._events):
                 for piece in pieces(*taken, self._events.state):
                     self._deliver(*piece)
@@ -319,16 +314,16 @@ class ReaderMachine:
     # --- delivery -----------------------------------------------------------------------------------------------------
 
     def _deliver(self, rows: Rows, found: Found) -> None:
-        lost = np.flatnonzero(found == LOST)
+        lost = (found == LOST).nonzero()[0]
         if int(rows.g[0]) <= self.g:
             raise self._contradicts(f"g {rows.g[0]} comes after {self.g}")
         after = {at: self._events.found_after(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()}
-        released = self._events.release(rows, found == HERE)
+        released = self._events.release(rows, rows_here(found))
         for status, start, end, records in runs(rows, found, released):
             if status == HERE:
                 self._effects.append(self._deliveries(rows.part(start, end), records))
             elif status == LOST:
-                self._lose_event(rows.part(start, end), after[start])
+                self._lose_event(rows.row(start), after[start])
             else:
                 self._skip_compacted(rows.part(start, end))
         self.g = int(rows.g[-1])
@@ -349,10 +344,9 @@ class ReaderMachine:
             delivered_through=0,
         )
 
-    def _lose_event(self, row: Rows, found: int) -> None:
-        topic, n, g, number, offset, _, _ = row.table[:, 0].tolist()
-        source = self._events.sources[number]
-        loss = self._next_loss(self._batches.names[topic], source, (offset, offset + 1), n, g, found)
+    def _lose_event(self, row: Row, found: int) -> None:
+        source, offset = self._events.sources[row.source], row.offset
+        loss = self._next_loss(self._batches.names[row.topic], source, (offset, offset + 1), row.n, row.g, found)
         self._effects.append(loss._replace(cause=self._events.cause_of(source, offset)))
 
     def _next_loss(

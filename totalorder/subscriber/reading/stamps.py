@@ -9,6 +9,7 @@ import numpy.typing as npt
 
 from totalorder.errors import BatchesMissing, Contradiction
 from totalorder.sequencer.wire.chain import Chain
+from totalorder.sequencer.wire.loops import kernel
 from totalorder.sequencer.wire.names import is_split
 from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
@@ -20,7 +21,7 @@ from totalorder.subscriber.delivery.effects import (
     ResumeStamps,
     StopStamps,
 )
-from totalorder.subscriber.delivery.rows import Rows, among, groups
+from totalorder.subscriber.delivery.rows import FIELDS, TOPIC, G, N, Rows, among, are_next, topic_runs
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
 Ints = npt.NDArray[np.int64]
@@ -214,14 +215,14 @@ class Batches:
         if len(ids) < len(batch.names):
             at = np.flatnonzero(among(rows.topic, ids))
             columns = [column[at] for column in columns]
-        for topic, indexes in groups(columns[0]):
-            self._count_on(topic, columns[1][indexes], batch)
+        for topic, start, end in topic_runs(columns[TOPIC]):
+            self._count_on(topic, columns[N][start:end], batch)
         return columns
 
     def _count_on(self, topic: int, n: Ints, batch: StampedBatch) -> None:
         expected = self._next_n.get(topic, int(n[0]))
-        wrong = np.flatnonzero(n != expected + np.arange(len(n)))
-        if len(wrong):
+        if not are_next(n, expected):
+            wrong = np.flatnonzero(n != expected + np.arange(len(n)))
             raise self._contradicts(
                 f"event {n[wrong[0]]} of {self.names[topic]!r} in batch {batch.batch} follows "
                 f"{expected + int(wrong[0]) - 1}"
@@ -229,11 +230,13 @@ class Batches:
         self._next_n[topic] = int(n[-1]) + 1
 
     def _in_order(self, parts: list[list[Ints]]) -> Rows:
-        order = np.concatenate([columns[2] for columns in parts]).argsort(kind="stable")
-        rows = Rows(np.zeros((7, len(order)), np.int64), np.zeros(len(order) + 1, np.int64), np.zeros((2, 0), np.int64))
+        order = np.concatenate([columns[G] for columns in parts]).argsort(kind="stable")
+        rows = Rows(
+            np.zeros((FIELDS, len(order)), np.int64), np.zeros(len(order) + 1, np.int64), np.zeros((2, 0), np.int64)
+        )
         for line, pieces in zip(rows.table, zip(*parts, strict=True), strict=False):
             np.concatenate(pieces).take(order, out=line, mode="clip")  # this mode needs no buffer
-        if bool((np.diff(rows.g) <= 0).any()):
+        if kernel.count_rising(rows.g, -1) < len(rows):
             raise self._contradicts(f"one position is stamped twice, between g {rows.g[0]} and {rows.g[-1]}")
         return rows
 

@@ -6,15 +6,15 @@ import numpy as np
 
 from totalorder.errors import Contradiction
 from totalorder.kafka.block import RecordBlock
-from totalorder.sequencer.wire.arrays import differences
 from totalorder.sequencer.wire.control import Skipped
+from totalorder.sequencer.wire.loops import kernel
 from totalorder.subscriber.delivery.ack_tracker import AckTracker
 from totalorder.subscriber.delivery.budget import pieces
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost, Effect, PassedOver, Tag
-from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, record_label, runs
+from totalorder.subscriber.delivery.event_partition import COMPACTED, HERE, LOST, record_label, rows_here, runs
 from totalorder.subscriber.delivery.events import SubscriptionBuffers, ranges, with_damage
 from totalorder.subscriber.delivery.order import Found
-from totalorder.subscriber.delivery.rows import Rows, groups
+from totalorder.subscriber.delivery.rows import Row, Rows, clock_columns
 from totalorder.subscriber.delivery.stamp_gap import Hole
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.steps.cursor import Cursor
@@ -64,18 +64,18 @@ class Deliverer:
         self.is_throttled = True
 
     def _deliver(self, rows: Rows, found: Found) -> None:
-        lost = np.flatnonzero(found == LOST)
+        lost = (found == LOST).nonzero()[0]
         self._follow(rows)
         after = {at: self._events.found_after(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()}
         first = self._acked.count(rows, int(np.count_nonzero(found == COMPACTED)))
-        released, partitions = self._events.release(rows, found == HERE)
+        released, partitions = self._events.release(rows, rows_here(found))
         assert len(rows) == self._acked.delivered - first + 1, "each delivery must have a number"
         for status, start, end, records in runs(rows, found, released):
             run = rows.part(start, end)
             if status == HERE:
                 self._effects.append(self._deliveries(run, records, first + start))
             elif status == LOST:
-                self._effects.append(self._loss(run, first + start, after[start]))
+                self._effects.append(self._loss(run.row(0), first + start, after[start]))
             else:
                 sources, names = self._events.sources, self._sets.names
                 self._effects.append(
@@ -88,20 +88,22 @@ class Deliverer:
 
     def _follow(self, rows: Rows) -> None:
         """Check that the rows continue the deliveries so far, and advance the clock and g."""
-        for topic, at in groups(rows.topic):
-            n, before = rows.n[at], self._cursor.clock[topic]
-            wrong = np.flatnonzero(differences(n, before) != 1)
-            if len(wrong):
-                follows = int(n[wrong[0] - 1]) if wrong[0] else before
-                raise self._contradicts(f"event {n[wrong[0]]} of {self._sets.names[topic]!r} follows {follows}")
-            self._cursor.clock[topic] = int(n[-1])
-        wrong = np.flatnonzero(differences(rows.g, self._cursor.g) <= 0)
-        if len(wrong) and self._sets.min_subscriptions == 1:
-            first = int(wrong[0])
-            event = record_label(self._events.sources[int(rows.source[first])], int(rows.offset[first]))
-            passed = int(rows.g[first - 1]) if first else self._cursor.g
-            raise self._contradicts(f"{event} has g {rows.g[first]}, but delivery has already passed g {passed}")
-        self._cursor.g = max(self._cursor.g, int(rows.g.max()))
+        cursor = self._cursor
+        ids, clock = clock_columns(cursor.clock, rows.topic)
+        count = kernel.count_consecutive(rows.topic, rows.n, ids, clock)
+        cursor.clock.update(zip(ids.tolist(), clock.tolist(), strict=True))
+        if count < len(rows):
+            row = rows.row(count)
+            name = self._sets.names[row.topic]
+            raise self._contradicts(f"event {row.n} of {name!r} follows {cursor.clock[row.topic]}")
+
+        count = kernel.count_rising(rows.g, cursor.g)
+        if count < len(rows) and self._sets.min_subscriptions == 1:
+            row = rows.row(count)
+            event = record_label(self._events.sources[row.source], row.offset)
+            passed = rows.g.item(count - 1) if count else cursor.g
+            raise self._contradicts(f"{event} has g {row.g}, but delivery has already passed g {passed}")
+        cursor.g = max(cursor.g, rows.g.item(-1))
 
     def _deliveries(self, rows: Rows, records: RecordBlock, first: int) -> Deliveries:
         return Deliveries(
@@ -114,20 +116,20 @@ class Deliverer:
             early=self._sets.early,
         )
 
-    def _loss(self, row: Rows, sequence: int, found: int) -> DeliverLost:
-        topic, n, g, source, offset, _, _ = row.table[:, 0].tolist()
+    def _loss(self, row: Row, sequence: int, found: int) -> DeliverLost:
+        source = self._events.sources[row.source]
         return DeliverLost(
-            topic=self._sets.names[topic],
-            source=self._events.sources[source],
-            begin=offset,
-            end=offset + 1,
-            n=n,
-            g=g,
-            tag=self._tag(g),
+            topic=self._sets.names[row.topic],
+            source=source,
+            begin=row.offset,
+            end=row.offset + 1,
+            n=row.n,
+            g=row.g,
+            tag=self._tag(row.g),
             sequence=sequence,
             found=found,
-            is_early=topic in self._sets.early,
-            cause=self._events.cause_of(self._events.sources[source], offset),
+            is_early=row.topic in self._sets.early,
+            cause=self._events.cause_of(source, row.offset),
         )
 
     def report_loss(self, notice: Skipped) -> None:
