@@ -15,6 +15,7 @@ from zlib import crc32
 MODULES = (
     "totalorder.kafka.decoding.kernel",
     "totalorder.sequencer.wire.loops.kernel",
+    "totalorder.subscriber.live.ordering.slice_kernel",
 )
 """The modules that Cython compiles at installation. A .pxd file beside a module gives its C types.
 

@@ -42,7 +42,7 @@ class Reading:
     batch: int = _AT_ONCE
     """The most events that one call returns."""
     is_large: bool = False
-    """Whether the values are large. Only their start is checked then, and only memory counts, so nothing warms up."""
+    """Whether the values are large. Only their start is checked then."""
 
     @property
     def options(self) -> dict[str, Any]:

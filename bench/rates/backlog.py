@@ -2,9 +2,10 @@
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import product
+from statistics import median
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,7 @@ from totalorder.bench.harness.topics import records_in
 from totalorder.bench.harness.usage import cpu_seconds, peak_mb
 from totalorder.bench.harness.worker import Worker
 from totalorder.bench.rates.cost import Cost, read_backlog
-from totalorder.bench.rates.plan import SPARSE_PARTITIONS, RatesPlan
+from totalorder.bench.rates.plan import RatesPlan
 from totalorder.errors import Error
 from totalorder.kafka.kafka_python.clients import admin, producer as producer_of
 from totalorder.local.processes import StallTimer
@@ -32,19 +33,21 @@ def measure(deployment: Deployment, plan: RatesPlan, compression: str) -> list[d
     """Publishes a backlog to empty topics while the job runs, and returns the figures of each way."""
     partitions = len(deployment.topics) * deployment.each
     events, rate = plan.backlog(partitions)
-    baselines = dict.fromkeys(map(_baseline, plan.ways))
-    readings = {way: deployment.reading(way, plan.client, events) for way in (*baselines, *plan.ways)}
+    ways = dict.fromkeys((*map(_baseline, plan.ways), *plan.ways))
+    # The ways alternate, so that a change in the machine's speed affects all of them.
+    readings = [deployment.reading(way, plan.client, events) for _ in range(plan.trials) for way in ways]
     _subscribe(deployment, readings)
+
     progress(f"Publishing a backlog of {events:,} events")
-    batched = partitions < SPARSE_PARTITIONS or plan.linger_ms is not None
-    deployment.publish(events, rate, compression, batched=batched, linger_ms=plan.linger_ms)
+    deployment.publish(events, rate, compression, batched=plan.linger_ms != 0, linger_ms=plan.linger_ms)
     deployment.wait_until_stamped()
-    costs = {}
-    for way, reading in readings.items():
-        repeats = plan.trials if way in baselines else 1
-        trials = sorted((_trial(deployment, reading) for _ in range(repeats)), key=lambda cost: cost.cpu_s)
-        costs[way] = trials[repeats // 2]
-        progress(f"{way}: {costs[way].cpu_s / events * 1e6:.2f} µs per event, {costs[way].peak_mb:.0f} MB")
+
+    trials: dict[str, list[Cost]] = {way: [] for way in ways}
+    for reading in readings:
+        cost = _trial(deployment, reading)
+        trials[reading.way].append(cost)
+        progress(f"{reading.way}: {cost.cpu_s / events * 1e6:.2f} µs per event, {cost.peak_mb:.0f} MB")
+    costs = {way: median_of(found) for way, found in trials.items()}
     return figures(costs, events)
 
 
@@ -52,7 +55,7 @@ def measure_large(deployment: Deployment, plan: RatesPlan) -> list[dict[str, Any
     """Does the same for large events that fill one partition after another."""
     events, costs = plan.large_events, {}
     readings = {way: replace(deployment.reading(way, plan.client, events), is_large=True) for way in _LARGE_WAYS}
-    _subscribe(deployment, readings)
+    _subscribe(deployment, list(readings.values()))
     progress(f"Publishing {events:,} large events")
     targets, noise = list(product(deployment.topics, range(deployment.each))), os.urandom(_LARGE_BYTES - VALUE.itemsize)
     with producer_of(deployment.servers) as producer:
@@ -66,12 +69,22 @@ def measure_large(deployment: Deployment, plan: RatesPlan) -> list[dict[str, Any
     return figures(costs, events)
 
 
-def _subscribe(deployment: Deployment, readings: Mapping[str, Reading]) -> None:
+def median_of(trials: Sequence[Cost]) -> Cost:
+    """Returns the median of each figure."""
+    return Cost(
+        cpu_s=median(trial.cpu_s for trial in trials),
+        seconds=median(trial.seconds for trial in trials),
+        peak_mb=median(trial.peak_mb for trial in trials),
+        is_complete=all(trial.is_complete for trial in trials),
+    )
+
+
+def _subscribe(deployment: Deployment, readings: Sequence[Reading]) -> None:
     """Events from before a subscription would cost no receipts."""
-    for way, reading in readings.items():
-        if way in SUBSCRIBING:
+    for reading in readings:
+        if reading.way in SUBSCRIBING:
             deployment.subscribe(reading.id)
-        elif way == "export":
+        elif reading.way == "export":
             with deployment.exporting(reading):
                 pass
 

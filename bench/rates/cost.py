@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 
 import confluent_kafka  # noqa: F401  (Every way loads it, so that their memory is comparable.)
@@ -10,12 +10,9 @@ import numpy as np
 import numpy.typing as npt
 
 from totalorder.bench.harness.java_producer import VALUE
-from totalorder.bench.harness.latency import READY_TIMEOUT_S
-from totalorder.bench.harness.readers import BY_STAMPS, PLAIN, Reading, opened
+from totalorder.bench.harness.readers import Reading, opened
 from totalorder.bench.harness.usage import peak_mb
 
-_WARM_UP_EVENTS = 30_000
-_IDLE_S, _IDLE_SHARE = 0.2, 0.05
 _CHECKED_AT_ONCE = 100_000
 
 
@@ -55,10 +52,8 @@ class Cost:
 def read_backlog(pipe: Connection, reading: Reading) -> None:
     """Reads a backlog. Sends the number of events so far about every second while it grows, and then the Cost.
 
-    The cost includes opening and closing, because a client that has been opened has already fetched ahead.
+    The cost includes opening and closing the reader, and any code that it loads on first use.
     """
-    if not reading.is_large:
-        _warm_up(reading)
     tally, cpu_s = Tally(), time.process_time()
     started = reported = time.monotonic()
     with opened(reading) as read:
@@ -70,18 +65,3 @@ def read_backlog(pipe: Connection, reading: Reading) -> None:
                     pipe.send(tally.events)
     cpu_s, seconds = time.process_time() - cpu_s, time.monotonic() - started
     pipe.send(Cost(cpu_s=cpu_s, seconds=seconds, peak_mb=peak_mb(), is_complete=tally.is_exactly(reading.backlog)))
-
-
-def _warm_up(reading: Reading) -> None:
-    """Loads the code, including any that a thread loads for large reads. It moves no subscriber's position."""
-    way = reading.way if reading.way in PLAIN else "stamps" if reading.way in BY_STAMPS else "live"
-    left = min(reading.backlog, _WARM_UP_EVENTS)
-    with opened(replace(reading, way=way)) as read:
-        while left > 0:
-            left -= len(read())
-    deadline = time.monotonic() + READY_TIMEOUT_S
-    while time.monotonic() < deadline:
-        cpu_s = time.process_time()
-        time.sleep(_IDLE_S)
-        if time.process_time() - cpu_s < _IDLE_S * _IDLE_SHARE:
-            return

@@ -14,7 +14,7 @@ PARTS = ("backlog", "latency", "large", "narrow", "advances", *LIVE_PARTS)
 WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "export")
 COMPRESSIONS = ("lz4", "none")
 SPARSE_PARTITIONS = 100
-"""From this many partitions, a backlog has about one record per Kafka batch, unless `linger_ms` is given."""
+"""From this many partitions, a backlog has few records in each Kafka batch."""
 _SPARSE_SHARE = 5
 """Such a backlog costs the broker more, so by default it is this many times smaller and slower."""
 _BACKLOG_RATE = 50_000

@@ -12,6 +12,7 @@ import struct
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from itertools import accumulate, repeat
 from typing import Any
 
@@ -236,10 +237,21 @@ def _kafka_topics(stamped: StampedBatch) -> list[KafkaTopic]:
 
 def _mentions(index: Ints, entry_start: Ints, g: Ints, topics: int) -> tuple[Ints, Ints]:
     """Returns the order that sorts the entries by (topic, g), and each topic's first index in that order."""
-    by_g = np.argsort(g, kind="stable")
-    in_pi = spans(entry_start[:-1][by_g], np.diff(entry_start)[by_g])
-    order = in_pi[sorted_order(index[in_pi], size=topics)]
-    return order, np.flatnonzero(differences(index[order], -1))
+    if np.count_nonzero(g[1:] < g[:-1]):
+        by_g = g.argsort(kind="stable")
+        in_pi = spans(entry_start[:-1][by_g], (entry_start[1:] - entry_start[:-1])[by_g])
+        order = in_pi[sorted_order(index[in_pi], size=topics)]
+    else:
+        order = sorted_order(index, size=topics)
+    counts = np.bincount(index)
+    return order, _totals(counts)[counts.nonzero()[0]]
+
+
+def _totals(column: Ints) -> Ints:
+    """Returns the sum of the values before each index, followed by the sum of all."""
+    found = np.zeros(len(column) + 1, np.int64)
+    np.add.accumulate(column, out=found[1:])
+    return found
 
 
 def _directory(stamped: StampedBatch, rows: StampRows, used: Ints, base: Ints) -> dict[str, Any]:
@@ -361,6 +373,9 @@ class StampsAssembler:
         if len(values) > 1 and any(taken > MAX_BATCH_BYTES for taken in accumulate(map(_memory_of_part, values))):
             raise self._too_large(batch)
         first = self._first(values, batch)
+        if len(values) == 1 and len(first.names) <= MAX_TOPICS_PER_DOMAIN:
+            return first
+
         names, rows = dict(first.names), [first.rows]
         for at, value in enumerate(values[1:], 1):
             part = decode_part(value)
@@ -380,7 +395,7 @@ class StampsAssembler:
     def _outline(self, values: Sequence[bytes | None], batch: int) -> StampedBatch:
         with _as_hostile(values[0]) as packed:
             directory, planes = unpacked(packed, _bytes_of_columns)
-            first = _batch_of(directory, _columns(planes, directory, _SOURCE_COLUMNS), StampRows.empty())
+            first = _batch_of(directory, planes, StampRows.empty())
         return self._checked(first, batch)
 
     def _checked(self, first: StampedBatch, batch: int) -> StampedBatch:
@@ -498,8 +513,8 @@ def first_offsets(value: bytes | None, selects: Callable[[str], bool]) -> tuple[
     """
     with _as_hostile(value) as packed:
         directory, planes = unpacked(packed, _bytes_of_columns)
-        columns = _columns(planes, directory, (*_SOURCE_COLUMNS, "topic", "source", "offset"))
-        sources = _sources(columns, directory["kafka_topics"])
+        columns = _columns(planes, directory, ("topic", "source", "offset"))
+        sources, _ = _sources(planes, directory)
         is_selected = np.array([selects(text(name)) for name in directory["names"]], np.bool_)
         rows = is_selected[np.cumsum(columns["topic"])]
         offsets, lowest = number(directory["first"][0]) + np.cumsum(columns["offset"]), np.full(len(sources), _NO_ROW)
@@ -545,17 +560,18 @@ def _layout(directory: Mapping[str, Any]) -> list[tuple[str, int, int]]:
 
 
 def _decode_rows(planes: memoryview, directory: Mapping[str, Any]) -> StampedBatch:
-    used, base = np.cumsum(_numbers(directory["ids"])), _numbers(directory["base"])
-    if len(used) != len(base) or (differences(used, -1) <= 0).any():
+    used, base = _numbers(directory["ids"]).cumsum(), _numbers(directory["base"])
+    if len(used) != len(base) or np.count_nonzero(differences(used, -1) <= 0):
         raise ValueError("the directory is not in order")
-    columns = _columns(planes, directory)
-    if (columns["entries"] < 0).any() or columns["entries"].sum() != directory["entries"]:
+    columns = _columns(planes, directory, (*_ROW_COLUMNS, *_ENTRY_COLUMNS))
+    entry_start = _totals(columns["entries"])
+    if np.count_nonzero(entry_start[1:] < entry_start[:-1]) or entry_start[-1] != directory["entries"]:
         raise ValueError("the column lengths do not match")
-    return _batch_of(directory, columns, _from_columns(columns, directory["first"], used, base))
+    return _batch_of(directory, planes, _from_columns(columns, entry_start, directory["first"], used, base))
 
 
-def _batch_of(directory: Mapping[str, Any], columns: Mapping[str, Ints], rows: StampRows) -> StampedBatch:
-    sources = _sources(columns, directory["kafka_topics"])
+def _batch_of(directory: Mapping[str, Any], planes: memoryview, rows: StampRows) -> StampedBatch:
+    sources, ends = _sources(planes, directory)
     scalars = _scalars(directory)
     _check_rows(rows, len(sources), scalars["g"])
     names = [text(name) for name in directory["names"]]
@@ -564,7 +580,7 @@ def _batch_of(directory: Mapping[str, Any], columns: Mapping[str, Ints], rows: S
     return StampedBatch(
         **scalars,
         sources=sources,
-        ends=tuple(columns["end"].tolist()),
+        ends=ends,
         names=dict(zip(accumulate(map(number, directory["ids"])), names, strict=True)),
         rows=rows,
     )
@@ -588,52 +604,68 @@ def _check_rows(rows: StampRows, sources: int, g: int) -> None:
     check_within("g", rows.g, 1, g)
     check_within("offset", rows.offset, 0)
     check_within("an entry", rows.entry_n, 0, MAX_COUNT)
-    if ((rows.topic[1:] == rows.topic[:-1]) & (rows.g[1:] <= rows.g[:-1])).any():
+    if np.count_nonzero((rows.topic[1:] == rows.topic[:-1]) & (rows.g[1:] <= rows.g[:-1])):
         raise ValueError("the events of a topic are out of order")
 
 
-def _columns(planes: memoryview, directory: Mapping[str, Any], only: Collection[str] = ()) -> dict[str, Ints]:
-    """Returns the decoded columns, or `only` some, each at its full length."""
+def _columns(planes: memoryview, directory: Mapping[str, Any], only: Collection[str]) -> dict[str, Ints]:
+    """Returns some of the columns, each at its full length."""
     found = {}
     for name, count, width in _layout(directory):
-        if not only or name in only:
+        if name in only:
             found[name], _ = from_planes(planes, count, width)
         planes = planes[count * width :]
     return found
 
 
-def _sources(columns: Mapping[str, Ints], kafka_topics: Any) -> tuple[Source, ...]:
-    """Reverses `_sources_columns`."""
-    topics = np.array([(text(name), text(topic_id)) for name, topic_id in kafka_topics], object).reshape(-1, 2)
-    index = _checked(np.cumsum(columns["source_topic"]), len(topics))
-    partition = np.cumsum(columns["source_partition"])
-    if len(partition) and not (partition.min() >= 0 and partition.max() <= MAX_PARTITION_NUMBER):
-        raise ValueError("the number of a partition is out of range")
-    if columns["end"].min(initial=0) < 0:
+def _sources(planes: memoryview, directory: Mapping[str, Any]) -> tuple[tuple[Source, ...], tuple[int, ...]]:
+    """Reverses `_sources_columns`: returns the event partitions and their end offsets."""
+    count, widths = directory["sources"], tuple(directory["widths"][: len(_SOURCE_COLUMNS)])
+    kafka_topics = tuple((text(name), text(topic_id)) for name, topic_id in directory["kafka_topics"])
+    return _decoded_sources(bytes(planes[: count * sum(widths)]), count, widths, kafka_topics)
+
+
+@lru_cache(maxsize=2)
+def _decoded_sources(
+    data: bytes, count: int, widths: tuple[int, ...], kafka_topics: tuple[tuple[str, str], ...]
+) -> tuple[tuple[Source, ...], tuple[int, ...]]:
+    """It is cached because all parts and stamps partitions of a batch have the same event partitions."""
+    columns, planes = {}, memoryview(data)
+    for name, width in zip(_SOURCE_COLUMNS, widths, strict=True):
+        columns[name], planes = from_planes(planes, count, width)
+
+    topics = np.array(kafka_topics, object).reshape(-1, 2)
+    index = _checked(columns["source_topic"].cumsum(), len(topics))
+    partition = columns["source_partition"].cumsum()
+    check_within("the number of a partition", partition, 0, MAX_PARTITION_NUMBER)
+    if np.count_nonzero(columns["end"] < 0):
         raise ValueError("a partition has a negative end offset")
+
     fields = zip(*topics.T.take(index, axis=1).tolist(), partition.tolist(), strict=True)
     sources = tuple(map(tuple.__new__, repeat(Source), fields))  # a third of the time of calling the class
     if len(set(sources)) < len(sources):
         raise ValueError("duplicate event partition")
-    return sources
+    return sources, tuple(columns["end"].tolist())
 
 
-def _from_columns(columns: dict[str, Ints], first: Sequence[int], used: Ints, base: Ints) -> StampRows:
+def _from_columns(
+    columns: dict[str, Ints], entry_start: Ints, first: Sequence[int], used: Ints, base: Ints
+) -> StampRows:
     """Reverses `_to_columns`. Raises ValueError for an index outside the directory.
 
     Each column is removed from `columns` after use, because a large batch's columns take tens of megabytes.
     """
-    entry_start = np.append(0, np.cumsum(columns["entries"]))
-    g = number(first[1]) + np.cumsum(columns.pop("g"))
+    first_offset, first_g = map(number, first)
+    g = first_g + columns.pop("g").cumsum()
     entry_topic, entry_n = _entries(columns, entry_start, g, used, base)
-    row_of_topic = _checked(np.cumsum(columns.pop("topic")), len(used))
+    row_of_topic = _checked(columns.pop("topic").cumsum(), len(used))
     topic = used[row_of_topic]
     return StampRows(
         topic=topic,
         n=base[row_of_topic] + 1 + _occurrence(topic),
         g=g,
         source=columns["source"],
-        offset=number(first[0]) + np.cumsum(columns.pop("offset")),
+        offset=first_offset + columns.pop("offset").cumsum(),
         crc=columns.pop("crc") & 0xFFFFFFFF,
         keyframe=columns.pop("keyframe") != 0,
         entry_start=entry_start,
@@ -644,29 +676,36 @@ def _from_columns(columns: dict[str, Ints], first: Sequence[int], used: Ints, ba
 
 def _entries(columns: dict[str, Ints], entry_start: Ints, g: Ints, used: Ints, base: Ints) -> tuple[Ints, Ints]:
     """Returns the topic id and clock of each entry."""
-    lengths = columns["entries"]
-    index = np.cumsum(columns.pop("entry_topic"))
-    index -= np.repeat(np.append(0, index)[entry_start[:-1]], lengths)
+    sums = _totals(columns.pop("entry_topic"))
+    index = sums[1:]
+    if not len(index):
+        return index, index
+    index -= sums[entry_start[:-1]].repeat(columns["entries"])
     order, starts = _mentions(_checked(index, len(used)), entry_start, g, len(used))
-    risen = np.cumsum(columns.pop("entry_n")[order])
-    mentions = np.diff(np.append(starts, len(index)))
-    risen -= np.repeat(np.append(0, risen)[starts], mentions)
-    entry_n = base[index]
-    entry_n[order] += risen
+
+    # The sum runs through all topics, so each topic's base must make up for the topics before it.
+    risen, origins = _totals(columns.pop("entry_n")[order]), base.copy()
+    origins[index[order[starts]]] -= risen[starts]
+    entry_n = np.empty_like(index)
+    entry_n[order] = risen[1:]
+    entry_n += origins[index]
     return used[index], entry_n
 
 
 def _checked(index: Ints, size: int) -> Ints:
-    if len(index) and not (index.min() >= 0 and index.max() < size):
+    if np.count_nonzero(index.view(np.uint64) >= size):  # a negative index is very large then
         raise ValueError("a topic is not in the directory")
     return index
 
 
 def _occurrence(topic: Ints) -> Ints:
     """For rows grouped by topic, returns the number of earlier rows with the same topic."""
-    first = np.flatnonzero(differences(topic, -1))
-    counts = np.diff(np.append(first, len(topic)))
-    return np.arange(len(topic), dtype=np.int64) - np.repeat(first, counts)
+    rows = np.arange(len(topic), dtype=np.int64)
+    if len(later := (topic[1:] != topic[:-1]).nonzero()[0] + 1):
+        firsts = np.zeros_like(rows)
+        firsts[later] = later
+        rows -= np.maximum.accumulate(firsts)
+    return rows
 
 
 def _numbers(values: Any) -> Ints:

@@ -6,13 +6,14 @@ import subprocess
 import sys
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from harness.thread_sequencer import ThreadSequencer
 from kafka.record import MemoryRecords
 
-from totalorder.bench.harness.deployment import DOMAIN, deployed
+from totalorder.bench.harness.deployment import DOMAIN, Deployment, deployed
 from totalorder.bench.harness.java_producer import JavaProducer, Published
 from totalorder.bench.harness.latency import Receiver
 from totalorder.bench.harness.outcome import Size
@@ -93,6 +94,24 @@ def test_the_iterator_is_compared_with_poll_and_the_rest_with_consume():
     costs = {way: Cost(cpu_s=one, seconds=1, peak_mb=100, is_complete=True) for way, one in cpu_s.items()}
     found = [(row["cpu_us_per_event"], row["cpu_ratio"]) for row in backlog.figures(costs, 1_000_000)]
     assert found == [(2, 1), (4, 1), (6, 3), (20, 5)]
+
+
+def test_backlog_trials_alternate_with_new_ids_and_give_medians(monkeypatch):
+    deployment, seen, subscribed = Deployment("", None, ["a"], 300), [], []
+    deployment.subscribe, deployment.publish = subscribed.append, Mock()
+    figures = iter([(1, 100), (9, 150), (2, 100), (3, 900), (8, 100), (1, 120)])
+
+    def trial(_, reading):
+        seen.append(reading)
+        cpu_s, peak_mb = next(figures)
+        return Cost(cpu_s=cpu_s, seconds=1, peak_mb=peak_mb, is_complete=True)
+
+    monkeypatch.setattr(backlog, "_trial", trial)
+    _, row = backlog.measure(deployment, PLANS[Size.FULL].narrowed({"ways": "subscriber", "trials": 3}), "none")
+    assert [reading.way for reading in seen] == ["plain", "subscriber"] * 3
+    assert len({reading.id for reading in seen}.intersection(subscribed)) == 3
+    assert (row["cpu_ratio"], row["memory_ratio"]) == (1.5, 1.5)
+    assert deployment.publish.call_args.kwargs["batched"]
 
 
 def test_every_stage_handles_all_synthetic_advances():

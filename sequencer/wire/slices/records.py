@@ -218,7 +218,7 @@ def decode_record(value: bytes | None) -> SampleRecord | KeyRecord:
             return _key(body, time_ms, is_standby)
         _check_number(time_ms, 0, MAX_TIME_MS)
         advances = np.frombuffer(_decompressed(body) if flags & _COMPRESSED else body, ADVANCE)
-        if len(advances) > MAX_CUT_SOURCES or advances["end"].max(initial=0) > MAX_OFFSET:
+        if len(advances) > MAX_CUT_SOURCES or np.count_nonzero(advances["end"] > MAX_OFFSET):
             raise ValueError("it has too many partitions, or an end offset is out of range")
         return SampleRecord(time_ms=time_ms, advances=advances, is_standby=is_standby)
     except _UNREADABLE as error:

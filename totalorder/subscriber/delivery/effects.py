@@ -44,7 +44,7 @@ class Deliveries:
         self.sources, self.names, self.delivered_through = sources, names, delivered_through
 
     def __len__(self) -> int:
-        return len(self.records)
+        return self.records.count
 
     @property
     def columns(self) -> EventColumns:
@@ -63,6 +63,8 @@ class Deliveries:
 
     def part(self, start: int, end: int) -> "Deliveries":
         """Return the events `start:end`."""
+        if not start and end == self.records.count:
+            return self
         return Deliveries(
             rows=self.rows.part(start, end),
             records=self.records[start:end],

@@ -27,6 +27,8 @@ class ReadyQueue:
         self._count = self._bytes = 0
         self._at = 0
         """The number of events already taken from the first block."""
+        self._block: Deliveries | None = None
+        """The last result of `block`, until an event is taken. Its caller usually takes the same events next."""
         self._events: Iterator[Event] = iter(())
         self.made: Event | Lost | None = None
         """The first item, once it has been built. `_events` yields the rest of its block."""
@@ -57,6 +59,7 @@ class ReadyQueue:
     def clear(self) -> None:
         """Discard all items."""
         self._items.clear()
+        self._block = None
         self._count = self._bytes = self._at = 0
         self.made, self._events = None, iter(())
 
@@ -97,7 +100,17 @@ class ReadyQueue:
         They end with the event that reaches `BATCH_BYTES`.
         """
         item = self._items[0] if self._items else None
-        return item.part(self._at, self._end(item, max_events)) if isinstance(item, Deliveries) else None
+        return self._part(item, self._end(item, max_events)) if isinstance(item, Deliveries) else None
+
+    def _part(self, item: Deliveries, end: int) -> Deliveries:
+        if self._block is None or len(self._block) != end - self._at:
+            self._block = item.part(self._at, end)
+        return self._block
+
+    @property
+    def is_loss_next(self) -> bool:
+        """Whether the first item is a loss."""
+        return bool(self._items) and isinstance(self._items[0], DeliverLost)
 
     def _end(self, item: Deliveries, max_events: int) -> int:
         if len(item.records.data) < budget.BATCH_BYTES:
@@ -124,6 +137,7 @@ class ReadyQueue:
         """Remove the first item. Returns it with its loss or block, and its index in that block."""
         event, item, at = self.made or self.front, self._items[0], self._at
         self._count -= 1
+        self._block = None
         self.made = following = next(self._events, None)
         if following is None:
             self._bytes -= _bytes(self._items.popleft())
@@ -148,7 +162,7 @@ class ReadyQueue:
         """Remove and return the first `count` events of those that `block` returns."""
         item, end = self._items[0], self._at + count
         assert isinstance(item, Deliveries), "a loss is taken as events"
-        taken = item.part(self._at, end)
+        taken, self._block = self._part(item, end), None
         self._count -= len(taken)
         self._at, self.made = end, None
         if end == len(item):

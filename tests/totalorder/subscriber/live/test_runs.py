@@ -37,6 +37,7 @@ class History:
         self.slices, self.expected, self.logs = [], [], {source: [] for source in layout.sources}
         partitions = PartitionTable()
         numbers, self.numbers = partitions.numbers_of(layout.sources), partitions.numbers
+        self.sources = partitions.sources
         partitions.is_own[:] = 1
         while len(self.expected) < 40:
             places = sorted(rng.sample(range(len(ends)), rng.randint(0, len(ends))))
@@ -103,7 +104,7 @@ def test_stamped_events_get_their_live_keys_or_only_the_time(seed):
     history = History(seed)
 
     def keys(latest):
-        finder = StampedKeys(latest)
+        finder = StampedKeys(history.sources, latest)
         found = (finder.of(events, events.look_up(history.numbers), history.slices) for events in history.pieces())
         return [key_in(row) for table in found for row in table.tolist()]
 

@@ -7,6 +7,7 @@ import numpy as np
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.event_partition import GONE
+from totalorder.subscriber.live.ordering import slice_kernel
 
 
 class Floors:
@@ -48,7 +49,7 @@ class Floors:
         if self._run_sources is not events.sources or len(self._run_ends) != len(events.sources):
             self._merge_runs()
             self._run_sources, self._run_ends = events.sources, np.zeros(len(events.sources), np.int64)
-        np.maximum.at(self._run_ends, events.source, events.records.offsets + 1)
+        slice_kernel.raise_ends(events.source, events.records.offsets, self._run_ends)
         self.g = max(self.g, g)
 
     def _merge_runs(self) -> None:

@@ -5,10 +5,11 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from totalorder.kafka.block import Ints
-from totalorder.sequencer.wire.arrays import differences, running_max, sorted_order
+from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
-from totalorder.subscriber.live.ordering.slices import QueuedSlice, locate
+from totalorder.subscriber.live.ordering import slice_kernel
+from totalorder.subscriber.live.ordering.slices import BEGIN, NUMBER, QueuedSlice
 from totalorder.subscriber.live_position import Key
 
 TIME, TAU, RANK, PARTITION, OFFSET = range(5)
@@ -34,71 +35,55 @@ def greatest(keys: Ints) -> Key:
     return key_in(keys[0].tolist()) if len(keys) else ()
 
 
-def are_ascending(keys: Ints) -> bool:
-    """Return whether every key is wholly known, and greater than the one before it."""
-    is_greater = keys[1:, OFFSET] > keys[:-1, OFFSET]
-    for column in (PARTITION, RANK, TAU, TIME):
-        later, earlier = keys[1:, column], keys[:-1, column]
-        is_greater = (later > earlier) | ((later == earlier) & is_greater)
-    return bool(is_greater.all() and (keys[:, RANK] != UNKNOWN).all())
-
-
 class StampedKeys:
     """Finds the keys of stamped events, which must be passed in their order.
 
     τ depends on all earlier records of an event's range. `latest(source, begin, end)` returns the highest timestamp of
     those that were not passed here: UNKNOWN if the offsets have no records, and None if that is not certain.
+    `sources` has the partitions by their numbers in the slices, and may grow.
     """
 
-    def __init__(self, latest: Callable[[Source, int, int], int | None]) -> None:
-        self._latest = latest
-        self._taus: dict[Source, tuple[int, int]] = {}
+    def __init__(self, sources: Sequence[Source], latest: Callable[[Source, int, int], int | None]) -> None:
+        self._sources, self._latest = sources, latest
+        self._known_to = self._taus = np.zeros(0, np.int64)
         """For each partition, the offset after its last event with a known τ, and that τ."""
+        self._partitions = self._ranks = np.zeros(0, np.int64)
+        self._ranked: Layout | None = None
 
     def of(self, events: EventColumns, number: Ints, slices: Sequence[QueuedSlice]) -> Ints:
         """Return the keys. An event in a backlog has only its time, and one outside `slices` has nothing.
 
-        `number` is that of each event's partition in the slices.
+        `number` is that of each event's partition in the slices, which are consecutive.
         """
-        keys = unknown_keys(len(events))
-        rows = sorted_order(events.source, size=len(events.sources))
-        source, offset = events.source[rows], events.records.offsets[rows]
-        owner, begin = locate(slices, number[rows], offset)
-        keys[rows, TIME] = np.array([*(each.time_ms for each in slices), UNKNOWN])[owner]
-        for layout in {id(each.layout): each.layout for each in slices}.values():
-            has_order = np.array([*(each.layout is layout and not each.is_backlog for each in slices), False])
-            if not len(at := has_order[owner].nonzero()[0]):
-                continue
-            tau = events.records.timestamps[rows[at]]
-            is_known = self._raise(tau, events.sources, source[at], offset[at], begin[at])
-            at, ranks = at[is_known], np.array([layout.ranks.get(each.topic_id, 0) for each in events.sources])
-            found = rows[at]
-            keys[found, TAU], keys[found, RANK] = tau[is_known], ranks[source[at]]
-            keys[found, PARTITION], keys[found, OFFSET] = events.partitions()[found], offset[at]
+        self._grow()
+        records, table = events.records, np.concatenate([each.table for each in slices], axis=1)
+        located = np.empty(len(events), np.int64)
+        slice_kernel.locate(table, len(self._sources), number, records.offsets, located)
+
+        times = np.array([each.time_ms for each in slices]).repeat([len(each.numbers) for each in slices])
+        ranks = np.concatenate(list(map(self._ranks_in, slices)))
+        keys = np.empty((len(events), OFFSET + 1), np.int64)
+        slice_kernel.fill_keys(
+            keys,
+            (located, records.offsets, records.timestamps),
+            (table[NUMBER], table[BEGIN], times, ranks, self._partitions[table[NUMBER]]),
+            self._known_to,
+            self._taus,
+            lambda number, begin, end: self._latest(self._sources[number], begin, end),
+        )
         return keys
 
-    def _raise(self, tau: Ints, sources: Sequence[Source], source: Ints, offset: Ints, begin: Ints) -> Ints:
-        """Turn timestamps, sorted by partition and offset, into τ. Return the indexes at which it is known.
+    def _grow(self) -> None:
+        if len(zeros := np.zeros(len(self._sources) - len(self._taus), np.int64)):
+            self._known_to, self._taus = np.append(self._known_to, zeros), np.append(self._taus, zeros)
+            self._partitions = np.array([source.partition for source in self._sources], np.int64)
+            self._ranked = None
 
-        A *segment* is a part of a range with consecutive offsets. Only one that does not start its range needs a loop.
-        """
-        is_first, is_known = differences(source, -1) != 0, np.ones(len(tau), np.bool_)
-        starts = (is_first | (offset == begin) | (differences(offset, 0) != 1)).nonzero()[0]
-        running_max(tau, starts)
-        bounds = np.append(starts, len(tau))
-        for number in (offset != begin)[starts].nonzero()[0].tolist():
-            start, end = bounds.item(number), bounds.item(number + 1)
-            at, first, own = sources[source.item(start)], begin.item(start), offset.item(start)
-            if not is_first[start] and is_known[start - 1]:
-                self._taus[at] = offset.item(start - 1) + 1, tau.item(start - 1)
-            known_to, before = self._taus.get(at, (0, UNKNOWN))
-            if not first < known_to <= own:
-                known_to, before = first, UNKNOWN
-            if (latest := UNKNOWN if known_to == own else self._latest(at, known_to, own)) is None:
-                is_known[start:end] = False
-            elif (latest := max(latest, before)) > tau.item(start):
-                np.maximum(tau[start:end], latest, out=tau[start:end])
-        lasts = (np.append(is_first[1:], True) & is_known).nonzero()[0]
-        reached = zip((offset[lasts] + 1).tolist(), tau[lasts].tolist(), strict=True)
-        self._taus.update(zip(map(sources.__getitem__, source[lasts].tolist()), reached, strict=True))
-        return is_known.nonzero()[0]
+    def _ranks_in(self, queued: QueuedSlice) -> Ints:
+        """Return the rank of each partition that advanced."""
+        if queued.is_backlog:
+            return np.full(len(queued.numbers), UNKNOWN)
+        if queued.layout is not self._ranked:
+            self._ranked = queued.layout
+            self._ranks = np.array([queued.layout.ranks.get(source.topic_id, 0) for source in self._sources], np.int64)
+        return self._ranks[queued.numbers]

@@ -13,7 +13,7 @@ Ints = npt.NDArray[np.int64]
 _NUMBER, _BEGIN, _END = range(3)
 """The lines of `ranges`."""
 _TIME, _TAU, _RANK, _PARTITION, _OFFSET = range(5)
-_UNKNOWN = -(1 << 63)
+_UNKNOWN = int(np.iinfo(np.int64).min)
 """As in keys.py, which cannot import them because they become C variables."""
 
 

@@ -9,13 +9,15 @@ from functools import cached_property
 import numpy as np
 
 from totalorder.kafka.block import Ints
-from totalorder.sequencer.wire.arrays import sorted_order
 from totalorder.sequencer.wire.slices.log import Slice
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.live.ordering import slice_kernel
 from totalorder.subscriber.live.ordering.checkpoints import CONTROL
 
 CONTROL_NUMBER = 1
 """Number 0 stands for every partition that has none."""
+NUMBER, BEGIN, END = range(3)
+"""The rows of `QueuedSlice.table`."""
 
 
 class PartitionTable:
@@ -75,13 +77,10 @@ class QueuedSlice:
         self._partitions = partitions
         self.offset, self.time_ms, self.layout = piece.offset, piece.time_ms, piece.layout
         self.table: Ints = piece.table.copy()
-        self.table[0] = numbers[piece.indexes]
-        self.numbers: Ints = self.table[0]
-        self.size = self.positions = piece.size
-        self.is_backlog, self.has_events = piece.is_backlog, piece.size > 0
-        for at in (self.numbers == CONTROL_NUMBER).nonzero()[0].tolist():
-            self.positions += self.table.item(2, at) - self.table.item(1, at)
-            self.has_events = len(self.numbers) > 1
+        self.table[NUMBER] = self.numbers = numbers[piece.indexes]
+        begin, end = slice_kernel.range_of(self.table, CONTROL_NUMBER)
+        self.size, self.positions = piece.size, piece.size + end - begin
+        self.is_backlog, self.has_events = piece.is_backlog, piece.size > end - begin
 
     @cached_property
     def _own(self) -> list[list[int]]:
@@ -90,12 +89,12 @@ class QueuedSlice:
     @cached_property
     def ends(self) -> dict[Source, int]:
         """The end offset of each own partition that advanced."""
-        return dict(zip(map(self._partitions.sources.__getitem__, self._own[0]), self._own[2], strict=True))
+        return dict(zip(map(self._partitions.sources.__getitem__, self._own[NUMBER]), self._own[END], strict=True))
 
     @property
     def begins(self) -> Iterator[tuple[Source, int]]:
         """The first offset of each of them."""
-        return zip(self.ends, self._own[1], strict=True)
+        return zip(self.ends, self._own[BEGIN], strict=True)
 
     def forget_own(self) -> None:
         """Note that other partitions are the reader's own now."""
@@ -104,35 +103,29 @@ class QueuedSlice:
 
     def end_of(self, number: int) -> int:
         """Return the end offset of any partition, or 0 if it did not advance."""
-        return self.table.item(2, at[0]) if len(at := (self.numbers == number).nonzero()[0]) else 0
+        _, end = slice_kernel.range_of(self.table, number)
+        return end
 
     def copy_ends(self, offsets: Ints) -> None:
         """Set the offset of each partition that advanced to its end."""
-        offsets[self.numbers] = self.table[2]
+        offsets[self.numbers] = self.table[END]
 
     def count_below(self, offsets: Ints) -> int:
         """Return the number of offsets that lie below those of their partitions."""
-        return int((np.minimum(offsets[self.numbers], self.table[2]) - self.table[1]).clip(0).sum())
+        return slice_kernel.count_below(self.table, offsets)
 
     def starts_below(self, offsets: Ints) -> bool:
         """Return whether any record lies below its partition's offset."""
-        return bool(np.count_nonzero(self.table[1] < offsets[self.numbers]))
+        return bool(np.count_nonzero(self.table[BEGIN] < offsets[self.numbers]))
 
     def lies_below(self, offsets: Ints) -> bool:
         """Return whether all records lie below their partitions' offsets."""
-        return not np.count_nonzero(self.table[2] > offsets[self.numbers])
+        return not np.count_nonzero(self.table[END] > offsets[self.numbers])
 
 
 def locate(slices: Sequence[QueuedSlice], number: Ints, offset: Ints) -> tuple[Ints, Ints]:
-    """Return the index of each record's slice, or -1 if it has none, and the first offset of its range there.
-
-    `number` is that of its partition. The slices are consecutive, and one of them is not a heartbeat.
-    """
-    numbers, begins, ends = np.concatenate([each.table for each in slices], axis=1)
-    order = sorted_order(numbers, size=int(numbers.max()) + 1)
-    # NumPy compares complex numbers as pairs, and they hold every offset up to MAX_OFFSET exactly. Integers are faster.
-    first, second = (1 << 40, 1) if max(ends.max(), offset.max()) < 1 << 40 and numbers.max() < 1 << 22 else (1, 1j)
-    known, wanted = numbers * first + ends * second, number * first + offset * second
-    at = order.take(known[order].searchsorted(wanted, side="right"), mode="clip")
-    owners, begins = np.arange(len(slices)).repeat([len(each.numbers) for each in slices]), begins[at]
-    return np.where((numbers[at] == number) & (begins <= offset) & (offset < ends[at]), owners[at], -1), begins
+    """Return the index of each record's slice, or -1 if it has none, and the first offset of its range there."""
+    table, at = np.concatenate([each.table for each in slices], axis=1), np.empty(len(number), np.int64)
+    slice_kernel.locate(table, int(max(table[NUMBER].max(), number.max())) + 1, number, offset, at)
+    owners = np.arange(len(slices)).repeat([len(each.numbers) for each in slices])
+    return np.append(owners, -1)[at], table[BEGIN, at]

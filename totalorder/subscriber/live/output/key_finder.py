@@ -7,8 +7,9 @@ from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
 from totalorder.subscriber.live.feed import LiveFeed
-from totalorder.subscriber.live.ordering.keys import are_ascending, unknown_keys
+from totalorder.subscriber.live.ordering.keys import unknown_keys
 from totalorder.subscriber.live.ordering.machine import LiveMachine
+from totalorder.subscriber.live.ordering.slice_kernel import are_ascending
 
 _LOG_WAIT_S, _LOG_PAUSE_S = 2.0, 30.0
 """How long a stamped event waits for its slice, and how long none waits after that has failed."""
