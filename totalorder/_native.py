@@ -13,6 +13,7 @@ from types import ModuleType
 from zlib import crc32
 
 MODULES = (
+    "totalorder.kafka.block.records",
     "totalorder.kafka.decoding.kernel",
     "totalorder.sequencer.wire.loops.kernel",
     "totalorder.subscriber.live.ordering.slice_kernel",

@@ -23,7 +23,7 @@ class NamedPartition(NamedTuple):
     @classmethod
     def of(cls, partition: Partition) -> Self:
         """Drops the topic id from a partition."""
-        return cls(partition.topic, partition.number)
+        return tuple.__new__(cls, (partition.topic, partition.number))  # twice as fast as calling the class
 
 
 class AssignedConsumer(Protocol):
@@ -77,7 +77,7 @@ class TopicIdGuard:
     @property
     def due(self) -> set[str]:
         """The topics with waiting partitions, if it is time to request their ids."""
-        return {at.topic for at in self._waiting} if self._clock() >= self._ask_at else set()
+        return {at.topic for at in self._waiting} if self._waiting and self._clock() >= self._ask_at else set()
 
     @property
     def names(self) -> set[str]:

@@ -1,11 +1,16 @@
 """Records survive the conversion to blocks and to Arrow."""
 
+import copy
+import pickle
+
 import numpy as np
 import pyarrow as pa
+import pytest
+from harness.native import interpreted
 from hypothesis import given, strategies as st
 
 from totalorder.kafka import arrow
-from totalorder.kafka.block import RecordBlock, blocks_of
+from totalorder.kafka.block import END_AT, KEY_AT, RecordBlock, blocks_of, records as compiled
 from totalorder.kafka.transport import Record
 
 PAYLOADS = st.none() | st.binary(max_size=4) | st.sampled_from([b"x" * 64, b"y" * 9_000])
@@ -36,3 +41,46 @@ def test_a_poll_converts_to_blocks_that_hold_only_their_own_bytes(records, times
     for at, block in found:
         assert block.size == len(block.data)
         assert block.table.tolist() == RecordBlock.of(block.records(at)).table.tolist()
+
+
+def described(block):
+    ends = (block.first_offset, block.end_offset, block.size) if block else ()
+    counts = block.count, block.memory, block.payload, [block.count_reaching(size) for size in (1, 9, 70, 9_001)]
+    return block.table.tolist(), block.data, block.keys(), block.values(), ends, counts
+
+
+def queue_history(build, polls, begin, count):
+    queue, offset = build.RecordQueue(), 0
+    for poll in polls:
+        queue.append(build.RecordBlock.of([each._replace(offset=offset + 2 * at) for at, each in enumerate(poll)]))
+        offset += 2 * len(poll)
+
+    blocks = queue.between(begin, begin + count)
+    queue.drop_below(begin)
+    blocks += queue.take(min(count, queue.count))
+    joined = build.RecordBlock.joined(blocks)
+    by_column = build.RecordBlock(np.asfortranarray(joined.table), joined.data)
+    blocks += [joined, joined[::-2], by_column, *(block.detached() for block in blocks)]
+    queue.compact()
+    return [described(block) for block in (*blocks, *queue.blocks)], queue.count, queue.memory
+
+
+@given(st.lists(RECORDS, max_size=4), st.integers(0, 12), st.integers(0, 12))
+def test_both_builds_agree(polls, begin, count):
+    assert queue_history(compiled, polls, begin, count) == queue_history(interpreted(compiled), polls, begin, count)
+
+
+def test_a_block_can_be_copied_and_pickled():
+    block = RecordBlock.of([Record("a", 0, 3, b"k", b"v", (), 0)])
+    assert described(pickle.loads(pickle.dumps(block))) == described(copy.deepcopy(block)) == described(block)
+
+
+@pytest.mark.parametrize("shift", [-1, 3, 1 << 62])
+def test_compiled_code_reads_nothing_outside_a_block(shift):
+    block = RecordBlock.of([Record("a", 0, 3, b"k", b"v", (), 0)])
+    block.table[:, KEY_AT:] += shift
+    for read in (block.keys, lambda: RecordBlock.joined([block]), lambda: block[:0].size):
+        with pytest.raises(IndexError):
+            read()
+    with pytest.raises(ValueError, match="not the table of a block"):
+        RecordBlock(block.table[:, :END_AT], b"")

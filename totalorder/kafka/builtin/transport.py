@@ -101,14 +101,14 @@ class BuiltinTransport(KafkaTransport):
 
     def _described(self, topics: Collection[str]) -> dict[str, TopicDescription]:
         """See KafkaTransport."""
-        found = self._admin.describe_topics(sorted(topics)) if topics else []
+        found = self._admin.topic_metadata(topics) if topics else []
         for topic in found:
-            if topic["error_code"] not in ABSENT_CODES:
-                raise_for_code(topic["error_code"], f"describing topic {topic['name']}")
+            if topic.error_code not in ABSENT_CODES:
+                raise_for_code(topic.error_code, f"describing topic {topic.name}")
         return {
-            topic["name"]: TopicDescription(str(topic["topic_id"]), len(topic["partitions"]))
+            topic.name: TopicDescription(str(topic.topic_id), len(topic.partitions))
             for topic in found
-            if topic["error_code"] == 0
+            if topic.error_code == 0
         }
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -142,8 +142,8 @@ class BuiltinTransport(KafkaTransport):
             self._others_asked = now
             self._raise_failed(self._others)
         self._is_interrupted = True
-        found = self._first.take(self._limit, self._limit, PROMPT_BYTES)
-        if takes_events:
+        found = self._first.take(self._limit, self._limit, PROMPT_BYTES) if self._first.ready else []
+        if takes_events and self._others.ready:
             found += self._others.take(self._limit, total, total_bytes)
         self._is_interrupted = False
         if found:
@@ -158,13 +158,18 @@ class BuiltinTransport(KafkaTransport):
                 fetcher.reset()
         self._is_interrupted = True
         now = time.monotonic()
+        until = now + min(timeout_s, RECHECK_S)
         active = [fetcher for fetcher in self._fetchers if fetcher.buffers.flows or fetcher.buffers.changed]
-        due_at = min(self._step(active, now), self._leaders.step(now), now + min(timeout_s, RECHECK_S))
-        if self._first.ready or self._others.ready or self._first.failed() or self._others.failed():
-            due_at = now
-        self._is_interrupted = False
-        ready = wait(active, due_at - now)
-        self._is_interrupted, now = True, time.monotonic()
+        while True:
+            due_at = min(self._step(active, now), self._leaders.step(now), until)
+            if self._first.has_result() or self._others.has_result():
+                due_at = until = now
+            self._is_interrupted = False
+            ready = wait(active, due_at - now)
+            self._is_interrupted, now = True, time.monotonic()
+            if ready or now >= until:
+                break
+
         for fetcher in active:
             fetcher.receive(ready, now)
         if ready:

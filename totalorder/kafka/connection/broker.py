@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
+import numpy as np
 from kafka.errors import KafkaTimeoutError
 from kafka.net.connection import KafkaConnection
 from kafka.net.selector import NetworkSelector
@@ -120,11 +121,16 @@ class BrokerConnection:
 
     def receive(self) -> bytes | None:
         """Returns the response, or None if it is incomplete. Raises BrokerUnavailable or ResponseError."""
+        answer = self.receive_view()
+        return None if answer is None else bytes(answer)
+
+    def receive_view(self) -> memoryview | None:
+        """Like `receive`, but without a copy. The next response overwrites the result."""
         if self._unsent:
             self._send()
         if not self._has_come():
             return None
-        answer = bytes(self._buffer[4 : self._have])
+        answer = self._buffer[4 : self._have]
         self._have, self.is_in_flight, self.took_s = 0, False, time.monotonic() - self.asked_s
         if throttle_s := int.from_bytes(answer[self._throttle_at], signed=True) / 1000:
             self.throttled_until_s = time.monotonic() + min(throttle_s, _MAX_THROTTLE_S)
@@ -162,7 +168,7 @@ class BrokerConnection:
         if not 4 <= size <= self.max_answer_bytes:
             raise self._unreadable(f"its length prefix is {size} bytes")
         if 4 + size > len(self._buffer):
-            larger = memoryview(bytearray(4 + size + size // 8))
+            larger = np.empty(4 + size + size // 8, np.uint8).data  # A bytearray would be filled with zeros first.
             larger[: self._have] = self._buffer[: self._have]
             self._buffer = larger
         return 4 + size - self._have

@@ -244,7 +244,7 @@ def read_epochs(queries: Sequence[EpochQuery], answer: bytes, version: int) -> l
         at.tags()
     at.tags()
     at.end()
-    if found.keys() != {query[:2] for query in queries}:
+    if found.keys() != {(query.topic, query.partition) for query in queries}:
         raise ResponseError("its partitions are not the requested ones")
     return [found[query.topic, query.partition] for query in queries]
 
@@ -449,7 +449,7 @@ def uvarint(number: int) -> bytes:
 class Cursor:
     """Reads a response from front to back. Reading past the end raises ResponseError."""
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes | memoryview) -> None:
         self._data = data
         self.at = 0
 
@@ -463,7 +463,7 @@ class Cursor:
 
     def bytes(self, size: int) -> bytes:
         start = self.skip(size)
-        return self._data[start : self.at]
+        return bytes(self._data[start : self.at])
 
     def number(self, form: str) -> int:
         number: int = struct.unpack_from(form, self._data, self.skip(struct.calcsize(form)))[0]

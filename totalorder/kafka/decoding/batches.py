@@ -59,14 +59,15 @@ class Decoded(NamedTuple):
     fault: str
 
 
-def decode(data: bytes, parts: Sequence[Part], *, checks_names: bool = True) -> list[Decoded]:
+def decode(data: bytes | memoryview, parts: Sequence[Part], *, checks_names: bool = True) -> list[Decoded]:
     """Decodes each part up to its first fault. With `checks_names`, a header name that is not UTF-8 is a fault."""
-    capacity = sum((part.end - part.begin) // layout.MIN_BATCH_BYTES + 1 for part in parts)
+    capacity = sum([(part.end - part.begin) // layout.MIN_BATCH_BYTES + 1 for part in parts])
     batches = np.empty((capacity, layout.BATCH_WIDTH), np.int64)
     count, records, kinds = kernel.scan(data, parts, batches)
     if not _IS_COMPILED:
         _FALLBACK.count(records)
-    batches, faults = batches[:count], dict[int, str]()
+    batches = batches[:count]
+    faults: dict[int, str] = {}
     for number, part in enumerate(parts):
         if part.aborted:
             first, last = batches[:, PART].searchsorted((number, number + 1))
@@ -96,12 +97,12 @@ def header_spans(block: RecordBlock, name: bytes) -> Ints:
     return spans
 
 
-def batch_size(data: bytes, begin: int) -> int:
+def batch_size(data: bytes | memoryview, begin: int) -> int:
     """Returns the size that the batch at `begin` states."""
     return 12 + int.from_bytes(data[begin + 8 : begin + 12])
 
 
-def _mark_aborted(data: bytes, batches: Any, aborted: Sequence[tuple[int, int]]) -> None:
+def _mark_aborted(data: bytes | memoryview, batches: Any, aborted: Sequence[tuple[int, int]]) -> None:
     """Marks a producer's batches from the first offset of an aborted transaction up to its abort marker."""
     ahead, aborting = sorted(aborted, key=itemgetter(1), reverse=True), set()
     for number, batch in enumerate(batches.tolist()):
@@ -127,13 +128,13 @@ def _scratch() -> memoryview:
     return memoryview(_SCRATCH.buffer)
 
 
-def _inflate(data: bytes, batches: Any) -> tuple[memoryview, Any] | None:
+def _inflate(data: bytes | memoryview, batches: Any) -> tuple[memoryview, Any] | None:
     out, moved = _scratch(), batches.copy()
     size = kernel.inflate(data, moved, out)
     return None if size < 0 else (out[:size], moved)
 
 
-def _unpack(data: bytes, batches: Any, faults: dict[int, str]) -> tuple[memoryview, Any]:
+def _unpack(data: bytes | memoryview, batches: Any, faults: dict[int, str]) -> tuple[memoryview, Any]:
     """Returns the decompressed records and their batches. Each part gets a share of the limit, and notes its fault."""
     out, size, kept, parts = _scratch(), 0, [], batches.item(-1, PART) + 1
     for part, own in groupby(batches.tolist(), itemgetter(PART)):
@@ -142,7 +143,7 @@ def _unpack(data: bytes, batches: Any, faults: dict[int, str]) -> tuple[memoryvi
             if (begin := size) > limit:
                 break
             try:
-                records = _records_of(data[batch[BEGIN] : batch[END]], batch)
+                records = _records_of(bytes(data[batch[BEGIN] : batch[END]]), batch)
             except (CorruptRecordError, UnsupportedCodecError) as error:
                 faults[part] = error.args[0]
                 break

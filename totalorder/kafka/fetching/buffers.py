@@ -133,6 +133,10 @@ class Buffers:
         """Returns the unpaused partitions that have nothing left but their error."""
         return [flow for flow in self.failures if not flow.blocks and not flow.is_paused]
 
+    def has_result(self) -> bool:
+        """Returns whether a poll has records to return or an error to raise."""
+        return bool(self.ready or (self.failures and self.failed()))
+
     def rewind(self, flow: Flow) -> None:
         """Discards a partition's blocks and error, so that it is fetched again from its position."""
         self._kept_bytes -= sum(len(block.data) for block in flow.blocks)
@@ -162,7 +166,7 @@ class Buffers:
         for _ in range(len(self.ready)):
             flow, _ = self.ready.popitem(last=False)
             block = flow.blocks[0]
-            count = min(each, total, length := len(block.table))
+            count = min(each, total, length := block.count)
             if len(block.data) > total_bytes:
                 limit = block.table.item(0, KEY_AT) + total_bytes
                 count = max(1, int(block.table[:count, END_AT].searchsorted(limit, "right")))

@@ -25,11 +25,11 @@ def close_sessions(links: Iterable[Link]) -> None:
     _close(taken)
 
 
-def _close(taken: dict[BrokerConnection, tuple[Link, bytes | None]]) -> None:
+def _close(taken: dict[BrokerConnection, tuple[Link, memoryview | None]]) -> None:
     outcomes = receive_all([wire for wire in taken if wire.is_in_flight], time.monotonic() + LINGER_S)
     for wire, (link, unhandled) in taken.items():
         with closing(wire), suppress(Error):
-            if isinstance(answer := outcomes.get(wire, unhandled), bytes) and not link.queries:
+            if isinstance(answer := outcomes.get(wire, unhandled), bytes | memoryview) and not link.queries:
                 link.session.read(answer)  # The first response has the session's id.
             if wire.is_usable and (request := link.session.last_request()):
                 wire.send_request(request)

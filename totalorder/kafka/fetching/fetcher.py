@@ -31,7 +31,7 @@ from totalorder.kafka.fetching.leaders import Leaders
 from totalorder.kafka.fetching.limits import FetchLimits
 from totalorder.kafka.fetching.link import Link
 from totalorder.kafka.fetching.routes import Route, expected_id, is_transient, needs_check, route_of
-from totalorder.kafka.fetching.session import BY_NAME, Entry, Reply
+from totalorder.kafka.fetching.session import BY_NAME, Entry, Reply, new_tuple
 from totalorder.kafka.kafka_python.connections import SILENT_S
 from totalorder.kafka.topic_ids import NamedPartition
 
@@ -60,6 +60,8 @@ class Fetcher:
         self._leaders, self._connector, self._confirm = leaders, connector, confirm
         self._cluster = leaders.cluster
         self.links: dict[Address, Link] = {}
+        self.connections: list[Link] = []
+        """The links, with those for staggered fetches."""
         self.missing: dict[str, float] = {}
         """Since when the metadata has lacked a topic, or shown another id for it."""
         self._known: dict[NamedPartition, Flow] = {}
@@ -72,10 +74,8 @@ class Fetcher:
         self._budget = limits.fetch_max_bytes
         self._joined_at = -math.inf
 
-    @property
-    def connections(self) -> list[Link]:
-        """The links, with those for staggered fetches."""
-        return [each for link in self.links.values() for each in (link, link.second) if each is not None]
+    def _list_connections(self) -> None:
+        self.connections = [each for link in self.links.values() for each in (link, link.second) if each is not None]
 
     @property
     def _response_bytes(self) -> int:
@@ -110,7 +110,9 @@ class Fetcher:
                 self._lose(link, now, error.what)
                 due_at = now
         for link in self.links.values() if self.limits.staggers else ():
-            due_at = min(due_at, link.repeat(now))
+            if link.stagger.delay_s < math.inf:
+                due_at = min(due_at, link.repeat(now))
+                self._list_connections()
         return due_at
 
     def _apply_changes(self, now: float) -> None:
@@ -133,7 +135,7 @@ class Fetcher:
                 link.unchecked[at] = EpochQuery(*at, route.leader_epoch, flow.epoch)
             elif buffers.is_wanted(flow):
                 size = min(self.limits.max_partition_fetch_bytes, max(share, flow.batch_bytes * 9 // 8))
-                entry = Entry(route.topic_id, route.leader_epoch, flow.fetched, size or 1)
+                entry = new_tuple(Entry, (route.topic_id, route.leader_epoch, flow.fetched, size or 1))
             link.session.want(at, entry)
         buffers.changed.clear()
 
@@ -168,6 +170,7 @@ class Fetcher:
         for address in self.links.keys() - cluster.brokers.values():
             if all(route.address != address for route in self._routes.values()):
                 self.links.pop(address).close()
+                self._list_connections()
 
     def _route(self, flow: Flow, now: float) -> None:
         if (route := route_of(self.buffers, flow, self._leaders.cluster, now)) is None:
@@ -185,6 +188,7 @@ class Fetcher:
         if route is not None:
             if route.address not in self.links:
                 self.links[route.address] = Link(route.address, self._connector, self.limits)
+                self._list_connections()
             if at in self._troubles:  # Only the first response of a session is sure to report on every partition.
                 self.links[route.address].session.restart()
             self._routes[at], self.buffers.changed[at] = route, None
@@ -220,15 +224,17 @@ class Fetcher:
         """Decodes the responses, once all earlier blocks are taken or paused. So each partition gets its turn."""
         if self.buffers.ready:
             return
-        for link in [link for link in self.connections if link.answer is not None]:
+        for link in self.connections:
+            if link.answer is None:
+                continue
             self._apply_changes(now)
             answer, link.answer = link.answer, None
             if answer is not None:
                 (self._handle_epochs if link.queries else self._handle_fetch)(link, answer, now)
 
-    def _handle_epochs(self, link: Link, answer: bytes, now: float) -> None:
+    def _handle_epochs(self, link: Link, answer: memoryview, now: float) -> None:
         assert link.wire is not None
-        ends = read_epochs(link.queries, answer, link.wire.version(EPOCH_END))
+        ends = read_epochs(link.queries, bytes(answer), link.wire.version(EPOCH_END))
         for query, end in zip(link.queries, ends, strict=True):
             at = NamedPartition(query.topic, query.partition)
             if link.unchecked.get(at) != query:
@@ -245,7 +251,7 @@ class Fetcher:
             else:
                 flow.epoch, flow.checked_epoch, self.buffers.changed[at] = end.epoch, query.current, None
 
-    def _handle_fetch(self, link: Link, answer: bytes, now: float) -> None:
+    def _handle_fetch(self, link: Link, answer: memoryview, now: float) -> None:
         throttle_ms, error, replies = link.session.read(answer)
         if error:
             if error not in _SESSION_CODES or link.failures:
@@ -254,9 +260,14 @@ class Fetcher:
                 link.failures = 1
             return
         link.failures, link.ready_at = 0, now + throttle_ms / 1000
-        filled = [reply for reply in replies if reply.end > reply.begin]
+        filled, record_bytes, has_whole_batch = [], 0, False
+        for reply in replies:
+            if size := reply.end - reply.begin:
+                filled.append(reply)
+                record_bytes += size
+                has_whole_batch = has_whole_batch or batch_size(answer, reply.begin) <= size
         if link.wire is not None:
-            link.stagger.note(link.wire.took_s, sum(reply.end - reply.begin for reply in filled))
+            link.stagger.note(link.wire.took_s, record_bytes)
         if filled and link.session.version == BY_NAME:
             if not self._confirm({reply.at.topic for reply in filled}):
                 return
@@ -266,11 +277,11 @@ class Fetcher:
             return
         first = served[0]
         # A broker sends at least one whole batch, whatever the limits.
-        if all(reply.begin + batch_size(answer, reply.begin) > reply.end for reply in filled):
+        if not has_whole_batch:
             self._refuse(self._known[first.at], "is truncated")
         elif first.end - first.begin > first.entry.max_bytes:
             self._make_room(link, first.end - first.begin)
-        else:
+        elif self._behind:
             self._widen_skipped(link, filled, self._response_bytes - len(answer))
         if not self._keep(answer, served) and len(answer) < MANY_BYTES:
             link.ready_at = max(link.ready_at, now + self.limits.pause_s)
@@ -279,7 +290,9 @@ class Fetcher:
         """Returns whether the reply has batches to decode, and handles it otherwise."""
         at, entry = reply.at, reply.entry
         route = self._routes.get(at)
-        if route is None or route[:3] != (link.address, entry.topic_id, entry.leader_epoch):
+        if route is None or route.address != link.address:
+            return False
+        if route.topic_id != entry.topic_id or route.leader_epoch != entry.leader_epoch:
             return False
         flow = self._known[at]
         if flow.fetched < entry.offset or not self.buffers.accepts(flow):
@@ -306,11 +319,14 @@ class Fetcher:
             self._behind.discard(at)
         return False
 
-    def _keep(self, answer: bytes, replies: list[Reply]) -> bool:
+    def _keep(self, answer: memoryview, replies: list[Reply]) -> bool:
         """Decodes and buffers the replies. Returns whether the broker has more."""
-        parts = [Part(reply.begin, reply.end, reply.entry.offset, reply.aborted) for reply in replies]
+        parts = [new_tuple(Part, (reply.begin, reply.end, reply.entry.offset, reply.aborted)) for reply in replies]
         size, has_more = 0, False
-        for reply, (decoded, damage_end) in zip(replies, self._decode(answer, parts), strict=True):
+        for number, decoded in enumerate(decode(answer, parts, checks_names=self.limits.checks_names)):
+            reply, damage_end = replies[number], 0
+            if decoded.fault:
+                decoded, damage_end = self._isolate(bytes(answer), parts[number])
             whole, offset, epoch, fault = decoded
             flow, block = self._known[reply.at], whole
             if offset < flow.fetched:
@@ -339,16 +355,9 @@ class Fetcher:
             self._budget = min(self.limits.fetch_max_bytes, UNPACKED_BYTES // 2 * len(answer) // size)
         return has_more
 
-    def _decode(self, answer: bytes, parts: list[Part]) -> list[tuple[Decoded, int]]:
-        """Returns each part's intact start, with the offset after the damage if it has a fault."""
-
-        def decoded(some: list[Part]) -> list[Decoded]:
-            return decode(answer, some, checks_names=self.limits.checks_names)
-
-        return [
-            isolate(answer, part, lambda piece: decoded([piece])[0]) if found.fault else (found, 0)
-            for part, found in zip(parts, decoded(parts), strict=True)
-        ]
+    def _isolate(self, answer: bytes, part: Part) -> tuple[Decoded, int]:
+        """Returns the intact start of a part that has a fault, and the offset after the damage."""
+        return isolate(answer, part, lambda piece: decode(answer, [piece], checks_names=self.limits.checks_names)[0])
 
     def _make_room(self, link: Link, batch_bytes: int) -> None:
         """Only one partition of a response may exceed its limit, so the others with a backlog get a larger one."""
@@ -399,6 +408,7 @@ class Fetcher:
         """Closes the connections and forgets all but the positions, their epochs and their errors."""
         while self.links:
             self.links.popitem()[1].close()
+        self._list_connections()
         self._known, self._routes, self._troubles, self._behind = {}, {}, {}, set()
         for at, flow in self.buffers.flows.items():
             self.buffers.changed[at] = None

@@ -34,8 +34,8 @@ class Link:
         self.queries: list[EpochQuery] = []
         """The last request, unless that was a fetch."""
         self.wire: BrokerConnection | None = None
-        self.answer: bytes | None = None
-        """A response that has not been handled."""
+        self.answer: memoryview | None = None
+        """A response that has not been handled. Handle it before the next request, whose response overwrites it."""
         self.asked_at = self.ready_at = -math.inf
         """When the last request was sent, and before when no other may be."""
         self.expected_at = math.inf
@@ -45,7 +45,7 @@ class Link:
         self.second: Link | None = None
         """The connection for staggered fetches. Its failures are ignored, because this one gets the same records."""
         self._opening: Background[BrokerConnection] | None = None
-        self._is_closed = False
+        self._has_version = self._is_closed = False
 
     @property
     def is_in_flight(self) -> bool:
@@ -65,7 +65,7 @@ class Link:
         if not self._opening.future.done():
             return self._opening.check_at(now)
         opened, self._opening = self._opening.future, None
-        self.wire = opened.result()
+        self.wire, self._has_version = opened.result(), False
         return None
 
     def _open(self) -> BrokerConnection:
@@ -83,7 +83,9 @@ class Link:
     def send_request(self, now: float, wait_ms: int, min_bytes: int, max_bytes: int) -> None:
         """Sends the epoch checks if there are any, and otherwise a fetch."""
         assert self.wire is not None
-        self.session.version = BY_ID if self.wire.version(_FETCH) == BY_ID else BY_NAME
+        if not self._has_version:
+            self.session.version = BY_ID if self.wire.version(_FETCH) == BY_ID else BY_NAME
+            self._has_version = True
         self.queries, self.asked_at, self.expected_at = list(self.unchecked.values()), now, now + wait_ms / 1000
         if self.queries:
             self.wire.send_request(epochs_request(self.queries, self.wire.version(EPOCH_END), self._limits.client_id))
@@ -112,7 +114,7 @@ class Link:
     def receive(self, now: float) -> None:
         """Reads what has arrived, and sets `answer` when it is complete."""
         assert self.wire is not None
-        self.answer = self.wire.receive()
+        self.answer = self.wire.receive_view()
         self.expected_at = max(now, self.expected_at) if self.answer is None else math.inf
 
     def check_timeout(self, now: float) -> None:

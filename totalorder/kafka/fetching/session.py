@@ -5,7 +5,7 @@ In a fetch session (KIP-227), a request names only the partitions that changed, 
 
 import struct
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from totalorder.kafka.connection.protocol import FETCH, Cursor, FixedCursor, ResponseError, uvarint
@@ -16,14 +16,12 @@ BY_NAME, BY_ID = 11, 13
 _MAX_EPOCH = (1 << 31) - 1
 _REQUEST, _RESPONSE = struct.Struct(">iiiibii"), struct.Struct(">ihi")
 _ENTRY_BY_NAME, _ENTRY_BY_ID = struct.Struct(">iiqqi"), struct.Struct(">iiqiqix")
-_USUAL = struct.Struct(">ih8xq8xBiBB")
-"""The start of a partition in a response by id, unless it lists aborted transactions."""
+_USUAL_START, _USUAL_PARTITION = struct.Struct(">iBihi"), struct.Struct(">ih8xq8xBi")
+"""The starts of a response by id and of its partitions, without tagged fields and aborted transactions."""
 _PARTITION, _ABORTED, _INT = struct.Struct(">ih8xq8x"), struct.Struct(">qq"), struct.Struct(">i")
+_SHORT_LENGTHS = [uvarint(length + 1) for length in range(0x7F)]
 
-
-_Fields = tuple[int, tuple[int, int, Sequence[tuple[int, int]], int, int, int]]
-"""A partition's number, and its Reply from `error` on."""
-_new = tuple.__new__
+new_tuple = tuple.__new__
 """Creates a named tuple in half the time of its class."""
 
 
@@ -62,7 +60,8 @@ class FetchSession:
 
     def __init__(self, client_id: str, rack: str, *, is_incremental: bool, is_committed: bool = True) -> None:
         self._isolation = int(is_committed)
-        self._client_id, self._rack, self._is_incremental = client_id.encode(), rack.encode(), is_incremental
+        self._is_incremental = is_incremental
+        self._framing = {version: _framing(version, client_id.encode(), rack.encode()) for version in (BY_NAME, BY_ID)}
         self.version = BY_ID
         self.wanted: dict[NamedPartition, Entry] = {}
         """Ordered by last change, so that without a session the partitions that were just served come last."""
@@ -109,15 +108,13 @@ class FetchSession:
                 listed.append((topic, []))
             listed[-1][1].append(encoded)
         self._changed = {}
-        is_flexible = self.version == BY_ID
-        tags = b"\0" * is_flexible
-        pieces = [struct.pack(">hhih", FETCH, self.version, FETCH, len(self._client_id)), self._client_id, tags]
-        pieces.append(_REQUEST.pack(-1, wait_ms, min_bytes, max_bytes, self._isolation, self._id, self._epoch))
+        head, tags, tail = self._framing[self.version]
+        pieces = [head, _REQUEST.pack(-1, wait_ms, min_bytes, max_bytes, self._isolation, self._id, self._epoch)]
         for listed in (added, removed):
-            pieces.append(self._length(len(listed), 4))
+            pieces.append(self._length(len(listed)))
             for topic, entries in listed:
-                pieces += (topic, self._length(len(entries), 4), *entries, tags)
-        body = b"".join([*pieces, self._length(len(self._rack), 2), self._rack, tags])
+                pieces += (topic, self._length(len(entries)), *entries, tags)
+        body = b"".join(pieces) + tail
         return _INT.pack(len(body)) + body
 
     def last_request(self) -> bytes | None:
@@ -125,8 +122,10 @@ class FetchSession:
         self.wanted, self._is_incremental, self._is_stale = {}, False, True
         return self.request(0, 0, 0) if self._id else None
 
-    def _length(self, length: int, size: int) -> bytes:
-        return uvarint(length + 1) if self.version == BY_ID else length.to_bytes(size)
+    def _length(self, length: int) -> bytes:
+        if self.version != BY_ID:
+            return length.to_bytes(4)
+        return _SHORT_LENGTHS[length] if length < len(_SHORT_LENGTHS) else uvarint(length + 1)
 
     def _entry(self, partition: int, entry: Entry) -> bytes:
         if self.version == BY_ID:
@@ -141,8 +140,17 @@ class FetchSession:
             known = self._topics[name] = topic_id, key if self.version == BY_ID else len(key).to_bytes(2) + key
         return known[1]
 
-    def read(self, answer: bytes) -> Response:
+    def read(self, answer: bytes | memoryview) -> Response:
         """Decodes the response to the last request, without its length prefix. Raises ResponseError."""
+        session_id, response = (self.version == BY_ID and self._read_usual(answer)) or self._read_any(answer)
+        if response.error:
+            self.restart()
+        else:
+            self._id, self._epoch = session_id, self._epoch % _MAX_EPOCH + 1
+        return response
+
+    def _read_any(self, answer: bytes | memoryview) -> tuple[int, Response]:
+        """Returns the session's id and the response."""
         at = Cursor(answer) if self.version == BY_ID else FixedCursor(answer)
         at.header(FETCH)
         throttle_ms, error, session_id = _RESPONSE.unpack_from(answer, at.skip(_RESPONSE.size))
@@ -150,22 +158,52 @@ class FetchSession:
         for _ in range(at.count()):
             topic = self._names.get(at.bytes(16 if self.version == BY_ID else at.number(">h")), "")
             for _ in range(at.count()):
-                partition, fields = (self.version == BY_ID and _read_usual(answer, at)) or _read_partition(answer, at)
-                place = _new(NamedPartition, (topic, partition))
+                partition, *fields = _read_partition(answer, at)
+                place = new_tuple(NamedPartition, (topic, partition))
                 if place in replies or (entry := self.sent.get(place)) is None:
                     raise ResponseError("it has a duplicate partition, or one that was not requested")
-                replies[place] = _new(Reply, (place, entry, *fields))
+                replies[place] = new_tuple(Reply, (place, entry, *fields))
             at.tags()
         at.tags()
         at.end()
-        if error:
-            self.restart()
-        else:
-            self._id, self._epoch = session_id, self._epoch % _MAX_EPOCH + 1
-        return Response(throttle_ms, error, list(replies.values()))
+        return session_id, Response(throttle_ms, error, list(replies.values()))
+
+    def _read_usual(self, answer: bytes | memoryview) -> tuple[int, Response] | None:
+        """Does the same much faster. Returns None for aborted transactions, tagged fields and anything invalid."""
+        replies = {}
+        try:
+            key, tags, throttle_ms, error, session_id = _USUAL_START.unpack_from(answer)
+            topics, at = _length_at(answer, _USUAL_START.size)
+            for _ in range(topics):
+                topic = self._names[bytes(answer[at : at + 16])]
+                partitions, at = _length_at(answer, at + 16)
+                for _ in range(partitions):
+                    partition, code, stable, aborted, replica = _USUAL_PARTITION.unpack_from(answer, at)
+                    size, begin = _length_at(answer, at + _USUAL_PARTITION.size)
+                    place, end = new_tuple(NamedPartition, (topic, partition)), begin + size
+                    if aborted > 1 or answer[end] or place in replies:
+                        return None
+                    replies[place] = new_tuple(Reply, (place, self.sent[place], code, stable, (), replica, begin, end))
+                    at = end + 1
+                tags |= answer[at]
+                at += 1
+            if key != FETCH or tags or answer[at] or at + 1 != len(answer):
+                return None
+        except (LookupError, struct.error, ResponseError):
+            return None
+        return session_id, new_tuple(Response, (throttle_ms, error, list(replies.values())))
 
 
-def _read_partition(answer: bytes, at: Cursor) -> _Fields:
+def _framing(version: int, client_id: bytes, rack: bytes) -> tuple[bytes, bytes, bytes]:
+    """Returns the start of every request, an empty list of tagged fields, and the end of every request."""
+    tags = b"\0" if version == BY_ID else b""
+    head = struct.pack(">hhih", FETCH, version, FETCH, len(client_id)) + client_id + tags
+    rack_length = uvarint(len(rack) + 1) if version == BY_ID else len(rack).to_bytes(2)
+    return head, tags, rack_length + rack + tags
+
+
+def _read_partition(answer: bytes | memoryview, at: Cursor) -> tuple[Any, ...]:
+    """Returns a partition's number, and its Reply from `error` on."""
     partition, code, stable = _PARTITION.unpack_from(answer, at.skip(_PARTITION.size))
     aborted = []
     for _ in range(at.count()):
@@ -174,17 +212,16 @@ def _read_partition(answer: bytes, at: Cursor) -> _Fields:
     (replica,) = _INT.unpack_from(answer, at.skip(4))
     begin, end = at.skip(at.count()), at.at
     at.tags()
-    return partition, (code, stable, aborted, replica, begin, end)
+    return partition, code, stable, tuple(aborted), replica, begin, end
 
 
-def _read_usual(answer: bytes, at: Cursor) -> _Fields | None:
-    """Does the same in one step, if there are less than 16 kB of records and no aborted transactions or tags."""
-    if (begin := at.at + _USUAL.size) >= len(answer):
-        return None
-    partition, code, stable, aborted, replica, low, high = _USUAL.unpack_from(answer, at.at)
-    begin, length = (begin - 1, low) if low < 0x80 else (begin, low - 0x80 + (high << 7))
-    end = begin + length - 1
-    if aborted > 1 or not 0 < length < 1 << 14 or end >= len(answer) or answer[end]:
-        return None
-    at.at = end + 1
-    return partition, (code, stable, (), replica, begin, end)
+def _length_at(answer: bytes | memoryview, at: int) -> tuple[int, int]:
+    """Returns a compact length, which is 0 for null, and the index after it."""
+    low, high = answer[at], answer[at + 1]
+    if 0 < low < 0x80:
+        return low - 1, at + 1
+    if low and 0 < high < 0x80:
+        return (high << 7) + (low & 0x7F) - 1, at + 2
+    cursor = Cursor(answer)
+    cursor.skip(at)
+    return cursor.count(), cursor.at

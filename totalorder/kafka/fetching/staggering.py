@@ -18,15 +18,12 @@ class Stagger:
     """Observes the responses on the main connection to one broker."""
 
     def __init__(self) -> None:
-        self._round_trip_s, self._responses, self._is_sparse = math.inf, 0, False
+        self._round_trip_s, self._responses = math.inf, 0
+        self.delay_s = math.inf
+        """How long after a fetch to repeat it. It is infinite if that would not pay."""
 
     def note(self, took_s: float, record_bytes: int) -> None:
         """Records a response."""
         self._round_trip_s, self._responses = min(self._round_trip_s, took_s), self._responses + 1
-        self._is_sparse = 0 < record_bytes < SMALL_BYTES
-
-    @property
-    def delay_s(self) -> float:
-        """How long after a fetch to repeat it. It is infinite if that would not pay."""
-        pays = self._is_sparse and self._responses >= _MIN_RESPONSES and self._round_trip_s >= FAR_S
-        return self._round_trip_s / 2 if pays else math.inf
+        pays = self._round_trip_s >= FAR_S and self._responses >= _MIN_RESPONSES and 0 < record_bytes < SMALL_BYTES
+        self.delay_s = self._round_trip_s / 2 if pays else math.inf

@@ -18,6 +18,7 @@ from kafka.errors import (
     UnknownTopicIdError,
     UnknownTopicOrPartitionError,
 )
+from kafka.protocol.metadata import MetadataRequest
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.auth.history import history_of
@@ -141,6 +142,32 @@ class _Admin(KafkaAdminClient):  # type: ignore[misc]
         except KafkaError:
             self._controller_id = None
             raise
+
+    def topic_metadata(self, topics: Iterable[str]) -> Any:
+        """Like `describe_topics`, but returns the response's objects. Their conversion to dicts doubles the cost."""
+        return self._manager.run(self._topic_metadata, topics)
+
+    async def _topic_metadata(self, topics: Iterable[str]) -> Any:
+        request = MetadataRequest(
+            topics=[MetadataRequest.MetadataRequestTopic(name=name) for name in sorted(topics)],
+            allow_auto_topic_creation=False,
+            include_cluster_authorized_operations=False,
+            include_topic_authorized_operations=False,
+        )
+        return (await self._manager.send(request)).topics
+
+    async def _async_get_leader_for_partitions(self, partitions: Iterable[Any]) -> dict[int, set[Any]]:
+        """Saves that conversion before each request for offsets."""
+        wanted = set(partitions)
+        topics = await self._topic_metadata({at.topic for at in wanted})
+        leaders = {(topic.name, each.partition_index): each.leader_id for topic in topics for each in topic.partitions}
+        if unknown := wanted - leaders.keys():
+            raise UnknownTopicOrPartitionError(", ".join(f"{topic}[{number}]" for topic, number in sorted(unknown)))
+
+        led: dict[int, set[Any]] = {}
+        for at in wanted:
+            led.setdefault(leaders[at], set()).add(at)
+        return led
 
     async def _describe_cluster(self) -> Any:
         """Falls back to a metadata request, because 3.0.12 expects a field that the oldest response version lacks."""

@@ -88,7 +88,13 @@ class PartitionWriters:
             self._writers.pop(idle[-1]).close()
         self._leaders = self._leaders or Leaders(servers, kafka, self._limits)
         self._writers[at] = LogWriter(
-            servers, kafka, *at[:2], compression=compression_of(kafka), limits=self._limits, leaders=self._leaders
+            servers,
+            kafka,
+            at.topic,
+            at.number,
+            compression=compression_of(kafka),
+            limits=self._limits,
+            leaders=self._leaders,
         )
         return self._writers[at]
 

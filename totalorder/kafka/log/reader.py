@@ -105,7 +105,9 @@ class LogReader:
                 if not trimmed:
                     raise
                 found = self._skip_deleted(error)
-            yield from (record for record in found if record.offset < ranges[NamedPartition(*record[:2])][1])
+            yield from (
+                record for record in found if record.offset < ranges[NamedPartition(record.topic, record.partition)][1]
+            )
             # The position advances past aborted records and transaction markers without returning a record.
             if buffers.next != before:
                 self._waiting_since_s = time.monotonic()

@@ -236,7 +236,7 @@ class LogWriter:
         try:
             (link.receive if wait_ready([link.wire], timeout_s) else link.check_timeout)(time.monotonic())
             answer, link.answer = link.answer, None
-            code, detail = (None, "") if answer is None else self._take(link.wire, answer)
+            code, detail = (None, "") if answer is None else self._take(link.wire, bytes(answer))
         except (BrokerUnavailable, ResponseError) as error:
             link.fail(time.monotonic(), error.what)
             return

@@ -160,14 +160,14 @@ def stored(broker, topic):
 
 def test_a_batch_whose_response_is_lost_is_stored_once(broker, publisher, monkeypatch):
     assert publisher.append([b"first"], 30) == 1
-    receive, losses = BrokerConnection.receive, [publisher._link.wire]
+    receive, losses = BrokerConnection.receive_view, [publisher._link.wire]
 
     def lossy(wire):
         if (answer := receive(wire)) is not None and wire in losses:
             raise losses.pop().lost("the response was lost")
         return answer
 
-    monkeypatch.setattr(BrokerConnection, "receive", lossy)
+    monkeypatch.setattr(BrokerConnection, "receive_view", lossy)
     assert publisher.append([b"second", b"third"], 30) == 3
     assert not losses
     assert [record.value for record in stored(broker, publisher._topic)] == [b"first", b"second", b"third"]

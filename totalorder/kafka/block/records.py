@@ -1,29 +1,34 @@
-"""`RecordBlock`: Kafka records as one byte buffer with integer columns, and a queue of such blocks."""
+# cython: nonecheck=True
+"""A block of records, and a queue of blocks. They run as Python, or compiled with the types in records.pxd."""
 
 from collections import deque
 from collections.abc import Sequence
-from itertools import groupby, repeat
-from operator import countOf, is_, itemgetter
 from zlib import crc32
 
 import numpy as np
 import numpy.typing as npt
 
+from totalorder.kafka.block import primitives
+from totalorder.kafka.block.columns import (
+    CRC,
+    END_AT,
+    HEADERS_AT,
+    KEY_AT,
+    KEY_SIZE,
+    MANY,
+    OFFSET,
+    ROW_BYTES,
+    TIMESTAMP,
+    VALUE_AT,
+    VALUE_SIZE,
+    WIDTH,
+    Ints,
+)
 from totalorder.kafka.headers import Headers, decode_headers, encode_headers
-from totalorder.kafka.transport import Partition, Record, Transport, records_of
+from totalorder.kafka.transport import Partition, Record, records_of
 
-Ints = npt.NDArray[np.int64]
-WIDTH = 9
-OFFSET, TIMESTAMP, CRC, KEY_SIZE, VALUE_SIZE, KEY_AT, VALUE_AT, HEADERS_AT, END_AT = range(WIDTH)
-"""The columns of a block. CRC is the crc32 of the value, or 0 for a null one, whose size is -1.
-
-The last four are ascending indexes into the buffer. The headers are in Kafka's encoding, from their count to END_AT.
-"""
-ROW_BYTES, _BLOCK_BYTES = 8 * WIDTH, 300
-"""The memory of a row of the table, and of a block apart from its table and buffer."""
-_MANY = 32
-"""From this many records on, a conversion by column is faster."""
-_PARTITION = itemgetter(*map(Record._fields.index, ("topic", "partition", "topic_id")))
+_BLOCK_BYTES = 300
+"""The memory of a block apart from its table and buffer."""
 
 
 class RecordBlock:
@@ -43,8 +48,8 @@ class RecordBlock:
         self.table, self.data, self.count = table, data, len(table)
         self.memory = len(data) + ROW_BYTES * self.count + _BLOCK_BYTES
         if self.count:
-            self.first_offset: int = table.item(0, OFFSET)
-            self.end_offset: int = table.item(-1, OFFSET) + 1
+            self.first_offset: int = primitives.cell(table, 0, OFFSET)
+            self.end_offset: int = primitives.cell(table, self.count - 1, OFFSET) + 1
 
     @classmethod
     def of(cls, records: Sequence[Record]) -> "RecordBlock":
@@ -76,12 +81,9 @@ class RecordBlock:
         """Concatenate blocks that are each in log order and not empty. The result has only their own bytes."""
         if not blocks:
             return EMPTY
-        table, counts = np.concatenate([block.table for block in blocks]), np.array([block.count for block in blocks])
-        stops = counts.cumsum()
-        begins, ends = table[stops - counts, KEY_AT], table[stops - 1, END_AT]
-        table[:, KEY_AT:] += ((ends - begins).cumsum() - ends).repeat(counts)[:, None]
-        spans = zip(blocks, begins.tolist(), ends.tolist(), strict=True)
-        return cls(table, b"".join([memoryview(block.data)[begin:end] for block, begin, end in spans]))
+        table = np.empty((sum([block.count for block in blocks]), WIDTH), np.int64)
+        data = primitives.join([block.table for block in blocks], [block.data for block in blocks], table)
+        return cls(table, data)
 
     @classmethod
     def without_contents(cls, offsets: Ints, crcs: Ints) -> "RecordBlock":
@@ -105,12 +107,12 @@ class RecordBlock:
     @property
     def payload(self) -> int:
         """The bytes of all records, in whatever order they are."""
-        return int(self.sizes.sum())
+        return primitives.payload(self.table)
 
     def count_reaching(self, size: int) -> int:
         """Return the number of records up to and including the one with which they reach `size` bytes."""
-        if len(self.data) < size:
-            return len(self.table)
+        if len(self.data) < size or self.payload < size:
+            return self.count
         return min(len(self.table), int(self.sizes.cumsum().searchsorted(size)) + 1)
 
     # --- blocks in log order ------------------------------------------------------------------------------------------
@@ -118,7 +120,7 @@ class RecordBlock:
     @property
     def size(self) -> int:
         """The number of bytes from the first record to the last."""
-        return self.table.item(-1, END_AT) - self.table.item(0, KEY_AT)
+        return primitives.cell(self.table, self.count - 1, END_AT) - primitives.cell(self.table, 0, KEY_AT)
 
     def detached(self) -> "RecordBlock":
         """Return the block, with a buffer of its own if it uses only a small part of the present one."""
@@ -161,30 +163,23 @@ class RecordBlock:
 
     def keys(self) -> list[bytes | None]:
         """Return the keys."""
-        return self._bytes(KEY_AT, KEY_SIZE)
+        return primitives.pieces(self.table, self.data, KEY_AT, KEY_SIZE)
 
     def values(self) -> list[bytes | None]:
         """Return the values."""
-        return self._bytes(VALUE_AT, VALUE_SIZE)
-
-    def _bytes(self, starts: int, sizes: int) -> list[bytes | None]:
-        data, begins, lengths = self.data, self.table[:, starts], self.table[:, sizes]
-        if self.count >= _MANY and lengths.min() >= 0:
-            return [data[at:end] for at, end in zip(begins.tolist(), (begins + lengths).tolist(), strict=True)]
-        spans = zip(begins.tolist(), lengths.tolist(), strict=True)
-        return [None if size < 0 else data[at : at + size] for at, size in spans]
+        return primitives.pieces(self.table, self.data, VALUE_AT, VALUE_SIZE)
 
     def headers(self) -> list[Headers]:
         """Return the headers of each record."""
         data = self.data
-        if len(self.table) >= _MANY and (self.table[:, END_AT] - self.table[:, HEADERS_AT]).max() == 1:
+        if len(self.table) >= MANY and (self.table[:, END_AT] - self.table[:, HEADERS_AT]).max() == 1:
             return [()] * len(self.table)  # each has only the count, which is 0
         return [decode_headers(data, at) if data[at] else () for at in self.table[:, HEADERS_AT].tolist()]
 
     def records(self, at: Partition) -> list[Record]:
         """Return the records as objects."""
         columns = self.offsets.tolist(), self.keys(), self.values(), self.headers(), self.timestamps.tolist()
-        return records_of(at[:2], at.topic_id, *columns)
+        return records_of((at.topic, at.number), at.topic_id, *columns)
 
 
 class RecordQueue:
@@ -199,7 +194,7 @@ class RecordQueue:
     @property
     def first_timestamp(self) -> int:
         """The timestamp of the first record."""
-        return self.blocks[0].table.item(0, TIMESTAMP)
+        return primitives.cell(self.blocks[0].table, 0, TIMESTAMP)
 
     def append(self, block: RecordBlock) -> None:
         """Add the next records."""
@@ -214,13 +209,14 @@ class RecordQueue:
         self.count -= count
         self.memory -= ROW_BYTES * count
         while count:
-            if count < (size := blocks[0].count):
-                taken.append(blocks[0][:count])
-                blocks[0] = blocks[0][count:]
+            block = blocks[0]
+            if count < block.count:
+                taken.append(block[:count])
+                blocks[0] = block[count:]
                 break
-            taken.append(block := blocks.popleft())
+            taken.append(blocks.popleft())
             self.memory -= len(block.data) + _BLOCK_BYTES
-            count -= size
+            count -= block.count
         return taken
 
     def drop_below(self, offset: int) -> None:
@@ -251,53 +247,3 @@ class RecordQueue:
 
 
 EMPTY = RecordBlock(np.zeros((0, WIDTH), np.int64), b"")
-Fetched = list[tuple[Partition, RecordBlock]]
-"""The result of a poll: blocks in log order, none of them empty. A partition may have several."""
-
-
-def blocks_of(records: Sequence[Record]) -> Fetched:
-    """Convert the result of `Transport.poll`."""
-    if len(records) < _MANY:
-        return [(Partition(*at), RecordBlock.of(list(run))) for at, run in groupby(records, _PARTITION)]
-    topics, numbers, offsets, keys, values, headers, times, ids = zip(*records, strict=True)
-    table, data = _columns(keys, values, headers)
-    table[:, OFFSET], table[:, TIMESTAMP] = offsets, times
-    found, end = [], 0
-    for at, run in groupby(zip(topics, numbers, ids, strict=True)):
-        rows = table[end : (end := end + countOf(run, at))].copy()
-        own = data[rows.item(0, KEY_AT) : rows.item(-1, END_AT)]
-        rows[:, KEY_AT:] -= rows.item(0, KEY_AT)
-        found.append((Partition(*at), RecordBlock(rows, own)))
-    return found
-
-
-def _columns(
-    keys: Sequence[bytes | None], values: Sequence[bytes | None], headers: Sequence[Headers]
-) -> tuple[Ints, bytes]:
-    """Do the work of `RecordBlock.of`, except for offsets and timestamps, with loops that run in C."""
-    count = len(keys)
-    table, pieces = np.empty((count, WIDTH), np.int64), [b"\0"] * (3 * count)
-    pieces[0::3], pieces[1::3] = [key or b"" for key in keys], [value or b"" for value in values]
-    if any(headers):
-        pieces[2::3] = map(encode_headers, headers)
-    sizes = np.fromiter(map(len, pieces), np.int64, 3 * count).reshape(-1, 3)
-    table[:, VALUE_AT:] = sizes.cumsum().reshape(-1, 3)
-    table[:, KEY_AT] = table[:, VALUE_AT] - sizes[:, 0]
-    table[:, CRC] = np.fromiter(map(crc32, pieces[1::3]), np.int64, count)
-    for column, size, given in ((KEY_SIZE, sizes[:, 0], keys), (VALUE_SIZE, sizes[:, 1], values)):
-        table[:, column] = size if size.all() else size - np.fromiter(map(is_, given, repeat(None)), np.bool_, count)
-    return table, b"".join(pieces)
-
-
-def poll_blocks(transport: Transport, timeout_s: float) -> Fetched:
-    """Poll any transport for blocks. A wrapper or subclass that replaces only `poll` still sees every record."""
-    for owner in (transport, *type(transport).__mro__):
-        members = getattr(owner, "__dict__", ())
-        if "poll_blocks" in members:
-            return transport.poll_blocks(timeout_s)  # type: ignore[attr-defined,no-any-return]
-        if "poll" in members:
-            break
-    records = transport.poll(timeout_s)
-    found = blocks_of(records)
-    records.clear()  # A timeout in kafka-python leaves the calling frames in a reference cycle, which would keep these.
-    return found
