@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from totalorder.errors import UpgradeNeeded, WireError
 from totalorder.sequencer.wire.control import Ended, Grant, Link, decode_answer, encode_answer
@@ -118,6 +118,14 @@ def before_subscription(position: Progress | None, grant: Grant | None) -> int:
     return first.g
 
 
+class Ahead(NamedTuple):
+    """Progress beyond the stamps: everything through `g`, and the next `events` events, which have this checksum."""
+
+    g: int
+    events: int = 0
+    checksum: int = 0
+
+
 @dataclass(frozen=True, kw_only=True)
 class SavedPosition:
     """A position and the process that saved it.
@@ -139,6 +147,8 @@ class SavedPosition:
     anew: bool = False
     witness: str = ""
     """The newest batch that the process had seen. One that runs through a restore may save after it."""
+    ahead: Ahead | None = None
+    """What a live subscriber without a store has acknowledged after `position`."""
 
     def __post_init__(self) -> None:
         if self.anew and not self.stored:
@@ -182,6 +192,8 @@ def encode_saved(saved: SavedPosition) -> bytes:
     } | {name: True for name, is_set in flags.items() if is_set}
     if saved.witness:
         record["witness"] = saved.witness
+    if saved.ahead is not None:
+        record["ahead"] = saved.ahead
     if position.patterns:
         record["patterns"] = sorted(position.patterns.items())
     return json.dumps(record, separators=(",", ":"), sort_keys=True).encode()
@@ -254,4 +266,5 @@ def _saved(record: Mapping[str, Any]) -> SavedPosition:
         stored="stored" in record,
         witness=text(record.get("witness", "")),
         anew="anew" in record,
+        ahead=Ahead._make(map(number, record["ahead"])) if "ahead" in record else None,
     )

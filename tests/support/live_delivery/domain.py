@@ -1,6 +1,7 @@
 """A small in-memory domain whose sampler keeps writing the slice log while its job is stopped."""
 
 from sim.kafka import SimTransport
+from sim.samplers import sample_as_standby
 from sim.small_domain import Simulation
 
 from totalorder.kafka.transport import Partition
@@ -15,11 +16,15 @@ class LiveSimulation(Simulation):
         self.sequencer.backlog_above = 1_000
         self.sequencer.minds_losses = self.sequencer.records_losses = True
         self.sampling = True
+        self.has_standby = False
+        """Whether the samples show that the job is down."""
         self.slices = Partition("d.slices", 0)
 
     def tick(self, timeout_s):
         super().tick(timeout_s)
-        if self.sampling and not self.running:
+        if self.has_standby and not self.running:
+            sample_as_standby(self.sequencer)
+        elif self.sampling and not self.running:
             self.sequencer.look()
 
     def transport(self):

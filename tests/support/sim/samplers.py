@@ -52,6 +52,19 @@ class SimSampler:
         self.append(records)
 
 
+def sample_as_standby(sequencer) -> None:
+    """Take one offset sample for a stopped SimSequencer, as `totalorder sample` does."""
+    kafka = sequencer.kafka
+    sampler = sequencer.standby = sequencer.standby or SimSampler(kafka, sequencer.names.slices, is_standby=True)
+    sampler.catch_up()
+    if (key := sampler.author.key(sampler.log)) is not None:
+        sampler.append([key])
+    author, log = sampler.author, sampler.log
+    author.keep_up(log.time_ms, sequencer.time_ms)
+    ends = np.array([kafka.end(Partition.of(source)) for source in log.layout.sources], np.int64)
+    sampler.append(author.samples(log, [Sample(log.layout.sources, ends, sequencer.time_ms)]))
+
+
 class Rivals:
     """Standby samplers that never yield, with clocks up to a year wrong. Their records are late, repeated or lost."""
 

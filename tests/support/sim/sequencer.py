@@ -138,6 +138,8 @@ class SimSequencer:
     """The end offsets of the last published version of each cut, by cut number."""
     former_keys: tuple[str, ...] = ()
     """The removed keys, oldest first."""
+    standby: SimSampler | None = None
+    """The sampler of `sample_as_standby`."""
 
     def __post_init__(self) -> None:
         self.names = DomainTopics(domain=self.domain.name)

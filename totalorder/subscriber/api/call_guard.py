@@ -170,11 +170,11 @@ class CallGuard:
         return self in _handling.get()
 
     @contextmanager
-    def sparing(self) -> Iterator[None]:
-        """Mark a part of a call that changes no state, so that a SettingsError in it is not fatal."""
+    def sparing(self, kind: type[Error] = SettingsError) -> Iterator[None]:
+        """Mark a part of a call that changes no state, so that this kind of error in it is not fatal."""
         try:
             yield
-        except SettingsError as error:
+        except kind as error:
             self._spared = error
             raise
 

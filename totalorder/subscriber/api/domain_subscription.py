@@ -4,7 +4,15 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from totalorder.errors import BrokerUnavailable, Defect, Error, Fenced, HandlerFailed, SettingsError
+from totalorder.errors import (
+    BrokerUnavailable,
+    Defect,
+    Error,
+    Fenced,
+    HandlerFailed,
+    SequencerUnavailable,
+    SettingsError,
+)
 from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
 from totalorder.subscriber.api.dead_letter import DeadLetterWriter
 from totalorder.subscriber.api.domain_source import DomainSource
@@ -144,6 +152,8 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
     def check_successor(self) -> None:
         """See SubscriptionSource."""
         self.session.check_successor()
+        if self._live is not None:
+            self._live.check_successor()
 
     def rest(self, timeout_s: float) -> None:
         """See SubscriptionSource."""
@@ -238,6 +248,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def subscribe(self, choice: TopicFilter) -> None:
         """See SubscriptionSource."""
+        self._await_job()
         with self._guard.sparing():
             chosen = self.session.choose(choice)
         self._before_request()
@@ -246,8 +257,15 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def unsubscribe(self, *, drain: bool) -> None:
         """See SubscriptionSource."""
+        self._await_job()
         self._before_request()
         self.session.end(drain=drain)
+
+    def _await_job(self) -> None:
+        """If the job is down, fail before the request, so that live delivery can continue afterwards."""
+        if self._live is not None:
+            with self._guard.sparing(SequencerUnavailable):
+                self._live.await_job()
 
     def _before_request(self) -> None:
         """Wait until a request cannot take effect before an event that was already delivered."""

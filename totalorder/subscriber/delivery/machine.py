@@ -85,7 +85,6 @@ class DeliveryMachine:
             id=id,
             nonce=nonce,
             domain=domain,
-            delivered_through=delivered_through,
             max_buffered=max_buffered,
             max_waiting=max_waiting,
             max_foreign=max_foreign,
@@ -152,6 +151,13 @@ class DeliveryMachine:
         """Return the read effects for the initial position, or none if there is no position."""
         return self._flush()
 
+    def assume_grant(self) -> list[Effect]:
+        """Deliver before this process's grant, and tag all events up to it. The caller must detect a takeover."""
+        self._life.process(Input.PREDICTION)
+        self._deliverer.delivered_through = NEVER
+        self._advance()
+        return self._flush()
+
     def answer(self, answer: Answer) -> list[Effect]:
         """Process the next grants record. Raises Fenced if another process has taken over the id."""
         self._answers_g = max(self._answers_g, answer.g)
@@ -163,6 +169,8 @@ class DeliveryMachine:
             self._of_topics.append(answer)
         if isinstance(answer, Grant | Ended):
             self._grants.take(answer)
+            if self._deliverer.delivered_through == NEVER and self._life.is_granted:
+                self._delivered_through = self._deliverer.delivered_through = max(self._delivered_through, answer.g)
         elif isinstance(answer, Retired):
             self._switcher.retired.append(answer)
             self._events.retire(KafkaTopic(answer.topic, answer.topic_id), answer.g)
@@ -287,7 +295,9 @@ class DeliveryMachine:
         """Return a machine that resumes after the gap, and its first effects, which report any skipped events."""
         assert self._hole is not None, "only a halted machine has a successor"
         position, passed_over = skip_gap(self._reached(), self.changes, self._notices.pending, beyond)
-        later = self._create_successor(position=position, after_gap=beyond.marks)
+        later = self._create_successor(
+            position=position, after_gap=beyond.marks, delivered_through=self._delivered_through
+        )
         if passed_over is not None:
             later._effects.append(self._deliverer.gap_notice(self._hole, passed_over, position.g))
         later._succeed(self, self._acked.delivered + (passed_over is not None))
@@ -356,9 +366,14 @@ class DeliveryMachine:
         return self._stamps.known_g
 
     @property
+    def complete_g(self) -> int:
+        """The end of the last batch that all stamps partitions of the active set have."""
+        return self._stamps.complete_g
+
+    @property
     def frontier(self) -> int:
         """With m = 1, the g through which everything is delivered. It also advances while the topics are idle."""
-        if self._life.state is not State.DELIVERING:
+        if not self._life.is_delivering:
             return self._cursor.g
         pending = [self._cursor.order.first_g, *self._barriers()]
         return max(self._cursor.g, min([self._stamps.complete_g, *(g - 1 for g in pending if g is not None)]))
@@ -448,7 +463,7 @@ class DeliveryMachine:
         """Return what delivery is waiting for; empty if no event is in flight."""
         if self._life.is_over:
             return []
-        if not self._life.is_granted:
+        if not (self._life.is_granted or self._life.is_delivering):
             return [Wait(kind="grant")]
         return waits(self._sets, self._stamps, self._events, self._cursor.order, min(self._barriers(), default=None))
 
@@ -479,7 +494,7 @@ class DeliveryMachine:
 
     def _advance(self) -> None:
         """Deliver events and apply set changes until neither is possible."""
-        while self._life.state is State.DELIVERING and not self._has_gap:
+        while self._life.is_delivering and not self._has_gap:
             self._intake.release(self._answers_g)
             notice = self._notices.first()
             self._deliverer.deliver(min(self._barriers(), default=NEVER))

@@ -1,6 +1,7 @@
 """Compares each stamped event with the live delivery that must equal it, and passes checkpoints to the machine."""
 
 import logging
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -44,7 +45,7 @@ class Confirmation:
         self._has_store = options.positions is not None
         self.on_stamp: Callable[[Source, int, int, int], None] | None = None
         """Called with the partition, offset, n and g of each delivered event once they are known, or 0 for none."""
-        self.unordered_through = 0
+        self.unordered_through = -math.inf
         """The stamps of deliveries up to this number may have expired."""
 
     def run(self) -> bool:

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Mapping
 
 from totalorder.errors import Error, EventsLost
-from totalorder.kafka.block import Fetched, RecordBlock, poll_blocks
+from totalorder.kafka.block import EMPTY, Fetched, RecordBlock, poll_blocks
 from totalorder.kafka.compacted import unread_yet
 from totalorder.kafka.live import truncated_by
 from totalorder.kafka.losses import CorruptRecords
@@ -18,6 +18,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ResumeEvents
 from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.fetch.shared import FetchedEvents
+from totalorder.subscriber.fetch.tails import LAST_RECORDS, is_from_standby
 from totalorder.subscriber.live.ordering.checkpoints import CONTROL
 from totalorder.subscriber.live.ordering.machine import LiveMachine
 from totalorder.subscriber.options import Options
@@ -41,6 +42,7 @@ class LiveFeed:
         self._reads_control = True
         self._open_at = 0.0
         self._invalid = 0
+        self._last_slices = EMPTY
         self._warned = ""
         self._damage: set[Damage] = set()
         self.fetched = FetchedEvents(self._clock, machine.buffers.max_buffered)
@@ -125,6 +127,11 @@ class LiveFeed:
         self._machine.restart()
         self._apply_reads()
 
+    @property
+    def is_job_down(self) -> bool:
+        """Whether a standby has written the last sample that was read."""
+        return is_from_standby(self._last_slices[-LAST_RECORDS:].values())
+
     def end_of_log(self) -> int:
         """Return the log's end offset."""
         assert self._log is not None
@@ -149,11 +156,14 @@ class LiveFeed:
             if (source := self._sources.get(at)) is not None:
                 self.fetched.add(source, records)
                 self._machine.records(source, records)
+                if source == CONTROL:
+                    self._machine.selection.note_requests(records)
             elif at.topic == self._names.slices:
                 slices.append(records)
         fetched.clear()  # see DomainFetcher.pump
         for records in slices:
             self._machine.log_records(records)
+            self._last_slices = records
             self._report_invalid()
         self._machine.advance()
         for partition in self._transport.vanished():

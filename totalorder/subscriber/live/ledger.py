@@ -65,6 +65,14 @@ class Ledger:
         """The number of deliveries that may follow without an acknowledgement."""
         return MAX_UNACKNOWLEDGED - (self.last_delivered - self.acknowledged if self._has_acks else 0)
 
+    @property
+    def acknowledged_unconfirmed(self) -> int:
+        """The number of acknowledged deliveries that await their stamps, or 0 if other items lie between them."""
+        queue = self.unconfirmed
+        if not queue or self.last_delivered - queue.head.sequence >= queue.count:
+            return 0
+        return max(0, queue.count - (self.last_delivered - self.acknowledged))
+
     def deliver_late(self, source: Source, offset: int) -> int:
         """Record a live delivery after its turn, and return its number."""
         self.late[source, offset] = self._next()

@@ -134,6 +134,11 @@ class PositionIssuer:
         """Set the start, and the live position that it was resolved from."""
         self._g, self.last = g, PositionParts(g, "f", (0,) if resumed is None else resumed.key, None, None)
 
+    @property
+    def g(self) -> int:
+        """The g through which every event is delivered and confirmed."""
+        return self._g
+
     def passed(self, g: int) -> None:
         """Note that every event through `g` is delivered and confirmed."""
         if g > self._g:

@@ -1,6 +1,7 @@
 """Live delivery for a Reader, and the slice times that a merge of several sites needs."""
 
 from contextlib import suppress
+from itertools import takewhile
 
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition, Transport, headers_of
@@ -37,17 +38,30 @@ class LiveReading(LiveSession[ReaderSession]):
             if not self.gate.from_g:
                 self._live_feed.open({}, None)
                 self._select()
-        elif self.gate.from_g and (last := self._last_batch(stamps, end)) is not None and last.g == self.gate.from_g:
-            self.take_stamps(last)  # the session starts after this batch, and an idle domain writes no other
+        elif self.gate.from_g:
+            self._take_last_batches(stamps, end)
 
-    def _last_batch(self, stamps: Partition, end: int) -> StampedBatch | None:
+    def _take_last_batches(self, stamps: Partition, end: int) -> None:
+        """Note the batch after which the session starts, because an idle domain or a stopped job writes no other."""
+        from_g = self.gate.from_g
+        batches = self._last_batches(stamps, end)
+        for number in range(1, self.stamped.machine.stamps_partitions):
+            if not batches or batches[-1].g >= from_g:
+                break
+            other = stamps._replace(number=number)  # the job may have stopped in the middle of that batch
+            batches = self._last_batches(other, self._transport.end_offsets([other])[other])
+        if any(batch.g == from_g for batch in batches):
+            for batch in takewhile(lambda batch: batch.g <= from_g, batches):
+                self.take_stamps(batch)
+
+    def _last_batches(self, stamps: Partition, end: int) -> list[StampedBatch]:
         first = max(end - _LAST_RECORDS, self._transport.beginning_offsets([stamps])[stamps])
-        assembler = StampsAssembler(domain=self._options.domain, partition=0, needs=lambda _: False)
+        assembler = StampsAssembler(domain=self._options.domain, partition=stamps.number, needs=lambda _: False)
         with suppress(EventsLost):
             records = self._live_feed.read_range(stamps, first, end)
             batches = [assembler.add(record.value, headers_of(record), offset=record.offset) for record in records]
-            return max(filter(None, batches), key=lambda batch: batch.g, default=None)
-        return None
+            return sorted(filter(None, batches), key=lambda batch: batch.batch)
+        return []
 
     def _new_gate(self, stamped: ReaderSession) -> Gate:  # noqa: ARG002
         return Gate(self.machine, self._live_feed, self.ledger, has_end=self._options.until is not None)

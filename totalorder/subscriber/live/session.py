@@ -4,19 +4,22 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
-from totalorder.errors import SettingsError
+from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.damage import damage_in
-from totalorder.sequencer.wire.names import stamps_partition
+from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
+from totalorder.sequencer.wire.position import Ahead
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.event_partition import record_label
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.fetch.tails import LogTails
 from totalorder.subscriber.live.feed import LiveFeed
 from totalorder.subscriber.live.late_limit import LateLimit
 from totalorder.subscriber.live.ledger import Ledger
@@ -28,6 +31,7 @@ from totalorder.subscriber.live.output.deliverer import Deliverer
 from totalorder.subscriber.live.output.gate import Gate
 from totalorder.subscriber.live.output.prepared import PreparedEvents
 from totalorder.subscriber.live.places import PositionParts
+from totalorder.subscriber.live.replay import replay
 from totalorder.subscriber.live.states import SessionState, Signal, State
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
@@ -45,6 +49,10 @@ _AT_ONCE_S = 0.02
 """For this long after a delivery, the next ones need no check for periodic work."""
 _REACH = 8_192
 """How many records back the log is searched for the stamps' place. Otherwise the next batch shows that place."""
+_STALLED_S = 2.0
+"""Stamps that have delivered nothing for this long no longer keep the slice log from being followed."""
+_NO_BATCH_MS = 5_000
+"""If a slice is this much older than the newest and no batch has come, the whole log is searched."""
 _WAITING_FOR_LOG = (State.LIVE, State.CATCHING_UP)
 
 
@@ -94,10 +102,15 @@ class LiveSession(Observer, ABC, Generic[S]):
                 has_positions=self.gives_positions and options.live and self._late_limit is None,
             )
         )
-        stamped.attach(self, self._live_feed.fetched)
+        self._tails = LogTails(transport, options)
+        stamped.attach(self, self._live_feed.fetched, self._tails)
         self.held = False
         """Whether delivery is paused."""
         self._confirm_at = self._at_once_until = -math.inf
+        self._is_replaying = False
+        self._frontier_g, self._stalled_at = -1, math.inf
+        self._searched_g = -1
+        """The g of the last landmarks for which the whole log was searched."""
         self._newest: Event | None = None
         """The last event that `at_once` has returned."""
 
@@ -153,6 +166,25 @@ class LiveSession(Observer, ABC, Generic[S]):
             return [Wait(kind="stamps", source=source, offset=offset)]
         number = stamps_partition(source.topic, self.stamped.machine.stamps_partitions)
         return [Wait(kind="stamps", topic=source.topic, source=source, offset=offset, stamps_partition=number)]
+
+    def replay(self, done: Ahead, /) -> None:
+        """See Observer."""
+        if not done.events:
+            return
+        end = self._tails.end_of(DomainTopics(domain=self._options.domain).slices)
+
+        def progress() -> tuple[int, int]:
+            """New slices and batches do not count, or a busy domain would prolong a futile wait for ever."""
+            return min(end, self.machine.queue.log.next_offset), min(done.g, self.stamped.frontier_g)
+
+        def poll() -> bool:
+            before = progress()
+            self.pump(_STAMPS_WAIT_S)
+            return progress() != before
+
+        self._is_replaying = True
+        replay(done, self._deliverer, poll, self._options)
+        self._is_replaying = False
 
     # --- polling ------------------------------------------------------------------------------------------------------
 
@@ -252,7 +284,27 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def _open(self) -> None:
         if self.machine.queue.landmarks and self.machine.queue.landmarks_g >= self.gate.from_g:
-            self._live_feed.open(self.machine.queue.landmarks, self.reach)
+            is_unbounded = self._is_replaying or self._searched_g == self.machine.queue.landmarks_g
+            self._live_feed.open(self.machine.queue.landmarks, None if is_unbounded else self.reach)
+
+    def _search_further(self) -> None:
+        """Open the log again at the last batch, if that lies beyond `reach` and the job writes no other."""
+        queue = self.machine.queue
+        if (
+            queue.is_located
+            or queue.is_behind
+            or self._live_feed.is_from_start
+            or self._searched_g == queue.landmarks_g
+        ):
+            return
+        oldest_ms = next((each.time_ms for each in queue.slices if each.size), None)
+        if oldest_ms is None or self.stamped.ready or self.ledger.pending:
+            return
+        if queue.log.time_ms - oldest_ms >= _NO_BATCH_MS or self._live_feed.is_job_down:
+            with suppress(BrokerUnavailable):  # poll enforces the outage timeout
+                if self.stamped.has_read_stamps():
+                    self._searched_g = queue.landmarks_g
+                    self._live_feed.restart()
 
     def _read_stamps(self, timeout_s: float) -> int:
         """Poll the stamped session until it has nothing more, or has events for the application."""
@@ -278,15 +330,19 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._confirm()
         now = self._clock()
         self._confirm_at = now + CONFIRM_S
-        self.ledger.unconfirmed.adjust_limit(now)
+        self._search_further()
         self._choose_side()
-        self.monitor.check(now, self._obstacle(), is_paused=self.held)
+        if not self._is_replaying:
+            self.monitor.check(now, self._obstacle(), is_paused=self.held)
 
     def _choose_side(self) -> None:
-        """With late limits, stamps also pile up while a partition is unavailable, but that is no backlog."""
+        """Stamps also pile up in a partly written batch, or with late limits, but that is no backlog."""
+        now, g = self._clock(), self.stamped.frontier_g
+        if self.stamped.ready or g != self._frontier_g or not self.stamped.machine.waiting_stamps:
+            self._frontier_g, self._stalled_at = g, now + _STALLED_S
         backlog = len(self.stamped.ready) + self.stamped.machine.waiting_stamps - self.ledger.pending
         few = min(self._options.max_buffered, 1 + budget.BATCH_BYTES // self.machine.buffers.record_bytes // 2)
-        self._state.weigh(backlog if self._late_limit is None else 0, few)
+        self._state.weigh(backlog if self._late_limit is None and now < self._stalled_at else 0, few)
         self.machine.read_events(is_wanted=self._state.current is not State.BACKLOG)
 
     def _confirm(self) -> None:

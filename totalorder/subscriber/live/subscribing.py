@@ -1,23 +1,37 @@
 """Live delivery for a Subscriber: acknowledgements and changes of the subscription."""
 
 import math
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
 
 from totalorder.errors import BrokerUnavailable, Fenced, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Transport
+from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sequencer.wire.position import Ahead
+from totalorder.sequencer.wire.stamps import StampedBatch
+from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.event import Event
+from totalorder.subscriber.fetch.tails import JOB_WAIT_S
+from totalorder.subscriber.live.ordering.checkpoints import CONTROL
+from totalorder.subscriber.live.ordering.obstacles import Obstacle
 from totalorder.subscriber.live.output.subscription_gate import SubscriptionGate
 from totalorder.subscriber.live.session import LOG, LiveSession
 from totalorder.subscriber.live_position import scope_of
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.subscriber.session.deadline import WAIT_S
+from totalorder.subscriber.session.deadline import WAIT_S, WARN_S
+from totalorder.subscriber.session.resume.early_start import Resumption
 from totalorder.subscriber.session.session import Session
 
 CLOSE_WAIT_S = 10.0
 """How long `close` waits for the stamps of the last deliveries."""
+_QUIET_S = 0.5
+"""If the job seems to be down, `close` waits only until no batch has come for this long."""
+_SAVE_AHEAD_S = 1.0
+"""Acknowledgements of unstamped events are saved within this time."""
+_NEEDS_BATCH = (Obstacle.LARGE_SLICE, Obstacle.MISSING_RECORDS, Obstacle.UNCONFIRMED)
 _FOLLOW_S = 5.0
 """How long live delivery waits for a pattern to request new topics."""
 
@@ -31,6 +45,10 @@ class LiveSubscription(LiveSession[Session]):
         super().__init__(stamped, transport, options)
         self._topics: tuple[str, ...] | str | None = None
         """The topics that the machine selects, or their pattern."""
+        self._rival_at = math.inf
+        """When this process first saw the unanswered request of a successor."""
+        self._stamped_at = -math.inf
+        """When a batch last arrived, or no delivery awaited one."""
         if stamped.stored is not None:
             stamped.stored.confirm = self._confirm_committed
 
@@ -45,6 +63,20 @@ class LiveSubscription(LiveSession[Session]):
         self._live_feed.check()
         self._deliverer.positions.start_at(0, self.stamped.resumed)
         self.gate.note_activity()
+        if (early := self.stamped.early) is not None:
+            self.machine.selection.predicted = early.prediction.generation
+            self.machine.delivered(early.position.sources, early.done.g)
+            self._deliverer.positions.passed(early.done.g)
+            self.gate.from_g = early.done.g
+
+    def take_stamps(self, batch: StampedBatch, /) -> None:
+        """See Observer."""
+        super().take_stamps(batch)
+        self._stamped_at = self._clock()
+
+    def take_done(self, block: Deliveries, /) -> None:
+        """See Observer."""
+        self.machine.delivered_run(block.columns, block.rows.g.item(-1))
 
     # --- LiveSession --------------------------------------------------------------------------------------------------
 
@@ -64,9 +96,18 @@ class LiveSubscription(LiveSession[Session]):
         self.gate.may_repeat |= grant is not None and self._checkpoints.is_irregular(grant.batch)
         super()._confirm()
 
+    def _accept_partial_batch(self, early: Resumption) -> None:
+        """Start from the last whole batch, if the saved progress lies in one that the job has written only in part."""
+        stamped = self.stamped
+        self._deliverer.positions.passed(stamped.machine.acknowledged_g)  # it may have passed a grant in such a batch
+        if not stamped.subscription.is_predicted or self.machine.queue.landmarks_g >= self.gate.from_g:
+            return
+        if stamped.frontier_g >= early.done.g and stamped.has_read_stamps(early.stamps_ends):
+            self.gate.from_g = min(early.done.g, stamped.machine.complete_g or early.done.g)
+
     def _select(self) -> None:
-        grant, topics = self.stamped.subscription.grant, self.stamped.machine.pattern or self.stamped.machine.topics
-        if grant is None or self.machine.queue.landmarks_g < grant.g or topics == self._topics:
+        topics = self.stamped.machine.pattern or self.stamped.machine.topics
+        if self.machine.queue.landmarks_g < self.gate.granted_g or topics == self._topics:
             return
         if self._topics is not None:
             self._live_feed.restart()
@@ -80,9 +121,28 @@ class LiveSubscription(LiveSession[Session]):
 
     def _after_stamps(self) -> None:
         self.pass_acknowledgements()
-        self.stamped.save_if_due()
+        stamped = self.stamped
+        if not self.ledger.pending:
+            self._stamped_at = self._clock()
+        elif stamped.stored is None:
+            stamped.save_within(_SAVE_AHEAD_S)
+        stamped.save_if_due()
+
+        self._check_rivals(0.0 if self._live_feed.is_job_down else JOB_WAIT_S)
+        if stamped.early is not None:
+            self._accept_partial_batch(stamped.early)
+        if self.machine.selection.reads_control and self._obstacle() in _NEEDS_BATCH and not self._has_stamps():
+            self._hurry()
         if self.machine.is_following and self.machine.builder.obstacle is None:
             self.gate.extend()
+
+    def _has_stamps(self) -> bool:
+        return self.held or bool(self.stamped.ready) or self.stamped.machine.waiting_stamps > 0
+
+    def _hurry(self) -> None:
+        """In an outage, a renewal would only stop the live readers that cannot read the control topic."""
+        if not self._live_feed.is_job_down:
+            self.stamped.subscription.hurry()
 
     def tick(self) -> None:
         """See Session."""
@@ -90,10 +150,28 @@ class LiveSubscription(LiveSession[Session]):
         self._confirm()
         super().tick()
 
+    # --- takeovers without the job ------------------------------------------------------------------------------------
+
+    def _check_rivals(self, wait_s: float) -> None:
+        """Raise Fenced if a request that is certain to take over the id has had no response for this long."""
+        subscription, selection, now = self.stamped.subscription, self.machine.selection, self._clock()
+        selection.requests = [(at, one) for at, one in selection.requests if subscription.is_takeover(at, one)][:1]
+        self._rival_at = min(self._rival_at, now) if selection.requests else math.inf
+        if now >= self._rival_at + wait_s:
+            raise subscription.fenced(subscription.generation + 1)
+
+    def check_successor(self) -> None:
+        """Read the control topic to its end, for a short time. Raises Fenced if it has the request of a successor."""
+        end = self._tails.end_of(DomainTopics(domain=self._options.domain).control)
+        deadline = self._clock() + JOB_WAIT_S
+        while (read := self.machine.buffers.get(CONTROL)) and read.position < end and self._clock() < deadline:
+            self._live_feed.pump(WAIT_S)
+        self._check_rivals(0.0)
+
     # --- acknowledgements ---------------------------------------------------------------------------------------------
 
     def acknowledge(self, sequence: int) -> None:
-        """Acknowledge everything up to delivery number `sequence`. It is saved once its stamps have arrived."""
+        """Acknowledge everything up to delivery number `sequence`. The position follows its stamps."""
         self.ledger.acknowledge(sequence)
 
     def acknowledge_newest(self, item: Event) -> bool:
@@ -113,6 +191,14 @@ class LiveSubscription(LiveSession[Session]):
         if self.stamped.stored is None and (sequence := self._deliverer.ledger.take_acknowledged()):
             self.stamped.acknowledge_soon(sequence)
 
+    def acknowledged_ahead(self) -> Ahead | None:
+        """See Observer."""
+        if self._options.positions is not None or self._late_limit is not None:
+            return None
+        if not (count := self.ledger.acknowledged_unconfirmed):
+            return None
+        return Ahead(self._deliverer.positions.g, count, self.ledger.unconfirmed.checksum_of(count))
+
     def _confirm_committed(self, sequence: int) -> tuple[int, int | None]:
         """See StoreSync.confirm."""
         ledger = self._deliverer.ledger
@@ -124,29 +210,62 @@ class LiveSubscription(LiveSession[Session]):
 
     def may_request(self) -> bool:
         """Return whether a pattern may request other topics now. Otherwise suspend live delivery until it may."""
+        if self._live_feed.is_job_down:
+            return False
         self.gate.suspended_until = self._clock() + _FOLLOW_S if self.ledger.pending else -math.inf
+        if self.ledger.pending:
+            self._hurry()
         return not self.ledger.pending
+
+    def await_job(self) -> None:
+        """Wait until the job seems ready for a request. After SequencerUnavailable, delivery can continue."""
+        subscription = self.stamped.subscription
+        answered = subscription.answered
+        if subscription.is_predicted:
+            self._await(lambda: not subscription.is_predicted)
+        elif self._live_feed.is_job_down and not self.ledger.pending and subscription.hurry():
+            self._await(lambda: subscription.answered > answered)
+        self._await(self._is_settled)
 
     def settle(self) -> None:
         """Wait until every live delivery is confirmed, so that a request cannot take effect before one of them.
 
         Raises SequencerUnavailable after `start_timeout_s`.
         """
-        if not self._wait_for_stamps(self._options.start_timeout_s):
-            raise SequencerUnavailable(
-                f"No response from the sequencer of domain {self._options.domain!r} within "
-                f"{self._options.start_timeout_s:g} s: {self.ledger.pending} live events are not stamped yet",
-                remedy="Check that `totalorder sequence` is running, or increase start_timeout_s (--start-timeout)",
-            )
+        self._await(self._is_settled)
         self.pass_acknowledgements()
         self._check_named()
 
-    def _wait_for_stamps(self, timeout_s: float) -> bool:
-        deadline = self._clock() + timeout_s
-        while not self._is_settled():
+    def _await(self, condition: Callable[[], bool]) -> None:
+        options = self._options
+        first_s = min(WARN_S, options.start_timeout_s)
+        if self._wait_until(condition, first_s):
+            return
+        LOG.warning(
+            "subscriber %r needs the job to change its topics or to park an event. It waits up to %g s for "
+            "`totalorder sequence`",
+            options.id,
+            options.start_timeout_s,
+        )
+        if not self._wait_until(condition, options.start_timeout_s - first_s):
+            pending = self.ledger.pending
+            why = f"{pending} live events are not stamped yet" if pending else "only it can change a subscription"
+            raise SequencerUnavailable(
+                f"No response from the sequencer of domain {options.domain!r} within "
+                f"{options.start_timeout_s:g} s: {why}",
+                remedy="Check that `totalorder sequence` is running, or increase start_timeout_s (--start-timeout)",
+            )
+
+    def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        """Read the stamps until the condition holds. If one poll is not enough, request a batch."""
+        deadline, polls = self._clock() + timeout_s, 0
+        while not condition():
             if self._clock() >= deadline:
                 return False
+            if polls == 1:
+                self._hurry()
             self.stamped.pump(WAIT_S)
+            polls += 1
         return True
 
     def _is_settled(self) -> bool:
@@ -196,9 +315,14 @@ class LiveSubscription(LiveSession[Session]):
 
     def _wait_for_last(self) -> None:
         with suppress(BrokerUnavailable):  # closing the stamped session reports the outage
-            self._wait_for_stamps(CLOSE_WAIT_S)
+            self._wait_until(lambda: self._is_settled() or self._has_no_job(), CLOSE_WAIT_S)
         if self.ledger.pending:
             LOG.warning(
-                "closing before the stamps of the last %d live events arrived: the next process receives them again",
+                "closing before the stamps of the last %d live events arrived: the next process confirms them",
                 self.ledger.pending,
             )
+
+    def _has_no_job(self) -> bool:
+        is_down = self._live_feed.is_job_down or self.stamped.subscription.is_predicted
+        is_quiet = self._clock() >= self._stamped_at + (_QUIET_S if is_down else CLOSE_WAIT_S)
+        return is_quiet and self.stamped.has_read_stamps()

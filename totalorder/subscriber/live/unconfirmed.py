@@ -10,10 +10,10 @@ from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
-from totalorder.subscriber.live_position import fold, fold_all
+from totalorder.subscriber.live_position import fold, fold_all, without_prefix
 
-OVERDUE_S, MAX_RECENT, MAX_OVERDUE = 60.0, 20_000_000, 100_000
-"""The default limit is MAX_RECENT deliveries, and MAX_OVERDUE once one has waited OVERDUE_S for its stamp."""
+MAX_UNCONFIRMED = 20_000_000
+"""The default limit."""
 _ROW = np.dtype([("source", "<u4"), ("offset", "<i8"), ("crc", "<u4"), ("checksum", "<u4")])
 _PACKED = struct.Struct("<IqII")
 
@@ -44,15 +44,13 @@ class Unconfirmed:
 
     def __init__(self, limit: int | None = None) -> None:
         self.count = self.prefix = self.checksum = 0
-        self.limit, self._is_fixed = limit or MAX_RECENT, limit is not None
+        self.limit = limit or MAX_UNCONFIRMED
         self._rows = bytearray()
         self._sequences: deque[list[int]] = deque()
         """The first and the next delivery number of each run without a stamped item in between."""
         self._numbers: dict[Source, int] = {}
         self._sources, self._terms = [Source("", "", 0)], [0]
         """The partitions by their numbers, from 1, and each one's term in the checksum."""
-        self._timed = 0, 0.0
-        """The number of a delivery, and a time by which it was made."""
 
     def __len__(self) -> int:
         return self.count
@@ -63,12 +61,9 @@ class Unconfirmed:
         number, offset, crc, _ = _PACKED.unpack_from(self._rows)
         return Head(self._sequences[0][0], self._sources[number], offset, crc)
 
-    def adjust_limit(self, now: float) -> None:
-        """Lower the default limit while the stamps are overdue, because a crash would repeat all these events."""
-        if not self.count or self._sequences[0][0] > self._timed[0]:
-            self._timed = self._sequences[-1][1] - 1 if self.count else 0, now
-        if not self._is_fixed:
-            self.limit = MAX_OVERDUE if now > self._timed[1] + OVERDUE_S else MAX_RECENT
+    def checksum_of(self, count: int) -> int:
+        """Return the `fold` of the oldest `count` deliveries alone."""
+        return without_prefix(_PACKED.unpack_from(self._rows, (count - 1) * _ROW.itemsize)[-1], self.prefix, count)
 
     def append(self, sequence: int, source: Source, offset: int, crc: int) -> None:
         """Add one delivery."""

@@ -45,6 +45,10 @@ class Reporter(Monitor):
         self._report(logging.INFO, text, Granted(g=g, topics=topics, generation=generation))
         self._in_force = self._in_force or topics
 
+    def predicted(self, generation: int) -> None:
+        """Report a start before the grant."""
+        self._report(logging.INFO, f"{self._who} resumes without waiting for the job (generation {generation})")
+
     def switched(self, effect: Switched | Finished) -> None:
         """Queue a topic change that applies after the events that are ready."""
         topics = effect.topics if isinstance(effect, Switched) else ()

@@ -10,7 +10,7 @@ from totalorder.errors import (
 from totalorder.sequencer.wire.control import (
     Grant,
 )
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import Ahead, Progress, SavedPosition
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Granted
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.event import position_of
@@ -25,6 +25,8 @@ class PreviousProgress(NamedTuple):
 
     g: int | None
     reserved_g: int
+    done_g: int = 0
+    """Without a store, the g through which they had acknowledged events before the stamps."""
 
 
 class PositionCommitter:
@@ -48,6 +50,24 @@ class PositionCommitter:
         """Whether the store still has to be reset to this process's start position."""
         self._generation = 0
         self._origin: Position | None = None
+        self._ahead = Ahead(former.done_g)
+        self.acknowledged_ahead: Callable[[], Ahead | None] = lambda: None
+        """Returns what the application has acknowledged beyond the stamps, if anything."""
+        self.inherited: Progress | None = None
+        """The position to save for as long as the previous process's unstamped progress is not verified."""
+
+    def predicted(self, generation: int, origin: Position, saved: SavedPosition, done: Ahead) -> None:
+        """Like `granted`, for a grant that has yet to come. The store's row must be claimed already."""
+        self._generation, self._origin, self._positions.keeps_former = generation, origin, True
+        if done.events:
+            self.inherited = saved.position
+            self._ahead = saved.ahead or Ahead(0)
+        if self._stored is not None:
+            self._stored.resume(generation, origin.at(done.g), is_unconfirmed=done.events > 0)
+
+    def confirmed(self) -> None:
+        """Note that the predicted grant has come. The reservation now covers all that previous processes deliver."""
+        self._positions.keeps_former = False
 
     def granted(self, granted: Granted, origin: Position | None) -> None:
         """Save later positions under this grant's generation, relative to `origin`."""
@@ -79,7 +99,7 @@ class PositionCommitter:
                 raise StoreUnavailable(
                     "the position store is locked", remedy="Commit acknowledged events before changing the topics"
                 )
-        elif always or position != self._positions.saved:
+        elif always or self._has_changed(position):
             # Saved events are never redelivered, so audits would miss any whose receipts were not sent first.
             if not (carries and self._receipt_log.carry()):
                 self._receipt_log.send(timeout_s)
@@ -96,15 +116,27 @@ class PositionCommitter:
     def save_last(self, delivered_g: int) -> None:
         """Save for the last time, shrinking the reservation to the events that were actually delivered."""
         position = self._done()
-        if position is not None and (position != self._positions.saved or delivered_g < self._positions.reserved_g):
+        if position is not None and (self._has_changed(position) or delivered_g < self._positions.reserved_g):
             self._receipt_log.send()  # held receipts become due when `_done` learns of the store's commits
             self._write_position(position, delivered_g, None)
+
+    def _has_changed(self, position: Progress) -> bool:
+        return position != self._positions.saved or self._ahead_of(position) != self._positions.ahead
+
+    def _ahead_of(self, position: Progress) -> Ahead | None:
+        """Return the newest progress beyond the stamps, unless the position has reached it."""
+        if self.inherited is not None:
+            return self._ahead if self._ahead.events else None
+        ahead = self._ahead = self.acknowledged_ahead() or self._ahead
+        return ahead if (ahead.g, ahead.events) > (position.g, 0) else None
 
     def _done(self, *, waits: bool = False) -> Progress | None:
         """Return the acknowledged position, or None while the store lags it. Kafka must never be ahead of the store.
 
         `waits` selects whether to wait for a locked store.
         """
+        if self.inherited is not None:
+            return self.inherited
         if self._stored is None:
             return self.machine.position()
         if self.must_reset_store:
@@ -125,6 +157,7 @@ class PositionCommitter:
             through=through,
             timeout_s=timeout_s,
             resets_store=resets_store,
+            ahead=self._ahead_of(position),
             headers=headers,
         )
 
@@ -168,8 +201,8 @@ class PositionCommitter:
             self._stored.give_up()
 
     def done_of(self, effect: Deliveries | DeliverLost) -> int:
-        """Return how many of the effect's first deliveries the store has already committed."""
-        if self._stored is None or self._stored.done is None:
+        """Return how many of the effect's first deliveries the application has already processed."""
+        done_g = self._former.done_g if self._stored is None or self._stored.done is None else self._stored.done.g
+        if not done_g:
             return 0
-        done_g = self._stored.done.g
         return int(effect.g <= done_g) if isinstance(effect, DeliverLost) else int((effect.rows.g <= done_g).sum())

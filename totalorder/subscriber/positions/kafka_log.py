@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from totalorder.errors import WireError
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.limits import MAX_COUNT
-from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved, encode_saved
+from totalorder.sequencer.wire.position import Ahead, Progress, SavedPosition, decode_saved, encode_saved
 from totalorder.subscriber.witness import Witnesses
 
 _MAX_DIGITS = len(str(MAX_COUNT))
@@ -37,6 +37,10 @@ class KafkaPositionLog:
         """The last position that this process saved."""
         self.reserved_g = 0
         """The reservation (a g) saved with it."""
+        self.ahead: Ahead | None = None
+        """The progress beyond the stamps that was saved with it."""
+        self.keeps_former = False
+        """Whether to keep the records of previous processes, which extend their reservations until they see a grant."""
         self._keys: set[bytes] = set()
         """The keys of the id's position records. Only the newest is needed, so `save` deletes the others."""
 
@@ -94,6 +98,7 @@ class KafkaPositionLog:
         through: int,
         timeout_s: float | None,
         resets_store: bool = False,
+        ahead: Ahead | None = None,
         headers: Sequence[tuple[str, bytes]] = (),
     ) -> None:
         """Write a position with a reservation: no event after g `through` has been delivered or may be yet.
@@ -109,9 +114,12 @@ class KafkaPositionLog:
             stored=self._stored,
             anew=resets_store,
             witness=str(self._witnesses.newest or ""),
+            ahead=ahead,
         )
         self._transport.send(self.partition, saved.key, encode_saved(saved), headers=headers, timeout_s=timeout_s)
-        self.saved, self.reserved_g = position, through
+        self.saved, self.reserved_g, self.ahead = position, through, ahead
+        if self.keeps_former:
+            return
         for key in sorted(self._keys - {saved.key}):
             self._obsolete[key] = self._transport.send(self.partition, key, None, timeout_s=timeout_s)
         self._keys = {saved.key}

@@ -59,6 +59,7 @@ class StoreSync:
         self._live_row: LivePosition | None = None
         """What the row has instead of `done`, if that is a live position."""
         self._claimed_g = 0
+        self._claimed_row: AnyPosition | None = None
         self._is_unconfirmed = False
         self.sequence = 0
         """The application's last delivery number that is known to be committed."""
@@ -90,6 +91,24 @@ class StoreSync:
             note = f"/{witness}"
         replaces = nonce if self._peeked.generation >= generation else ""
         return replace(self._process, generation=generation, note=note, replaces=replaces)
+
+    @property
+    def peeked_generation(self) -> int:
+        """The row's generation at `peek`, or 0 if there was no row."""
+        return self._peeked.generation
+
+    def claim(self, generation: int, origin: Position) -> AnyPosition:
+        """Claim an existing row for a predicted generation, and return its position. Raises Fenced."""
+        holder = self._holder_at(generation)
+        self._claimed_row = parse_position(check_held(holder, self._store.claim(holder, origin)).position)
+        return self._claimed_row
+
+    def resume(self, generation: int, done: Position, *, is_unconfirmed: bool) -> None:
+        """Like `begin`, after `claim`. The row is at `done`, or with `is_unconfirmed` at a later, unstamped event."""
+        self._holder = self._holder_at(generation)
+        self.done, self._is_unconfirmed = done, is_unconfirmed
+        self._live_row = self._claimed_row if isinstance(self._claimed_row, LivePosition) else None
+        self.marks.take_over(discards=False)
 
     def claim_live(self, generation: int, granted: Position) -> LivePosition | None:
         """Claim the row, and return its position if that is a live one. `begin` reports anything wrong with the row."""

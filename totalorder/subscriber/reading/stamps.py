@@ -39,6 +39,7 @@ class CompleteBatch:
     batch: int
     time_ms: int
     g: int
+    control_g: int
     sources: tuple[Source, ...]
     ends: tuple[int, ...]
     rows: Rows
@@ -173,7 +174,13 @@ class Batches:
         self.g = first.g
         rows = rows.part(int(np.searchsorted(rows.g, self._after, side="right")), len(rows))
         return CompleteBatch(
-            batch=first.batch, time_ms=first.time_ms, g=first.g, sources=first.sources, ends=first.ends, rows=rows
+            batch=first.batch,
+            time_ms=first.time_ms,
+            g=first.g,
+            control_g=first.control_g,
+            sources=first.sources,
+            ends=first.ends,
+            rows=rows,
         )
 
     def _split(self, batch: StampedBatch) -> None:

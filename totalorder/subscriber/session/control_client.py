@@ -20,6 +20,7 @@ from totalorder.sequencer.wire.control import (
 )
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.subscriber.options import Options
+from totalorder.subscriber.session.resume.prediction import Prediction
 
 GET_A_KEY = (
     "Get this id's control_key from the operator of `totalorder sequence`, or have the job started with your public "
@@ -56,6 +57,12 @@ class ControlClient:
         self._outcome: Grant | Ended | Rejection | None = None
         self._passed = False
         """Whether the sequencer has responded to this control record or a later one, so that no outcome can follow."""
+        self.answered = -1
+        """The offset of the last control record that has a response."""
+        self.is_offered = False
+        """Whether the next `request` starts with the outcome of `offer`."""
+        self.prediction: Prediction | None = None
+        """The grant on which this process relies, until it comes."""
 
     def note(self, answer: Answer) -> None:
         """Update the id's generation and the open request from a response.
@@ -63,6 +70,7 @@ class ControlClient:
         Raises Fenced if another process renews a later grant, because that grant may have been compacted away.
         Compaction keeps an id's last grant record, which can be a stale duplicate from a replaced job.
         """
+        self.answered = max(self.answered, answer.offset)
         if isinstance(answer, Renewed) and answer.id == self._id:
             self.latest = max(self.latest, answer.generation)
             if answer.nonce != self._nonce and answer.generation > self._held > 0:
@@ -77,6 +85,22 @@ class ControlClient:
         if isinstance(answer, Grant | Ended) and answer.id == self._id and answer.g > self._links_g:
             self._links_g = answer.g
             self._note_link(answer)
+        if self.prediction is not None:
+            self._check_prediction(self.prediction, answer)
+
+    def _check_prediction(self, prediction: Prediction, answer: Answer) -> None:
+        """Raise unless the response is the predicted grant, or may come before it."""
+        if isinstance(self._outcome, Grant):
+            self.prediction = None
+            return
+        if isinstance(answer, Grant | Ended) and answer.id == self._id and not prediction.allows(answer):
+            raise self.fenced(answer.generation)
+        if not self.is_open:
+            reason = self._outcome.reason if self._outcome is not None else "the grants topic has no response to it"
+            raise Rejected(
+                f"Subscriber id {self._id!r} has resumed without the job, but its request was not granted: {reason}",
+                remedy=GET_A_KEY if refuses_as_unsigned(answer) else "Create a new Subscriber; nothing is lost",
+            )
 
     def _note_link(self, answer: Grant | Ended) -> None:
         own = answer.nonce == self._nonce
@@ -105,11 +129,13 @@ class ControlClient:
         Raises Rejected with the sequencer's reason, Fenced if another process now holds the id, SubscriptionEnded if
         the lease has expired, and any error from `wait`.
         """
+        assert self.prediction is None, "a request must wait for the predicted grant"
         self._finish()
         reason = "its lease expired before the grant was read"
         for _ in range(_ATTEMPTS):
-            generation = self.latest + 1
-            outcome = self._request_once(make(generation), generation)
+            if not self.is_offered:
+                self.offer(make, self.latest + 1)
+            generation, outcome = self._await_offer()
             if isinstance(outcome, Rejection):
                 reason = outcome.reason
                 self._check_rejected(outcome, generation)
@@ -156,14 +182,27 @@ class ControlClient:
             self._wait()
         self._request = None
 
-    def _request_once(self, request: Request, generation: int) -> Grant | Ended | Rejection | None:
-        """Send one request and return its response, or None if compaction removed it in favour of a newer one."""
+    def offer(self, make: Callable[[int], Request], generation: int) -> int:
+        """Send one request and return its control offset. Continue with `request` or with `assume`."""
+        request = make(generation)
         # A send that fails or is interrupted may still have written the request.
         self._outcome, self._passed, self._pending = None, False, (generation, -1)
-        self._pending = generation, self._send(request)
-        while self._outcome is None and not self._passed:
+        offset = self._send(request)
+        self._pending, self.is_offered = (generation, offset), True
+        return offset
+
+    def _await_offer(self) -> tuple[int, Grant | Ended | Rejection | None]:
+        """Return the request's generation and response, which is None if compaction removed it for a newer one."""
+        assert self._pending is not None
+        self.is_offered = False
+        while self.is_open:
             self._wait()
-        return self._outcome
+        return self._pending[0], self._outcome
+
+    def assume(self, prediction: Prediction) -> None:
+        """Rely on the offered request being granted. `note` raises if it is not."""
+        assert self.is_open, "only an unanswered request needs a prediction"
+        self.prediction, self.is_offered = prediction, False
 
     def _check_rejected(self, rejection: Rejection, generation: int) -> None:
         if self._lapsed:
@@ -201,6 +240,10 @@ class ControlClient:
         """Send a lease renewal without waiting for the response. Returns its offset in the control topic."""
         request = Renew(id=self._id, generation=generation, nonce=self._nonce)
         return self._send(request, timeout_s)
+
+    def probe(self, holder: Grant) -> int:
+        """Renew a grant of any process, which disturbs nobody and needs a response. Returns the control offset."""
+        return self._send(Renew(id=self._id, generation=holder.generation, nonce=holder.nonce))
 
     def _send(self, request: Request, timeout_s: float | None = None) -> int:
         """Send a request and return its offset in the control topic."""

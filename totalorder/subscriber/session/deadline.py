@@ -1,5 +1,7 @@
 """Limits each wait during start-up or a request to `start_timeout_s`, and builds the timeout errors."""
 
+import logging
+import math
 from collections.abc import Sequence
 
 from totalorder.errors import (
@@ -16,7 +18,10 @@ from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.options import Options
 
+_LOG = logging.getLogger("totalorder.subscriber")
 WAIT_S = 0.2
+WARN_S = 5.0
+"""A call that needs the job logs the reason after this long."""
 TIMED_SEND_S = 2.0
 """The timeout for periodic writes. A write that times out is repeated when it is next due."""
 _IDLE_S = 1.0
@@ -33,6 +38,11 @@ class RequestDeadline:
         self._transport, self._options, self._fetcher, self._reporter = transport, options, fetcher, reporter
         self._clock, self._names = options.clock, DomainTopics(domain=options.domain)
         self._deadline = self._idle_s = 0.0
+        self._need, self._warn_at = "", math.inf
+
+    def needs_job(self, need: str, warn_after_s: float = WARN_S) -> None:
+        """Set what the next waits for the job are for, in a warning and in the error. An empty text ends that."""
+        self._need, self._warn_at = need, self._clock() + warn_after_s if need else math.inf
 
     def restart(self) -> None:
         """Restart the deadline for the next wait."""
@@ -40,6 +50,9 @@ class RequestDeadline:
 
     def check(self, why: str, wait: Wait) -> None:
         """Raise if the deadline has passed. `why` describes what the sequencer has not done, for the error."""
+        if self._clock() >= self._warn_at:
+            self._warn_at = math.inf
+            _LOG.warning("%s. It waits up to %g s for `totalorder sequence`", self._need, self._options.start_timeout_s)
         if self._clock() >= self._deadline:
             raise self._unread_yet(str(wait.topic)) if wait.kind == "log" else self._no_sequencer(why)
 
@@ -96,6 +109,8 @@ class RequestDeadline:
         return unread_yet(topic, self._options.start_timeout_s, "start_timeout_s (--start-timeout)")
 
     def _no_sequencer(self, why: str, remedy: str = "") -> SequencerUnavailable:
+        if self._need:
+            why = f"{why}, and {self._need}"
         return SequencerUnavailable(
             f"No response from the sequencer of domain {self._options.domain!r} within "
             f"{self._options.start_timeout_s:g} s: {why}",

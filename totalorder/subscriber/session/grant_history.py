@@ -40,6 +40,11 @@ class GrantHistory:
                 topics = ()
         return topics
 
+    def holder(self) -> Grant | None:
+        """Return the id's last grant, unless it has ended."""
+        last = max(self._own(), key=lambda link: link.g, default=None)
+        return last if isinstance(last, Grant) else None
+
     def never_saved(self) -> Grant | None:
         """Return the id's first grant since it last unsubscribed, or None if that is this process's own.
 

@@ -57,6 +57,11 @@ class InheritanceCheck:
         if isinstance(start, AnyPosition):
             self.check_point("start", start)
 
+    @property
+    def row(self) -> AnyPosition | None:
+        """The store's position before the request, if it has one in this order."""
+        return self._row
+
     def _check_copied(self, row: AnyPosition, witness: Witness | None) -> None:
         """Check a `start` that was copied from the row. The remedy gives that text if only later batches are lost."""
         try:

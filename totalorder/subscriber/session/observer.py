@@ -2,8 +2,10 @@
 
 from collections.abc import Mapping
 
-from totalorder.sequencer.wire.control import Answer
+from totalorder.sequencer.wire.control import Answer, Grant
+from totalorder.sequencer.wire.position import Ahead
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
+from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.delivery.waits import Wait
 
 
@@ -30,6 +32,19 @@ class Observer:
 
     def started(self) -> None:
         """Note that the session knows where it starts. An error fails the start."""
+
+    def predicted(self, base: Grant, /) -> None:
+        """Note that the session starts before its grant, with the topics of this one."""
+
+    def take_done(self, block: Deliveries, /) -> None:
+        """Note stamped events that the session has dropped, because a previous process has finished them."""
+
+    def replay(self, done: Ahead, /) -> None:
+        """Pass the unstamped events that a previous process has finished. An error fails the start."""
+
+    def acknowledged_ahead(self) -> Ahead | None:
+        """Return the acknowledged progress beyond the stamps, if it is to be saved."""
+        return None
 
     def may_request(self) -> bool:
         """Return whether a pattern may request other topics now."""

@@ -2,24 +2,28 @@
 
 import logging
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
-from totalorder.errors import Contradiction, Error, SettingsError
+from totalorder.errors import Contradiction, Error, SequencerUnavailable, SettingsError
 from totalorder.kafka.compacted import read_compacted_to_end, unread_yet
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
+from totalorder.sequencer.wire.position import Ahead
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effect, Reads
 from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.fetch.ahead import ahead_of, unstamped_part
 from totalorder.subscriber.fetch.history import HistoryCheck
 from totalorder.subscriber.fetch.losses import READER_SKIP_REMEDY
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import StampsScanner
+from totalorder.subscriber.fetch.tails import JOB_WAIT_S
 from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare, witness_of
 from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
 from totalorder.subscriber.options import Options
@@ -77,8 +81,11 @@ class ReaderSession(StampedSession[ReaderMachine]):
                 history.require(bound, f"{name} is")
         if has_live := isinstance(start, LivePosition) or isinstance(until, LivePosition):
             self._read_grants()
-        start = self._resolve(start) if isinstance(start, LivePosition) else start
-        until = self._resolve(until) if isinstance(until, LivePosition) else until
+        done = None
+        if isinstance(start, LivePosition):
+            done = self._progress_at(start)
+            start = start.confirmed.at(done.g)
+        until = self._resolve(until, options.outage_timeout_s) if isinstance(until, LivePosition) else until
         if has_live:
             _check_range(start, until)
             partitions = self._transport.partitions(self._names.stamps)
@@ -113,6 +120,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
         for answer in answers:
             self._apply(self._machine.answer(answer))
         self.observer.started()
+        if done is not None:
+            self.observer.replay(done)
 
     def _check_bounds(self) -> None:
         """Raise SettingsError if `start` or `until` belongs to another order or is impossible."""
@@ -122,7 +131,32 @@ class ReaderSession(StampedSession[ReaderMachine]):
             until.check_order(self.origin)
         _check_range(start, until)
 
-    def _resolve(self, position: LivePosition) -> Position:
+    def _progress_at(self, start: LivePosition) -> Ahead:
+        """Return the start's g if its stamp comes soon. Otherwise return the events that live delivery must pass."""
+        options, ahead = self._options, ahead_of(start, self.choice)
+        may_replay = options.live and options.until is None and not options.late_limits
+        if self._tails is None or (ahead is not None and not ahead.events):
+            return Ahead(self._resolve(start, options.outage_timeout_s).g)
+
+        if not self._tails.is_job_down():
+            with suppress(SequencerUnavailable):
+                return Ahead(self._resolve(start, min(JOB_WAIT_S, options.outage_timeout_s)).g)
+        if may_replay and ahead is not None:
+            partitions = self._transport.partitions(self._names.stamps)
+            locator = StartLocator(self._transport, options.domain, self.choice, partitions, self._meanwhile)
+            rest = unstamped_part(ahead, self.origin, self.choice, locator, self._answers)
+            if rest is not None and rest.events:
+                return rest
+        else:
+            _LOG.warning(
+                "a reader needs the stamp of its start, %s, because it has other topics, an end or a late limit. It "
+                "waits up to %g s for `totalorder sequence`",
+                start,
+                options.outage_timeout_s,
+            )
+        return Ahead(self._resolve(start, options.outage_timeout_s).g)
+
+    def _resolve(self, position: LivePosition, timeout_s: float) -> Position:
         """Return the stamped position of a live one, waiting for its stamp."""
         resolver = PositionResolver(
             self._transport,
@@ -130,7 +164,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
             others=self._meanwhile,
             read_grants=self._read_grants,
             clock=self._clock,
-            timeout_s=self._options.outage_timeout_s,
+            timeout_s=timeout_s,
         )
         return resolver.resolve(position, [self.choice])
 

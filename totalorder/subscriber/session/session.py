@@ -45,6 +45,7 @@ from totalorder.subscriber.session.drain import DrainTracker
 from totalorder.subscriber.session.ownership import OwnershipCheck
 from totalorder.subscriber.session.reservation_sizer import ReservationSizer
 from totalorder.subscriber.session.reservations import Reservations
+from totalorder.subscriber.session.resume.early_start import Resumption
 from totalorder.subscriber.session.stamp_gap import StampGapRecovery
 from totalorder.subscriber.session.stamped import StampedSession
 from totalorder.subscriber.session.startup import StartupState, Takeover
@@ -79,8 +80,10 @@ class Session(StampedSession[DeliveryMachine]):
         """The application's position store, if it has one."""
         self.resumed: LivePosition | None = None
         """The live position that this process started from, if it did."""
+        self.early: Resumption | None = None
+        """Where this process started, if it did so before its grant."""
         self.already_done = 0
-        """The number of deliveries dropped because the store had already committed them."""
+        """The number of deliveries dropped because a previous process had finished them."""
         self.compacted = 0
         """The number of events skipped because compaction had removed them. They count towards `last_delivered`."""
         self._compacted: deque[DeliverCompacted] = deque()
@@ -109,7 +112,7 @@ class Session(StampedSession[DeliveryMachine]):
     # --- start --------------------------------------------------------------------------------------------------------
 
     def start(self, choice: TopicFilter) -> None:
-        """Take over the id, subscribe to the chosen topics and wait for the grant.
+        """Take over the id, subscribe to the chosen topics and wait for the grant, unless it can be predicted.
 
         Raises SequencerUnavailable after `start_timeout_s`, Rejected if the sequencer rejects the request, and Fenced
         if another process takes over in the meantime.
@@ -117,7 +120,7 @@ class Session(StampedSession[DeliveryMachine]):
         assert self._takeover is not None
         self._origin, self._positions = self._takeover.prepare()
         try:
-            self._adopt(self._takeover.take_over(choice, self._origin, self._positions))
+            self._adopt(self._takeover.take_over(choice, self._origin, self._positions, self._tails))
             self.observer.started()
             while not self._reservations.still_holds() or self._fetcher.has_gap:
                 self._await(Wait(kind="log", topic=self._names.grants))
@@ -125,6 +128,9 @@ class Session(StampedSession[DeliveryMachine]):
                 assert self.subscription.grant is not None
                 self._committer.reset_store(self.subscription.grant)
                 self.save(always=True)
+            if self.early is not None:
+                self.observer.replay(self.early.done)
+                self._committer.inherited = None
         except (Exception, KeyboardInterrupt, SystemExit):
             self.subscription.withdraw()
             raise
@@ -133,7 +139,8 @@ class Session(StampedSession[DeliveryMachine]):
     def _adopt(self, taken: StartupState) -> None:
         """Switch to this process's own machine, and replay the responses that arrived before it existed."""
         self._takeover, self._machine, self._committer = None, taken.machine, taken.committer
-        self.resumed = taken.resumed
+        self.resumed, self.early = taken.resumed, taken.early
+        self._committer.acknowledged_ahead = self.observer.acknowledged_ahead
         self._reservations = Reservations(
             self.ready,
             self._positions,
@@ -149,6 +156,19 @@ class Session(StampedSession[DeliveryMachine]):
         self.take_gap(is_open=self._fetcher.has_gap)
         for answer in taken.answers:
             self._apply(self._machine.answer(answer))
+        if taken.early is not None:
+            self._assume(taken.early)
+
+    def _assume(self, early: Resumption) -> None:
+        """Start to deliver under a predicted grant."""
+        prediction = early.prediction
+        self.ready.origin = self._origin
+        self._committer.predicted(prediction.generation, self._origin, early.saved, early.done)
+        self.subscription.assume(prediction)
+        self.watcher.predicted(prediction.base)
+        self.reporter.predicted(prediction.generation)
+        self.save(always=True)
+        self._apply(self._machine.assume_grant())
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -440,6 +460,11 @@ class Session(StampedSession[DeliveryMachine]):
         if self._options.save_interval_s == 0:
             self._save_at = -math.inf
 
+    def save_within(self, seconds: float) -> None:
+        """Make a save due in this time at the latest, unless the application has chosen an interval."""
+        if not self._options.save_interval_s:
+            self._save_at = min(self._save_at, self._clock() + seconds)
+
     def save_if_due(self) -> None:
         """Run the periodic writes without polling."""
         self._keep()
@@ -551,13 +576,15 @@ class Session(StampedSession[DeliveryMachine]):
                 self._fetcher.apply(effect)
 
     def _delivered(self, effect: Deliveries | DeliverLost) -> None:
-        """Queue deliveries for the application, except those that the store has already committed."""
+        """Queue deliveries for the application, except those that a previous process has finished."""
         done, size = self._committer.done_of(effect), 1 if isinstance(effect, DeliverLost) else len(effect)
         if done:
             # A previous process delivered these and may have been killed before it sent their receipts.
             self._receipt_log.note(effect, 0, done, self.subscription.generation)
             self.last_delivered = (effect.sequence if isinstance(effect, DeliverLost) else effect.first) + done - 1
             self.already_done += done
+            if self.early is not None and isinstance(effect, Deliveries):
+                self.observer.take_done(effect.part(0, done))
             self._machine.acknowledge(self.last_delivered)
         if done == size:
             return
@@ -583,6 +610,10 @@ class Session(StampedSession[DeliveryMachine]):
     def _granted(self, granted: Granted) -> None:
         self.subscription.granted(granted)
         self.ready.origin = self._origin if self._machine.follows_order else None
+        if self.early is not None and granted.generation == self.early.prediction.generation:
+            self._committer.confirmed()
+            self.save_within(0.0)
+            return
         if self.stored is not None and granted.generation == self.subscription.followed:
             self._committer.extended(granted, self._reservations.next_g)
             return

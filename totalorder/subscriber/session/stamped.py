@@ -1,7 +1,7 @@
 """The base class of Session and ReaderSession."""
 
 from abc import abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
@@ -21,6 +21,7 @@ from totalorder.subscriber.fetch.fetcher import DomainFetcher, FetchListener
 from totalorder.subscriber.fetch.history import HistoryCheck, without_positions
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
 from totalorder.subscriber.fetch.shared import FetchedEvents
+from totalorder.subscriber.fetch.tails import LogTails
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.monitoring.topic_checks import UnstampedPartitions
 from totalorder.subscriber.options import Options
@@ -38,6 +39,7 @@ class StampedSession(FetchListener, Generic[M]):
 
     _machine: M
     _origin: Position
+    _tails: LogTails | None = None
 
     def __init__(self, transport: Transport, options: Options, *, loss_remedy: str) -> None:
         self._transport, self._options = transport, options
@@ -113,10 +115,17 @@ class StampedSession(FetchListener, Generic[M]):
             max_events -= self._note_delivered(item)
         return EventBatch(tuple(lost), parts, self.ready.origin)
 
-    def attach(self, observer: Observer, fetched: FetchedEvents) -> None:
+    def attach(self, observer: Observer, fetched: FetchedEvents, tails: LogTails) -> None:
         """Report to live delivery, and use the records that it has fetched. Call it before the start."""
-        self.observer = observer
+        self.observer, self._tails = observer, tails
         self._fetcher.share_events(fetched)
+
+    def has_read_stamps(self, ends: Mapping[int, int] | None = None) -> bool:
+        """Return whether the stamps partitions are read up to these offsets, or else up to their current ends."""
+        partitions = self._fetcher.stamps
+        if ends is None:
+            ends = {at.number: end for at, end in self._transport.end_offsets(partitions, once=True).items()}
+        return all(self._transport.position(at) >= ends.get(at.number, 0) for at in partitions)
 
     def _skip_live(self) -> bool:
         """Spare the machine the records of live deliveries. Returns whether that has made stamps ready."""

@@ -8,14 +8,15 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Literal, NamedTuple
 
-from totalorder.errors import EventsLost, SettingsError
+from totalorder.errors import EventsLost, SettingsError, WireError
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Retired
-from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sequencer.wire.names import DomainTopics, is_live_nonce
 from totalorder.sequencer.wire.position import Progress, SavedPosition, before_subscription
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.topic_set_change import if_all_match
 from totalorder.subscriber.fetch.seek import StartLocator
+from totalorder.subscriber.fetch.tails import LogTails
 from totalorder.subscriber.live_position import AnyPosition, LivePosition
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position, witnessed
@@ -25,9 +26,11 @@ from totalorder.subscriber.positions.kafka_log import KafkaPositionLog
 from totalorder.subscriber.positions.receipts import ReceiptLog
 from totalorder.subscriber.positions.store_sync import StoreSync, without_store
 from totalorder.subscriber.reading.topic_filter import NO_TOPIC, TopicFilter
-from totalorder.subscriber.session.deadline import RequestDeadline
+from totalorder.subscriber.session.deadline import WARN_S, RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
 from totalorder.subscriber.session.inheritance import InheritanceCheck
+from totalorder.subscriber.session.resume.early_start import EarlyStart, Resumption, check_options
+from totalorder.subscriber.session.resume.prediction import NeedsJob
 from totalorder.subscriber.session.subscription import SubscriptionManager
 from totalorder.subscriber.start import check_start_point
 from totalorder.subscriber.witness import Witnesses
@@ -51,8 +54,10 @@ class StartupState(NamedTuple):
     machine: DeliveryMachine
     committer: PositionCommitter
     answers: list[Answer]
-    resumed: LivePosition | None
+    resumed: LivePosition | None = None
     """The live position in `start` or in the store, if there was one."""
+    early: Resumption | None = None
+    """Set if the process starts before its grant."""
 
 
 class Takeover:
@@ -75,6 +80,7 @@ class Takeover:
         self._transport, self._options, self._nonce, self._stored = transport, options, options.nonce, stored
         self._subscription, self._waiting, self._receipt_log = subscription, waiting, receipt_log
         self._history = GrantHistory(id=options.id, nonce=options.nonce)
+        self._early = EarlyStart(transport, options, subscription, waiting, self._history, stored)
         self._position_records: dict[bytes, Record] = {}
         """The newest record of each of the id's keys."""
         self._ends: dict[int, int] = {}
@@ -117,11 +123,76 @@ class Takeover:
             self._receipt_log.open(self._waiting.partition_of_id(names.receipts, _RECEIPTS_REMEDY))
         return witnessed(origin, self._witnesses), positions
 
-    def take_over(self, choice: TopicFilter, origin: Position, positions: KafkaPositionLog) -> StartupState:
+    def take_over(
+        self, choice: TopicFilter, origin: Position, positions: KafkaPositionLog, tails: LogTails | None
+    ) -> StartupState:
         """Subscribe to the chosen topics and find where previous processes stopped."""
+        held = self._history.held() if self._options.start == "saved" else ()
+        topics = self._subscription.selector.chosen(choice, held)
+        try:
+            check_options(self._options)
+            assert tails is not None
+            if (state := self._before_grant(choice, topics, origin, positions, tails)) is not None:
+                return state
+        except NeedsJob as reason:
+            self._await_job(str(reason), tails)
+
+        generation = self._subscription.subscribe(topics, self._ends)
+        self._waiting.needs_job("")
+        return self._after_grant(generation, choice, origin, positions)
+
+    def _before_grant(
+        self,
+        choice: TopicFilter,
+        topics: tuple[str, ...],
+        origin: Position,
+        positions: KafkaPositionLog,
+        tails: LogTails,
+    ) -> StartupState | None:
+        """Send the request, and start without its response. Returns None if the job responds, and raises NeedsJob."""
+        early, row = self._early, self._inheritance.row
+        self._waiting.read_through(positions.partition)
+        try:
+            saved, reserved_g = positions.newest(self._position_records.values())
+        except WireError:
+            raise NeedsJob("its saved position cannot be read") from None
+        base = early.check_saved(choice, topics, saved, reserved_g, row)
+        assert saved is not None
+        if (prediction := early.request(base, saved.generation, self._ends, tails)) is None:
+            return None
+
+        saved, reserved_g = self._saved_before(prediction.generation, positions)
+        early.check_saved(choice, topics, saved, reserved_g, row)
+        assert saved is not None
+        found = early.resume(prediction, choice, origin, saved, self._ends)
+        early.check_saved(choice, topics, saved, reserved_g, row)  # against the responses that have come meanwhile
+        if not self._subscription.has_open_request:
+            return None
+
+        self._transport.stop(positions.partition)
+        self._receipt_log.after_g = before_subscription(found.position, None)
+        former = PreviousProgress(found.position.g, reserved_g, found.done.g if self._stored is None else 0)
+        state = self._state(found.position, former, positions, self._history.answers, resets_store=False)
+        return state._replace(resumed=found.row, early=found)
+
+    def _await_job(self, reason: str, tails: LogTails | None) -> None:
+        """Report that the start needs the job. If a live process may hold the id, wait until the job responds."""
+        holder = self._history.holder()
+        is_down = holder is not None and tails is not None and tails.is_job_down()
+        may_disturb = holder is not None and (is_down or is_live_nonce(holder.nonce))
+        if may_disturb or self._options.live:
+            need = f"subscriber {self._options.id!r} cannot start without the job, because {reason}"
+            self._waiting.needs_job(need, 0.0 if is_down else WARN_S)
+        if holder is not None and may_disturb and not self._subscription.is_offered:
+            self._subscription.await_job(holder)
+            self._waiting.restart()
+
+    def _after_grant(
+        self, generation: int, choice: TopicFilter, origin: Position, positions: KafkaPositionLog
+    ) -> StartupState:
         history, start = self._history, self._options.start
-        topics = self._subscription.selector.chosen(choice, history.held() if start == "saved" else ())
-        saved, reserved_g = self._saved_before(self._subscription.subscribe(topics, self._ends), positions)
+        saved, reserved_g = self._saved_before(generation, positions)
+        self._transport.stop(positions.partition)
         grant = self._subscription.grant
         assert grant is not None
         is_initial = start == "saved" and saved is None and self._options.initial != "now"
@@ -146,27 +217,42 @@ class Takeover:
         if self._stored is not None and not resets_store and grant.min_subscriptions == 1:
             self._inheritance.check_row(position, reserved_g, grant, history.answers)
             resumed = self._resolve_stored(self._stored, origin.at(grant.g), grant, position) or resumed
+        done_g = 0
         if start == "saved" and saved is not None:
             position = self._with_new_topics(saved.position, grant, choice)
+            if self._options.live and self._stored is None and saved.ahead and position is saved.position:
+                done = self._early.acknowledged(saved, origin, grant.batch)
+                done_g = 0 if done.events or done.g > grant.g else done.g
         self._receipt_log.after_g = before_subscription(position, grant)
+        former = PreviousProgress(None if position is None else position.g, reserved_g, done_g)
+        return self._state(position, former, positions, answers, resets_store=resets_store)._replace(resumed=resumed)
+
+    def _state(
+        self,
+        position: Progress | None,
+        former: PreviousProgress,
+        positions: KafkaPositionLog,
+        answers: Sequence[Answer],
+        *,
+        resets_store: bool,
+    ) -> StartupState:
         machine = DeliveryMachine(
             id=self._options.id,
             nonce=self._nonce,
             domain=self._options.domain,
             position=position,
-            delivered_through=reserved_g,
+            delivered_through=former.reserved_g,
             max_buffered=self._options.max_buffered,
             max_waiting=_MAX_WAITING,
             max_foreign=math.inf if self._options.live else _MAX_FOREIGN,  # live delivery fetches them anyway
             pattern_of=self._subscription.pattern_of,
             skips_unordered=self._options.on_lost == "skip",
         )
-        former = PreviousProgress(g=None if position is None else position.g, reserved_g=reserved_g)
         committer = PositionCommitter(
             machine, positions, self._receipt_log, self._stored, former, resets_store=resets_store
         )
         # Sort them, because they may have arrived out of order during a gap that is now closed.
-        return StartupState(machine, committer, sorted(answers, key=lambda answer: answer.g), resumed)
+        return StartupState(machine, committer, sorted(answers, key=lambda answer: answer.g))
 
     def _resolve_stored(
         self, stored: StoreSync, granted: Position, grant: Grant, saved: Progress | None
@@ -186,13 +272,12 @@ class Takeover:
         """Return the newest position and the furthest delivery reservation of previous processes.
 
         This must be read after the grant. Before a previous process delivers beyond that reservation, it reads grants
-        and finds this process's grant.
+        and finds this process's grant. A process that starts before its grant tags all events up to its request.
         """
         saved, reserved_g = None, 0
         self._waiting.restart()
         self._waiting.read_through(positions.partition)
-        self._transport.stop(positions.partition)
-        records = self._inheritance.without_lost(self._position_records.values(), positions)
+        records = self._inheritance.without_lost(list(self._position_records.values()), positions)
         for receipts in carried_in(records, self._options.domain, self._options.id):
             topic = DomainTopics(domain=self._options.domain).receipts
             self._receipt_log.forward(receipts, self._waiting.partition_of_id(topic, _RECEIPTS_REMEDY))

@@ -8,13 +8,14 @@ from functools import partial
 from totalorder.errors import BrokerUnavailable, Fenced, SubscriptionEnded
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Renewed, Subscribe, Unsubscribe, refuses_as_unsigned
-from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sequencer.wire.names import DomainTopics, is_live_nonce
 from totalorder.subscriber.delivery.effects import Finished, Granted
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.control_client import GET_A_KEY, ControlClient
 from totalorder.subscriber.session.deadline import TIMED_SEND_S
+from totalorder.subscriber.session.resume.prediction import Prediction
 from totalorder.subscriber.session.topic_selector import TopicSelector
 
 _GRANT = Wait(kind="grant")
@@ -35,7 +36,7 @@ class SubscriptionManager:
         self.generation = 0
         """This process's generation, or 0 before its first grant."""
         self.grant: Grant | None = None
-        """This process's latest grant."""
+        """This process's latest grant. While it is only predicted, this is the id's last one, with the same topics."""
         self.followed = 0
         """The generation that `follow` requested last."""
         self._patterns: dict[int, str | None] = {}
@@ -50,7 +51,10 @@ class SubscriptionManager:
         """Whether the last renewal with a response was rejected as unsigned."""
         self._transport, self._options, self._reporter = transport, options, reporter
         self._nonce, self._clock, self._names = options.nonce, options.clock, DomainTopics(domain=options.domain)
-        self._requests = ControlClient(transport, options, partial(wait, _GRANT, "it did not respond to the request"))
+        self._wait = partial(wait, _GRANT, "it did not respond to the request")
+        self._requests = ControlClient(transport, options, self._wait)
+        self._hurried = -1
+        """The control offset of the last renewal from `hurry`."""
         self.selector = TopicSelector(
             transport,
             options.domain,
@@ -160,6 +164,63 @@ class SubscriptionManager:
     def started(self) -> None:
         """Mark the subscription as in use, so that withdrawing a later request does not discard its pending events."""
         self._requests.vacant = False
+
+    def hurry(self) -> bool:
+        """Request a batch now, and return whether such a request awaits its response.
+
+        With trigger_ms="auto", the job assumes that live subscribers do not wait for stamps.
+        """
+        is_due = self.answered >= self._hurried and not self._requests.is_open and not self._requests.lapsed
+        if is_due and self.generation and not self.is_over and is_live_nonce(self._nonce):
+            with suppress(BrokerUnavailable):  # the batch comes a little later
+                self._hurried = self._requests.renew(self.generation, TIMED_SEND_S)
+        return self.answered < self._hurried
+
+    # --- without the job ----------------------------------------------------------------------------------------------
+
+    @property
+    def answered(self) -> int:
+        """The offset of the last control record that has a response."""
+        return self._requests.answered
+
+    @property
+    def is_offered(self) -> bool:
+        """Whether `subscribe` would wait for the request from `offer`, instead of sending one."""
+        return self._requests.is_offered
+
+    @property
+    def is_predicted(self) -> bool:
+        """Whether this process relies on a grant that has yet to come."""
+        return self._requests.prediction is not None
+
+    def offer(self, topics: tuple[str, ...], ends: dict[int, int], generation: int) -> int:
+        """Request a generation without waiting, and return the request's control offset."""
+        return self._requests.offer(self._request(topics, ends), generation)
+
+    def await_response(self, timeout_s: float) -> bool:
+        """Return whether the job responds to the open request in this time."""
+        deadline = self._clock() + timeout_s
+        while self._requests.is_open and self._clock() < deadline:
+            self._wait()
+        return not self._requests.is_open
+
+    def assume(self, prediction: Prediction) -> None:
+        """Continue as if the offered request had been granted."""
+        self._requests.assume(prediction)
+        self.generation, self.grant = prediction.generation, prediction.base
+
+    def is_takeover(self, offset: int, request: Subscribe) -> bool:
+        """Return whether a request of this id has no response yet, and will be granted to another process."""
+        if self.grant is None or self._options.control_key or (self.has_open_request and not self.is_predicted):
+            return False
+        is_next = offset > self.answered and request.generation == self.generation + 1
+        return is_next and request.nonce != self._nonce and set(request.topics) == set(self.grant.topics)
+
+    def await_job(self, holder: Grant) -> None:
+        """Wait until the job responds. An unanswered `subscribe` would stop live delivery to the id's holder."""
+        offset = self._requests.probe(holder)
+        while self.answered < offset:
+            self._wait()
 
     # --- responses ----------------------------------------------------------------------------------------------------
 

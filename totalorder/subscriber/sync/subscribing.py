@@ -33,9 +33,18 @@ class SubscriptionTracker(EndTracker):
         """See Observer."""
         super().take_answer(answer)
         if isinstance(answer, Grant) and answer is self._session.subscription.grant:
-            with self.lock:
-                self.horizon.started(answer.g, answer.next_offsets)
-                self._grant = answer
+            early = self._session.early
+            if early is None or answer.generation != early.prediction.generation:  # that grant changes nothing
+                self._start_at(answer)
+
+    def predicted(self, base: Grant, /) -> None:
+        """See Observer."""
+        self._start_at(base)
+
+    def _start_at(self, grant: Grant) -> None:
+        with self.lock:
+            self.horizon.started(grant.g, grant.next_offsets)
+            self._grant = grant
 
     def _current_scope(self) -> Scope:
         """Events of earlier sets of topics precede the latest grant, so reaching it covers them."""

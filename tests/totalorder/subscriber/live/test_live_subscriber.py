@@ -70,7 +70,9 @@ def test_unconfirmed_events_are_redelivered_with_a_tag_after_a_crash(sim, succes
     for number in range(100):
         sim.write("c", "takes a position")
         sim.write("a", str(number))
-        subscriber.ack(subscriber.poll(1))
+        event = subscriber.poll(1)
+        if not successor_is_live:  # a live one would skip the acknowledged events
+            subscriber.ack(event)
     sim.running = True
     live = {"live": True, "live_transport": sim.transport()} if successor_is_live else {}
     successor = sim.subscriber("ab", **live)
@@ -101,7 +103,7 @@ def test_close_without_the_job_warns_and_keeps_the_reservation(sim, caplog):
 
 
 def test_requests_of_others_are_passed_and_a_takeover_is_not(sim):
-    subscriber = sim.live(lease_s=3)
+    subscriber = sim.live(lease_s=3, nonce="unmarked")  # so the successor does not wait for the job first
     sim.running = False
     with pytest.raises(SequencerUnavailable):
         sim.subscriber("a", id="other", start_timeout_s=2)
@@ -140,7 +142,9 @@ def test_change_of_topics_needs_the_stamps_of_earlier_deliveries(sim):
     drain(subscriber)
     with pytest.raises(SequencerUnavailable, match="1 live events are not stamped yet"):
         subscriber.subscribe(["c"])
-    assert sim.kafka.end(Partition("d.control", 0)) == requests
+    assert all(b'"renew"' in record.value for record in sim.kafka.logs[Partition("d.control", 0)][requests:])
+    sim.write("a", "y")
+    assert values(drain(subscriber)) == ["y"]
 
 
 def test_pattern_takes_a_new_topic_and_delivers_it_live(sim):

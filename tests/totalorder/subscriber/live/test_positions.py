@@ -240,7 +240,7 @@ def test_position_from_the_future_is_refused(sim):
 def test_position_that_the_job_does_not_stamp_in_time(sim):
     position = delivered_live(sim)[0].position
     with pytest.raises(SequencerUnavailable, match="is not stamped yet"):
-        sim.reader(start=position, outage_timeout_s=5)
+        sim.reader("a", start=position, outage_timeout_s=5)
 
 
 @pytest.mark.parametrize("how", ["trimmed", "replaced"])

@@ -1,4 +1,4 @@
-"""Live deliveries are confirmed without their records, and their default limit depends on their age."""
+"""Live deliveries are confirmed without their records."""
 
 import logging
 
@@ -8,31 +8,11 @@ from live_delivery.domain import LiveSimulation, drain, values
 from totalorder.errors import Contradiction
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.fetch import shared
-from totalorder.subscriber.live import unconfirmed
 
 
 @pytest.fixture
 def sim():
     return LiveSimulation()
-
-
-def test_the_default_limit_falls_only_while_a_stamp_is_a_minute_late(sim, monkeypatch):
-    monkeypatch.setattr(unconfirmed, "MAX_OVERDUE", 2)
-    subscriber = sim.live()
-    sim.running = False
-    for value in "12345":
-        sim.write("a", value)
-    assert values(drain(subscriber)) == list("12345")
-    sim.now += unconfirmed.OVERDUE_S
-    assert drain(subscriber) == []
-    sim.write("a", "6")
-    assert drain(subscriber) == []
-    sim.running = True
-    assert values(drain(subscriber)) == ["6"]
-    sim.running = False
-    for value in "789":
-        sim.write("a", value)
-    assert values(drain(subscriber)) == list("789")
 
 
 @pytest.mark.parametrize("kind", ["live", "reader"])

@@ -44,7 +44,7 @@ class Deliverer:
         self._cursor = cursor
         self._effects = effects
         self._contradicts = contradicts
-        self._delivered_through = delivered_through
+        self.delivered_through = delivered_through
         self._max_waiting = max_waiting
         self.is_throttled = False
         """Whether delivery has stopped because too many compacted events have not been skipped yet."""
@@ -112,7 +112,7 @@ class Deliverer:
             first=first,
             sources=self._events.sources,
             names=self._sets.names,
-            delivered_through=self._delivered_through,
+            delivered_through=self.delivered_through,
             early=self._sets.early,
         )
 
@@ -166,4 +166,4 @@ class Deliverer:
         )
 
     def _tag(self, g: int) -> Tag | None:
-        return "redelivered" if g <= self._delivered_through else None
+        return "redelivered" if g <= self.delivered_through else None

@@ -1,7 +1,7 @@
 """The states of a delivery machine, and the table of its transitions.
 
-Only DELIVERING delivers. A machine may read before its grant, so it may also meet a stamp gap before its grant. No
-input leads from a halt back to DELIVERING: a successor takes over instead.
+Only PREDICTED and DELIVERING deliver. A machine may read before its grant, so it may also meet a stamp gap before it.
+No input leads from a halt back to DELIVERING: a successor takes over instead.
 """
 
 from enum import Enum, auto
@@ -12,6 +12,8 @@ class State(Enum):
 
     AWAITING_GRANT = auto()
     """Grants to other processes are history, and do not fence this one."""
+    PREDICTED = auto()
+    """The grant is certain to come. Previous processes may deliver all events before it."""
     DELIVERING = auto()
     HALTED_AWAITING_GRANT = auto()
     HALTED = auto()
@@ -27,6 +29,7 @@ class Input(Enum):
 
     GRANT = auto()
     """The id was granted to this process."""
+    PREDICTION = auto()
     STAMP_GAP = auto()
     END = auto()
     """Delivery has reached an unsubscription or the expiry of the lease."""
@@ -35,6 +38,12 @@ class Input(Enum):
 
 TRANSITIONS = {
     State.AWAITING_GRANT: {
+        Input.GRANT: State.DELIVERING,
+        Input.PREDICTION: State.PREDICTED,
+        Input.STAMP_GAP: State.HALTED_AWAITING_GRANT,
+        Input.DROP: State.DROPPED,
+    },
+    State.PREDICTED: {
         Input.GRANT: State.DELIVERING,
         Input.STAMP_GAP: State.HALTED_AWAITING_GRANT,
         Input.DROP: State.DROPPED,
@@ -55,6 +64,7 @@ TRANSITIONS = {
     State.DROPPED: {Input.STAMP_GAP: State.DROPPED, Input.DROP: State.DROPPED},
 }
 _GRANTED = (State.DELIVERING, State.HALTED, State.FINISHED)
+_DELIVERING = (State.PREDICTED, State.DELIVERING)
 _HALTED = (State.HALTED_AWAITING_GRANT, State.HALTED)
 _OVER = (State.FINISHED, State.DROPPED)
 
@@ -75,6 +85,11 @@ class Lifecycle:
     def is_granted(self) -> bool:
         """Whether this process holds the id, so that a grant to another one fences it."""
         return self.state in _GRANTED
+
+    @property
+    def is_delivering(self) -> bool:
+        """Whether events may be ordered now."""
+        return self.state in _DELIVERING
 
     @property
     def is_halted(self) -> bool:

@@ -14,7 +14,7 @@ from totalorder.subscriber.delivery.events import SubscriptionBuffers
 from totalorder.subscriber.delivery.stamps import Stamps
 from totalorder.subscriber.delivery.steps.cursor import Cursor
 from totalorder.subscriber.delivery.steps.intake import StampIntake
-from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle
+from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, State
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
@@ -60,6 +60,8 @@ class SetSwitcher:
         switch, topics = self._sets.switches[0], self._sets.topics
         if switch.stamps_partitions > self._sets.stamps_partitions:
             return False
+        if switch.lapse and self._life.state is State.PREDICTED:
+            return False  # the predicted grant replaces the expiry
         if not switch.exact:
             first = self._cursor.order.first_g
             return (first is None or first > switch.g) and self._stamps.complete_g >= switch.g

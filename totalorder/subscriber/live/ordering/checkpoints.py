@@ -9,6 +9,8 @@ from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 
 CONTROL = Source("", "", 0)
 """Stands for the control topic's partition, whose topic id neither stamps nor responses give."""
+_OUTDATED = ("generation ", "not the holder ")
+"""How the registry rejects a subscriber's request after a takeover. It never rejects a skip request like that."""
 _MAX_WAITING = 256
 """With more batches than this waiting for delivery, the newest are merged."""
 
@@ -43,6 +45,8 @@ class CheckpointQueue:
         self._irregular: set[int] = set()
         """The batches that answered a skip request, or may have rejected one."""
         self._retired: dict[KafkaTopic, int] = {}
+        self._last: tuple[int, Mapping[Source, int]] = 0, {}
+        """The number and landmarks of the last batch in a checkpoint."""
         self._links: dict[str, tuple[int, bool]] = {}
         self.leases = 0
         """The number of subscriptions that can expire. Each expiry takes a position without having a record."""
@@ -51,7 +55,7 @@ class CheckpointQueue:
         """Note a record of the grants topic."""
         if answer.offset >= 0:
             self._answered[answer.batch] = max(self._answered.get(answer.batch, 0), answer.offset + 1)
-        if isinstance(answer, Skipped | Rejection):
+        if isinstance(answer, Skipped) or (isinstance(answer, Rejection) and not answer.reason.startswith(_OUTDATED)):
             self._irregular.add(answer.batch)
         elif isinstance(answer, Retired):
             topic = KafkaTopic(answer.topic, answer.topic_id)
@@ -80,6 +84,15 @@ class CheckpointQueue:
         """Return whether any response so far has retired a partition's topic."""
         return source.kafka_topic in self._retired
 
+    def _landmarks(self, number: int, ends: dict[Source, int]) -> Mapping[Source, int]:
+        """A batch without any, such as one that only expires a lease, leaves those of its predecessor valid."""
+        if number in self._irregular:
+            return {}
+        if number in self._answered:
+            return ends | {CONTROL: self._answered[number]}
+        before, landmarks = self._last
+        return landmarks if not ends and number == before + 1 else ends
+
     def take(self, delivered_g: int) -> Checkpoint | None:
         """Return one checkpoint for all batches that end at or before `delivered_g`, or None if there are none."""
         if not self._batches or self._batches[0][0] > delivered_g:
@@ -88,9 +101,8 @@ class CheckpointQueue:
         while self._batches and self._batches[0][0] <= delivered_g:
             g, number, merged, last = self._batches.popleft()
             ends |= merged
-        if number in self._answered:
-            last = last | {CONTROL: self._answered[number]}
-        landmarks = {} if number in self._irregular else last
+            landmarks = self._landmarks(number, last)
+            self._last = number, landmarks
         if answered := [self._answered.pop(batch) for batch in list(self._answered) if batch <= number]:
             ends[CONTROL] = max(answered)
         self._irregular = {batch for batch in self._irregular if batch > number}

@@ -142,7 +142,7 @@ class RunBuilder:
     def _has_barrier(self, requests: list[RecordBlock]) -> bool:
         answered = self._floors.offsets.get(CONTROL, 0)
         return any(
-            offset >= answered and self._selection.is_barrier(offset, value)
+            offset >= answered and self._selection.is_barrier(value)
             for block in requests
             for offset, value in zip(block.offsets.tolist(), block.values(), strict=True)
         )

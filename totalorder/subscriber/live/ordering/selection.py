@@ -3,22 +3,13 @@
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
-from totalorder.sequencer.wire.control import BadRequest, Renew, Retire, Skip, claim_in, parse_request
+from totalorder.kafka.block import RecordBlock
+from totalorder.sequencer.wire.control import BadRequest, Renew, Retire, Skip, Subscribe, claim_in, parse_request
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.live.ordering.buffers import Buffers
 from totalorder.subscriber.live.ordering.checkpoints import CONTROL
 from totalorder.subscriber.live.ordering.queue import SliceQueue
 from totalorder.subscriber.live.ordering.runs import Blocks, Run, unordered_run
-
-
-def is_barrier(value: bytes | None, subscriber_id: str | None) -> bool:
-    """Return whether a control record may change which events this subscriber receives after it."""
-    if claim_in(value) is not None:
-        return False
-    with suppress(BadRequest):
-        request = parse_request(value or b"")
-        return isinstance(request, Retire | Skip) or (request.id == subscriber_id and not isinstance(request, Renew))
-    return True  # the job may be of a later release that understands it
 
 
 class Selection:
@@ -29,6 +20,8 @@ class Selection:
         reads_control: False if the control topic cannot be read. Every control record is then a barrier.
         reads_events: False to read no event partitions. Every slice with events then waits for its stamps.
         is_applied: Whether the partitions being read reflect these and the layout.
+        predicted: The generation with which this process started before its grant. Requests up to it change nothing.
+        requests: The id's `subscribe` requests with their offsets, until the session removes them.
     """
 
     def __init__(self, queue: SliceQueue, subscriber_id: str | None, reads: Callable[[str], bool]) -> None:
@@ -36,10 +29,28 @@ class Selection:
         self.selects: Callable[[str], bool] | None = None
         self.reads_control = self.reads_events = True
         self.is_applied = False
+        self.predicted = 0
+        self.requests: list[tuple[int, Subscribe]] = []
 
-    def is_barrier(self, offset: int, value: bytes | None) -> bool:  # noqa: ARG002
-        """Return whether delivery must wait for the job at a control record."""
-        return is_barrier(value, self._id)
+    def is_barrier(self, value: bytes | None) -> bool:
+        """Return whether a control record may change which events this reader receives after it."""
+        if claim_in(value) is not None:
+            return False
+        try:
+            request = parse_request(value or b"")
+        except BadRequest:
+            return True  # the job may be of a later release that understands it
+        if isinstance(request, Retire | Skip):
+            return True
+        return request.id == self._id and not isinstance(request, Renew) and request.generation > self.predicted
+
+    def note_requests(self, records: RecordBlock) -> None:
+        """Add to `requests` from fetched control records, which delivery may reach much later."""
+        for offset, value in zip(records.offsets.tolist(), records.values(), strict=True):
+            with suppress(BadRequest):
+                request = parse_request(value or b"")
+                if isinstance(request, Subscribe) and request.id == self._id:
+                    self.requests.append((offset, request))
 
     def events_of(self, records: Blocks) -> Run:
         """Return the selected events among some records, without ordering them."""

@@ -4,9 +4,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from totalorder.kafka.block import Ints
+from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.batch import EventBatch, bytes_of
 from totalorder.subscriber.delivery import budget
+from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.event import Event, Lost, event_label
 from totalorder.subscriber.live.confirmation import Confirmation
@@ -16,6 +18,7 @@ from totalorder.subscriber.live.ledger import Ledger, record_of
 from totalorder.subscriber.live.ordering.checkpoints import CheckpointQueue
 from totalorder.subscriber.live.ordering.keys import key_in
 from totalorder.subscriber.live.ordering.machine import LiveMachine
+from totalorder.subscriber.live.ordering.obstacles import Obstacle
 from totalorder.subscriber.live.output.gate import Gate
 from totalorder.subscriber.live.output.key_finder import KeyFinder
 from totalorder.subscriber.live.places import PositionIssuer, PositionParts, StampedPositions
@@ -179,14 +182,17 @@ class Deliverer:
     def deliver_run(self, max_events: int) -> tuple[LivePart, Ints]:
         """Deliver the machine's next events, and return them with their keys."""
         max_events = min(max_events, self.ledger.unconfirmed.limit - self.ledger.pending)
-        leases = self._checkpoints.leases
-        events, keys, last_g = self._machine.take_run(max_events, self._gate.g_limit() - leases)
+        return self._take_run(max_events, self._gate.g_limit())
+
+    def _take_run(self, max_events: int, g_limit: int) -> tuple[LivePart, Ints]:
+        tag, leases = self._gate.tag(), self._checkpoints.leases
+        events, keys, last_g = self._machine.take_run(max_events, g_limit - leases)
         first, checksums = self.ledger.deliver_run(events)
         self._reached.update(ends := events.ends())
         self._newly_reached.update(ends)
         self._state.signal(Signal.LIVE_DELIVERY)
         positions = self.positions.live_run(events, keys, last_g + leases, checksums) if self.has_positions else None
-        return LivePart(events, first, len(events) if self._gate.tag() else 0, positions, self._ready.origin), keys
+        return LivePart(events, first, len(events) if tag else 0, positions, self._ready.origin), keys
 
     def deliver_block(self, block: Deliveries) -> LivePart | Event | Lost | None:
         """Do `deliver_stamped` for the next events at once, up to the first that it would refuse or keep waiting."""
@@ -218,6 +224,20 @@ class Deliverer:
         self.confirmation.pass_block(block)
         self._state.signal(Signal.STAMPED_DELIVERY)
         return part
+
+    def skip(self, max_events: int) -> EventColumns | None:
+        """Record the next events as delivered, without a reservation. Returns None if no event is next."""
+        if not self._ready:
+            is_ordered = self._gate.obstacle() is not Obstacle.LOST_PLACE and len(self._machine)
+            return self._take_run(max_events, MAX_COUNT)[0].events if is_ordered else None
+        if (block := self._ready.block(max_events)) is None or self.ledger.pending:
+            return None
+
+        self.stamped.confirm_block(len(block))
+        self.ledger.deliver_block(block)
+        self.confirmation.pass_block(block)
+        self._confirm()
+        return block.columns
 
     # --- for PreparedEvents -------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from totalorder.subscriber.live.feed import LiveFeed
 from totalorder.subscriber.live.ledger import Ledger
 from totalorder.subscriber.live.ordering.checkpoints import CheckpointQueue
 from totalorder.subscriber.live.ordering.machine import LiveMachine
+from totalorder.subscriber.live.ordering.slices import CONTROL_NUMBER
 from totalorder.subscriber.live.output.gate import Gate
 from totalorder.subscriber.live.output.reservations import ReservationSpan
 from totalorder.subscriber.session.session import Session
@@ -47,11 +48,23 @@ class SubscriptionGate(Gate):
         self.is_draining = self.may_repeat = False
         self.suspended_until = self._active_until = -math.inf
 
+    @property
+    def granted_g(self) -> int:
+        """The g from which the topics of the latest grant apply. A predicted grant changes none."""
+        grant, early = self._stamped.subscription.grant, self._stamped.early
+        if grant is None:
+            return MAX_COUNT
+        if early is not None and grant.generation <= early.prediction.generation:
+            return 0
+        return grant.g
+
     def _is_suspended(self) -> bool:
         stamped, subscription = self._stamped, self._stamped.subscription
-        if subscription.grant is None or self._queue.landmarks_g < subscription.grant.g:
+        if self._queue.landmarks_g < self.granted_g or (
+            subscription.has_open_request and not subscription.is_predicted
+        ):
             return True
-        if self.is_draining or subscription.is_over or subscription.has_open_request or stamped.machine.is_halted:
+        if self.is_draining or subscription.is_over or stamped.machine.is_halted:
             return True
         has_callback = bool(stamped.reporter.news) or stamped.reporter.through is not None
         return has_callback or self._clock() < self.suspended_until
@@ -100,10 +113,13 @@ class SubscriptionGate(Gate):
         return self._stamped.allowed_g
 
     def tag(self) -> Tag | None:
-        """Return the tag of an event after this process's grant.
+        """Return the tag of the next live event.
 
         A previous process stops at the slice of this process's request. It can be past the grant only if the job
         answered the request ahead of the log.
         """
+        early = self._stamped.early
+        if early is not None and self._queue.partitions.passed.item(CONTROL_NUMBER) <= early.prediction.offset:
+            return "redelivered"
         is_covered = self.may_repeat and self._queue.landmarks_g < self._stamped.machine.delivered_through
         return "redelivered" if is_covered else None

@@ -1,0 +1,181 @@
+"""Sends a live process's first request so that its grant can be predicted, and finds where the process resumes."""
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from totalorder.errors import EventsLost
+from totalorder.kafka.transport import Transport
+from totalorder.sequencer.wire.control import Grant
+from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sequencer.wire.position import Ahead, Progress, SavedPosition
+from totalorder.subscriber.fetch.ahead import ahead_of, unstamped_part
+from totalorder.subscriber.fetch.seek import StartLocator
+from totalorder.subscriber.fetch.tails import JOB_WAIT_S, LogTails
+from totalorder.subscriber.live_position import AnyPosition, LivePosition, confirmed_of
+from totalorder.subscriber.options import Options
+from totalorder.subscriber.position import Position
+from totalorder.subscriber.positions.store_sync import StoreSync
+from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.session.deadline import RequestDeadline
+from totalorder.subscriber.session.grant_history import GrantHistory
+from totalorder.subscriber.session.resume.prediction import SIGNED, NeedsJob, Prediction, last_grant, predict
+from totalorder.subscriber.session.subscription import SubscriptionManager
+
+_ATTEMPTS = 5
+_ANSWERED = 1_000
+"""Up to this many answered requests are read too. They show signatures, and grants that compaction has removed."""
+_REREAD_BATCHES = (3, 1)
+"""How many batches are read again to find the stamps' place in the slice log. Not every batch shows it."""
+
+
+class Resumption(NamedTuple):
+    """Where a process starts before its grant.
+
+    Attributes:
+        saved: The id's newest record in the positions topic.
+        position: Its position, with the marks from which to read the stamps.
+        done: What previous processes have acknowledged or committed.
+        row: The store's position, if that is a live one.
+        stamps_ends: The end offsets of the stamps partitions before the request.
+    """
+
+    prediction: Prediction
+    saved: SavedPosition
+    position: Progress
+    done: Ahead
+    row: LivePosition | None
+    stamps_ends: dict[int, int]
+
+
+def check_options(options: Options) -> None:
+    """Raise NeedsJob unless the options allow a start without the job."""
+    if not options.live:
+        raise NeedsJob("it is not live")
+    if options.start != "saved":
+        raise NeedsJob(f"it has start={options.start!s}")
+    if options.control_key:
+        raise NeedsJob(SIGNED)
+
+
+class EarlyStart:
+    """Call `request` and then `resume`. After NeedsJob from either, the ordinary start continues."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        options: Options,
+        subscription: SubscriptionManager,
+        waiting: RequestDeadline,
+        history: GrantHistory,
+        stored: StoreSync | None,
+    ) -> None:
+        self._transport, self._options, self._stored = transport, options, stored
+        self._subscription, self._waiting, self._history = subscription, waiting, history
+
+    # --- the request --------------------------------------------------------------------------------------------------
+
+    def check_saved(
+        self,
+        choice: TopicFilter,
+        topics: tuple[str, ...],
+        saved: SavedPosition | None,
+        reserved_g: int,
+        row: AnyPosition | None,
+    ) -> Grant:
+        """Return the id's last grant, if the saved position and the store's row allow a start without the job."""
+        if saved is None:
+            raise NeedsJob("the id has no saved position yet")
+        base = last_grant(saved.id, saved.position, self._history.answers, topics, choice.pattern)
+        if saved.anew or saved.stored != (self._stored is not None) or saved.stored != (row is not None):
+            raise NeedsJob("its position store is new, missing or being reset")
+        if row is not None and confirmed_of(row).g > max(saved.position.g, reserved_g, base.g):
+            raise NeedsJob("its position store is ahead of what the id has received")
+        if row is not None and ahead_of(row, choice) is None:
+            raise NeedsJob("its stored position was issued for other topics")
+        return base
+
+    def request(self, base: Grant, saved_generation: int, ends: dict[int, int], tails: LogTails) -> Prediction | None:
+        """Request the next free generation. Return the predicted grant, or None if the job has responded."""
+        subscription, options = self._subscription, self._options
+        answered = subscription.answered
+        begin = max(base.offset, answered - _ANSWERED)
+
+        def last() -> Prediction:
+            if (records := tails.requests(begin)) is None:
+                raise NeedsJob(f"it cannot read the topic {DomainTopics(domain=options.domain).control}")
+            return predict(base, ((record.offset, record.value) for record in records), answered)
+
+        before = last()
+        if max(saved_generation, 0 if self._stored is None else self._stored.peeked_generation) > before.generation:
+            raise NeedsJob("its position has a generation that the control topic lacks")
+
+        for _ in range(_ATTEMPTS):
+            offset = subscription.offer(base.topics, ends, before.generation + 1)
+            wait_s = 0.0 if tails.is_job_down() else min(JOB_WAIT_S, options.start_timeout_s / 2)
+            if subscription.await_response(wait_s):
+                return None
+            if (before := last()).nonce == options.nonce:
+                return before
+            if before.offset > offset:
+                raise subscription.fenced(before.generation)
+        raise NeedsJob("other processes keep taking over the id")
+
+    # --- the position -------------------------------------------------------------------------------------------------
+
+    def resume(
+        self, prediction: Prediction, choice: TopicFilter, origin: Position, saved: SavedPosition, ends: dict[int, int]
+    ) -> Resumption:
+        """Claim the store's row, and find what is done. `saved` must have been read after the request."""
+        row = None if self._stored is None else self._stored.claim(prediction.generation, origin)
+        if row is None:
+            done = self.acknowledged(saved, origin)
+        else:
+            found = self._unstamped(ahead_of(row, choice), origin, choice)
+            if found is None or found.g < saved.position.g:
+                raise NeedsJob(f"the stamps so far do not confirm its stored position, {row}")
+            done = found
+
+        position = self._rewound(saved.position, choice)
+        return Resumption(prediction, saved, position, done, row if isinstance(row, LivePosition) else None, ends)
+
+    def acknowledged(self, saved: SavedPosition, origin: Position, through_batch: int | None = None) -> Ahead:
+        """Return how far previous processes without a store have come. If the stamps differ, events are repeated."""
+        position = saved.position
+        if saved.ahead is None or self._options.late_limits:
+            return Ahead(position.g)
+        pattern = None if position.pattern_g is None else position.patterns[position.pattern_g]
+        if pattern is None and not position.topics:
+            return Ahead(position.g)
+
+        choice = TopicFilter(tuple(position.topics.values())) if pattern is None else TopicFilter(pattern=pattern)
+        found = self._unstamped(saved.ahead, origin, choice, through_batch)
+        return Ahead(position.g) if found is None or found.g < position.g else found
+
+    def _unstamped(
+        self, ahead: Ahead | None, origin: Position, choice: TopicFilter, through_batch: int | None = None
+    ) -> Ahead | None:
+        if ahead is None or not ahead.events:
+            return ahead
+        found = unstamped_part(ahead, origin, choice, self._locator(choice), self._history.answers, through_batch)
+        self._waiting.restart()
+        return found
+
+    def _rewound(self, saved: Progress, choice: TopicFilter) -> Progress:
+        """Move the marks back, because no new batch will show where the stamps end. Their rows count as duplicates."""
+        locator = self._locator(choice)
+        last = min(mark.batch for mark in saved.stamps.values())
+        for count in _REREAD_BATCHES:
+            try:
+                marks = locator.marks_after(max(0, last - count))
+            except EventsLost:
+                continue
+            finally:
+                locator.log.stop()
+            if locator.partitions == saved.stamps_partitions:
+                return replace(saved, stamps=marks)
+        return saved
+
+    def _locator(self, choice: TopicFilter) -> StartLocator:
+        domain = self._options.domain
+        partitions = self._waiting.partitions(DomainTopics(domain=domain).stamps)
+        return StartLocator(self._transport, domain, choice, partitions, self._waiting.meanwhile)
