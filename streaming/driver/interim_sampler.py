@@ -13,7 +13,8 @@ import structlog
 
 from totalorder.config import Settings
 from totalorder.errors import BrokerUnavailable, Error
-from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
+from totalorder.jobs.spark.worker_errors import text_of
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.log.shared import SharedLog, Stopped
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
@@ -65,10 +66,10 @@ class InterimSampler:
             except BrokerUnavailable:
                 self._closing.wait(_RETRY_S)
                 continue
-            except (Error, TopicGone) as error:
-                self._log.info(NOT_SAMPLING, reason=str(getattr(error, "what", error)))
             except Stopped:
                 pass
+            except Exception as error:  # A remote checkpoint raises Java's errors.
+                self._log.info(NOT_SAMPLING, reason=error.what if isinstance(error, Error) else text_of(error)[:200])
             return
 
     def _sample(self, record: DomainRecord, stack: ExitStack) -> None:
@@ -92,6 +93,7 @@ class InterimSampler:
             writer.raise_failure()
             if time.monotonic() >= checked_s + settings.topic_poll_s:
                 checked_s = time.monotonic()
+                self._guard.save_if_due()
                 self._require_current(layout, record, metadata)
             self._closing.wait(_POLL_S)
 

@@ -28,12 +28,16 @@ _POLL_S = 0.02
 
 
 class TruncationGuard:
-    """Guards the event topics and the control, stamps and grants topics of a domain."""
+    """Guards the event topics and the control, stamps and grants topics of a domain.
+
+    Any thread may call `check`, `marks` and `save_if_due`.
+    """
 
     def __init__(self, settings: Settings, store: FileStore) -> None:
         self._settings, self._store = settings, store
         self._saved = read_marks(store)
         self._saved_s = -math.inf
+        self._saving = threading.Lock()
         self._sources: list[Source] = []
         servers, kafka = settings.bootstrap_servers, settings.kafka
         self._metadata = MetadataClient(servers, kafka, timeout_s=settings.broker_timeout_s)
@@ -61,11 +65,15 @@ class TruncationGuard:
     def follow(self, record: DomainRecord) -> None:
         """Takes up new topics and partitions, and saves the offsets if that is due. Can raise BrokerUnavailable."""
         self._watch(record)
+        self.save_if_due()
+
+    def save_if_due(self) -> None:
+        """Saves the offsets, unless that was done in the last few seconds."""
         if time.monotonic() - self._saved_s >= _SAVE_S:
             self._save()
 
     def marks(self) -> dict[Source, Mark]:
-        """Returns the newest offsets that are known to be intact. Any thread may call this and `check`."""
+        """Returns the newest offsets that are known to be intact."""
         return self._saved | self._sampler.marks()
 
     def close(self) -> None:
@@ -94,11 +102,12 @@ class TruncationGuard:
             self._sampler.watch(sources, marks=self._saved)
 
     def _save(self) -> None:
-        marks = self.marks()
-        marks = {source: marks[source] for source in self._sources if source in marks}
-        if marks and marks != self._saved:
-            write_marks(self._store, marks)
-            self._saved, self._saved_s = marks, time.monotonic()
+        with self._saving:
+            marks = self.marks()
+            marks = {source: marks[source] for source in self._sources if source in marks}
+            if marks and marks != self._saved:
+                write_marks(self._store, marks)
+                self._saved, self._saved_s = marks, time.monotonic()
 
 
 def write_marks(store: FileStore, marks: Mapping[Source, Mark]) -> None:

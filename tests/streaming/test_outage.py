@@ -5,6 +5,7 @@ import sys
 import threading
 import time
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 from harness.damaged_shop import Shop
@@ -88,6 +89,21 @@ def test_the_job_samples_before_its_query_restarts(shop, monkeypatch):
         publish_sampled(shop, shop.orders)
     finally:
         job._release()
+
+
+def test_sampled_offsets_are_saved_and_a_failed_guard_ends_the_sampling(shop, monkeypatch):
+    def meanwhile(job):
+        publish_sampled(shop, shop.orders)
+        wait_until(
+            lambda: 2 in (mark.end for at, mark in saved().items() if at.topic == shop.orders), "the saved offset"
+        )
+
+        job._guard._sampler._failure = Error("The stamps were truncated")
+        wait_until(lambda: not job._interim.is_running, "the sampler's end")
+
+    monkeypatch.setattr(truncation_guard, "_SAVE_S", 0)
+    saved = partial(truncation_guard.read_marks, shop.job.store)
+    start_without_spark(shop.settings, meanwhile)
 
 
 def test_a_changed_layout_waits_for_the_query(shop, kafka_admin):
