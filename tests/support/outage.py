@@ -93,7 +93,7 @@ class Outage:
         self._clients["export"] = enter(Client(services.from_export(self._servers)))
         self._clients["relay"] = enter(Client(services.from_relay(self._relay_port)))
         self._load = enter(Load(self._servers, rate, payments))
-        self._until("the load runs", lambda: self._load.sent > rate)
+        self._until("the job stamps the load", lambda: self._observer.observe().frontier.g > rate)
         self._await_service()
 
     def _start_job(self, name):

@@ -150,7 +150,7 @@ def _summary(found: Figures) -> Table:
             table.add_row("", f"{board.name}: killed by kill -9, restarted, {found.ours.again:,} events redelivered")
         if board.later:
             table.add_row("", f"{board.name}: changed its topics during the run")
-    table.add_row("Spark job", "killed by kill -9 and restarted, beside a standby sampler")
+    table.add_row("Spark job", "killed by kill -9, restarted; `totalorder sample` kept running")
     return table
 
 
