@@ -16,6 +16,7 @@ MODULES = (
     "totalorder.kafka.block.records",
     "totalorder.kafka.decoding.kernel",
     "totalorder.sequencer.wire.loops.kernel",
+    "totalorder.subscriber.live.ordering.run_kernel",
     "totalorder.subscriber.live.ordering.slice_kernel",
 )
 """The modules that Cython compiles at installation. A .pxd file beside a module gives its C types.

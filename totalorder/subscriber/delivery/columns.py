@@ -10,6 +10,8 @@ import numpy.typing as npt
 from totalorder.kafka.block import Ints, RecordBlock
 from totalorder.sequencer.wire.stamps import Source
 
+_FEW = 64
+"""For up to this many events, a loop is faster than NumPy."""
 _REPEATS = 16
 """With this many events per partition, NumPy repeats the partitions' fields faster than a loop."""
 
@@ -55,7 +57,11 @@ class EventColumns:
         return self.records.offsets < self.look_up(offsets)
 
     def ends(self) -> dict[Source, int]:
-        """Return the offset after the last event of each partition."""
+        """Return the offset after the last event of each partition, whose events must be in log order."""
+        if len(self) <= _FEW:
+            return {
+                at: offset + 1 for at, offset in zip(self.each_source(), self.records.offsets.tolist(), strict=True)
+            }
         ends = np.zeros(len(self.sources), np.int64)
         np.maximum.at(ends, self.source, self.records.offsets + 1)
         numbers = ends.nonzero()[0]

@@ -78,7 +78,8 @@ class Confirmation:
                 return False  # a loss notice, which the application must take first
             else:
                 self._drop_unstamped(removed, f"the stamps have {event_label(item)} in its place")
-        if (checkpoint := self._checkpoints.take(self._stamped.frontier_g)) is not None:
+        checkpoint = self._checkpoints.take(self._stamped.frontier_g) if self._checkpoints.has_batches else None
+        if checkpoint is not None:
             self._machine.checkpoint(checkpoint)
             self._positions.passed(checkpoint.g)
             for at in [at for at in ledger.late if self._machine.has_stamped(*at)]:

@@ -144,23 +144,12 @@ class LiveFeed:
 
         With `is_searching`, the log is read however many slices are queued.
         """
-        assert self._log is not None
-        self._machine.regulate()
-        self._apply_reads()
-        if (is_full := self._machine.queue.is_full and not is_searching) != self._is_log_paused:
-            self._is_log_paused = is_full
-            (self._transport.pause if is_full else self._transport.resume)(self._log)
-        fetched, count, slices = self._poll(timeout_s), 0, list[RecordBlock]()
-        for at, records in fetched:
-            count += records.count
-            if (source := self._sources.get(at)) is not None:
-                self.fetched.add(source, records)
-                self._machine.records(source, records)
-                if source == CONTROL:
-                    self._machine.selection.note_requests(records)
-            elif at.topic == self._names.slices:
-                slices.append(records)
-        fetched.clear()  # see DomainFetcher.pump
+        deadline = self._clock() + timeout_s
+        count, slices = self._fetch(timeout_s, is_searching=is_searching)
+        more = count
+        while more and not slices and self._machine.needs_slice and (left_s := deadline - self._clock()) > 0:
+            more, slices = self._fetch(left_s, is_searching=is_searching)  # Events usually arrive before their slice.
+            count += more
         for records in slices:
             self._machine.log_records(records)
             self._last_slices = records
@@ -179,6 +168,27 @@ class LiveFeed:
         while (doubted := self._machine.builder.doubted) is not None:
             self._machine.set_compacted(doubted, is_compacted=self._may_have_holes(doubted))
         return count
+
+    def _fetch(self, timeout_s: float, *, is_searching: bool) -> tuple[int, list[RecordBlock]]:
+        """Poll once. Return the number of records, and those of the log, which the machine has not got yet."""
+        assert self._log is not None
+        self._machine.regulate()
+        self._apply_reads()
+        if (is_full := self._machine.queue.is_full and not is_searching) != self._is_log_paused:
+            self._is_log_paused = is_full
+            (self._transport.pause if is_full else self._transport.resume)(self._log)
+        fetched, count, slices = self._poll(timeout_s), 0, list[RecordBlock]()
+        for at, records in fetched:
+            count += records.count
+            if (source := self._sources.get(at)) is not None:
+                self.fetched.add(source, records)
+                self._machine.records(source, records)
+                if source == CONTROL:
+                    self._machine.selection.note_requests(records)
+            elif at.topic == self._names.slices:
+                slices.append(records)
+        fetched.clear()  # see DomainFetcher.pump
+        return count, slices
 
     def _pass_gaps(self) -> None:
         """Report the positions of the awaited partitions, as no record shows a gap at the end of a range."""

@@ -146,8 +146,10 @@ class LiveSubscription(LiveSession[Session]):
 
     def tick(self) -> None:
         """See Session."""
-        self.stamped.tick()
-        self._confirm()
+        stamped = self.stamped
+        stamped.tick()
+        if stamped.ready or self._checkpoints.has_batches:
+            self._confirm()
         super().tick()
 
     # --- takeovers without the job ------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from totalorder.kafka.block import Ints
+from totalorder.kafka.block import CRC, OFFSET, Ints
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
@@ -14,6 +14,8 @@ from totalorder.subscriber.live_position import fold, fold_all, without_prefix
 
 MAX_UNCONFIRMED = 20_000_000
 """The default limit."""
+_FEW = 24
+"""For up to this many events, a loop is faster than NumPy."""
 _ROW = np.dtype([("source", "<u4"), ("offset", "<i8"), ("crc", "<u4"), ("checksum", "<u4")])
 _PACKED = struct.Struct("<IqII")
 
@@ -74,6 +76,8 @@ class Unconfirmed:
 
     def extend(self, sequence: int, events: EventColumns) -> Ints:
         """Add a run that is numbered from `sequence`. Returns the checksum after each event."""
+        if len(events) <= _FEW:
+            return self._extend_few(sequence, events)
         numbers = [self._numbers.get(source) or self._number(source) for source in events.sources]
         number, term = np.array((numbers, [self._terms[each] for each in numbers])).take(events.source, axis=1)
         rows, records = np.empty(len(events), _ROW), events.records
@@ -83,6 +87,13 @@ class Unconfirmed:
         self.checksum = checksums.item(-1)
         self._count(sequence, len(events))
         return checksums
+
+    def _extend_few(self, sequence: int, events: EventColumns) -> Ints:
+        checksums: list[int] = []
+        for source, row in zip(events.each_source(), events.records.table.tolist(), strict=True):
+            self.append(sequence + len(checksums), source, row[OFFSET], row[CRC])
+            checksums.append(self.checksum)
+        return np.array(checksums)
 
     def _number(self, source: Source) -> int:
         self._sources.append(source)

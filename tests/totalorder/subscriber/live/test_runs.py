@@ -6,6 +6,7 @@ from zlib import crc32
 
 import numpy as np
 import pytest
+from harness.native import interpreted
 from live_delivery.domain import LiveSimulation, drain, values
 
 from totalorder.kafka.block import RecordBlock
@@ -14,6 +15,7 @@ from totalorder.sequencer.wire.slices.log import Slice, slice_order_with_tau
 from totalorder.sequencer.wire.slices.records import MAX_OFFSET, Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.subscriber.live.events import LivePart
+from totalorder.subscriber.live.ordering import run_kernel
 from totalorder.subscriber.live.ordering.keys import UNKNOWN, StampedKeys, key_in
 from totalorder.subscriber.live.ordering.runs import ordered_run
 from totalorder.subscriber.live.ordering.slices import PartitionTable, QueuedSlice
@@ -74,7 +76,7 @@ class History:
 
     def run(self):
         blocks = {at: [RecordBlock.of(part) for part in (log[:3], log[3:]) if part] for at, log in self.logs.items()}
-        return ordered_run(self.slices, self.numbers, blocks, lambda topic: topic != "other")
+        return ordered_run(self.slices, blocks, lambda topic: topic != "other")
 
     def pieces(self):
         run = self.run()
@@ -86,7 +88,9 @@ class History:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_run_has_the_order_and_keys_of_its_slices(seed):
+@pytest.mark.parametrize("kernel", [run_kernel, interpreted(run_kernel)], ids=["compiled", "python"])
+def test_a_run_has_the_order_and_keys_of_its_slices(monkeypatch, kernel, seed):
+    monkeypatch.setattr("totalorder.subscriber.live.ordering.runs.run_kernel", kernel)
     history, found = History(seed), []
     run = history.run()
     while run.left:

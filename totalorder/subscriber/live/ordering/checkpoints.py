@@ -76,6 +76,11 @@ class CheckpointQueue:
         merged.update(ends)
         self._batches.append((batch.g, batch.batch, merged, ends))
 
+    @property
+    def has_batches(self) -> bool:
+        """Whether any batch waits for delivery."""
+        return bool(self._batches)
+
     def is_irregular(self, batch: int) -> bool:
         """Return whether a batch that no checkpoint has covered yet may have read control records ahead of the log."""
         return batch in self._irregular

@@ -224,12 +224,19 @@ class LiveMachine:
             bounds.append(bound)
         events, keys = run.take(min(max_events, run.count_through(times[-1])))
         self._advance()
+        if len(bounds) == 1:
+            return events, keys, np.array(bounds).repeat(len(keys))
         return events, keys, np.array(bounds)[np.array(times).searchsorted(keys[:, TIME])]
 
     @property
     def is_following(self) -> bool:
         """Whether the machine knows the stamps' place in the log, so that it can get ahead of them."""
         return self.queue.is_located and not self.queue.is_behind and self.selection.selects is not None
+
+    @property
+    def needs_slice(self) -> bool:
+        """Whether no record but the next slice can let an event be taken."""
+        return not self.queue.slices and not self.late.unfetched
 
     @property
     def waiting_slice(self) -> int | None:

@@ -110,7 +110,7 @@ class RunBuilder:
             self.late.add(source, begin, end)
         if not may_order:
             return Run()
-        run = ordered_run(slices, self._queue.partitions.numbers, records, self._selection.selects)
+        run = ordered_run(slices, records, self._selection.selects)
         return run.above(self._floors.of) if any(begins[at] < floors.get(at, 0) for at in records) else run
 
     def _collect(self, wanted: Ranges, *, is_whole: bool) -> dict[Source, list[RecordBlock]] | None:

@@ -1,20 +1,19 @@
 """A *run*: the events of consecutive slices, which are ordered in one sort."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import chain
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from totalorder.kafka.block import EMPTY, Ints, RecordBlock
-from totalorder.sequencer.wire.arrays import differences, running_max
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import AT_ONCE
 from totalorder.subscriber.fetch.topic_names import topics_of
+from totalorder.subscriber.live.ordering import run_kernel
 from totalorder.subscriber.live.ordering.keys import OFFSET, TAU, TIME, unknown_keys
-from totalorder.subscriber.live.ordering.slices import QueuedSlice, locate
+from totalorder.subscriber.live.ordering.slices import QueuedSlice
 from totalorder.subscriber.live_position import Key
 
 Blocks = Mapping[Source, list[RecordBlock]]
@@ -81,9 +80,7 @@ class Run:
         return Run(events[~is_below], keys[~is_below]) if is_below.any() else self
 
 
-def ordered_run(
-    slices: Sequence[QueuedSlice], numbers: Mapping[Source, int], blocks: Blocks, selects: Callable[[str], bool]
-) -> Run:
+def ordered_run(slices: Sequence[QueuedSlice], blocks: Blocks, selects: Callable[[str], bool]) -> Run:
     """Order the records of slices with one layout. `blocks` has all committed records of some of their partitions.
 
     The key is (slice time, τ, topic rank, partition, offset), where τ is the highest timestamp up to the record within
@@ -93,39 +90,38 @@ def ordered_run(
     ranked = sorted((layout.ranks[source.topic_id], source.partition, source) for source in blocks if blocks[source])
     if not ranked:
         return Run()
-    events, is_selected = _joined([source for _, _, source in ranked], blocks, layout.topic_by, selects)
-    keys = np.array([(slices[0].time_ms, 0, rank, partition, 0) for rank, partition, _ in ranked])[events.source]
-    keys[:, TAU], keys[:, OFFSET] = events.records.timestamps, events.records.offsets
-    ranges = events.source
-    if len(slices) > 1:
-        owner, _ = locate(slices, events.look_up(numbers), keys[:, OFFSET])
-        assert owner.min() >= 0, "a record lies in none of its run's slices"
-        keys[:, TIME], ranges = np.array([each.time_ms for each in slices])[owner], ranges * len(slices) + owner
-    if len(events) > len(ranked):
-        running_max(keys[:, TAU], differences(ranges, -1).nonzero()[0])
-    if len(ranked) == 1 and is_selected is None:
+    ranges: dict[Source, list[tuple[int, int]]] = {source: [] for _, _, source in ranked}
+    for each in slices:
+        for source, end in each.ends.items():
+            if source in ranges:
+                ranges[source].append((end, each.time_ms))
+    records = RecordBlock.joined([block for source in ranges for block in blocks[source]])
+    parts = [(rank, partition, sum(map(len, blocks[source])), ranges[source]) for rank, partition, source in ranked]
+    index, keys = np.empty(records.count, np.int64), np.empty((records.count, OFFSET + 1), np.int64)
+    is_sorted = run_kernel.fill_keys(records.table.data, parts, index.data, keys.data)
+    events, is_selected = _columns(records, index, list(ranges), layout.topic_by, selects)
+    if is_sorted and is_selected is None:
         return Run(events, keys)
     order = np.lexsort((keys[:, TAU], keys[:, TIME]))  # It is stable, so ties stay by rank, partition and offset.
     order = order if is_selected is None else order[is_selected[order]]
-    return Run(events[order], keys[order])
+    return Run(events[order], keys.take(order, axis=0))
 
 
 def unordered_run(blocks: Blocks, topic_by: str, selects: Callable[[str], bool]) -> Run:
     """Return the selected events partition by partition, without keys."""
     if not (sources := [source for source in blocks if blocks[source]]):
         return Run()
-    events, is_selected = _joined(sources, blocks, topic_by, selects)
+    records = RecordBlock.joined([block for source in sources for block in blocks[source]])
+    index = np.arange(len(sources)).repeat([sum(map(len, blocks[source])) for source in sources])
+    events, is_selected = _columns(records, index, sources, topic_by, selects)
     events = events if is_selected is None else events[is_selected]
     return Run(events, unknown_keys(len(events)))
 
 
-def _joined(
-    sources: list[Source], blocks: Blocks, topic_by: str, selects: Callable[[str], bool]
+def _columns(
+    records: RecordBlock, source: Ints, sources: list[Source], topic_by: str, selects: Callable[[str], bool]
 ) -> tuple[EventColumns, npt.NDArray[np.bool_] | None]:
-    """Concatenate the partitions' records. Also return which are selected, unless topics are Kafka topics."""
-    parts = [blocks[source] for source in sources]
-    records = RecordBlock.joined(list(chain.from_iterable(parts)))
-    source = np.arange(len(sources)).repeat([sum(map(len, part)) for part in parts])
+    """Return the records as events. Also return which are selected, unless topics are Kafka topics."""
     if (topics := topics_of(sources[0], records, topic_by)) is None:
         return EventColumns(records, source, sources, source, [each.topic for each in sources]), None
     names = [name for name in dict.fromkeys(topics) if name is not None and selects(name)]

@@ -3,7 +3,7 @@
 Only a reader's own partitions also get an entry in a dict, so the others cost little however many they are.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from functools import cached_property
 
 import numpy as np
@@ -121,11 +121,3 @@ class QueuedSlice:
     def lies_below(self, offsets: Ints) -> bool:
         """Return whether all records lie below their partitions' offsets."""
         return not np.count_nonzero(self.table[END] > offsets[self.numbers])
-
-
-def locate(slices: Sequence[QueuedSlice], number: Ints, offset: Ints) -> tuple[Ints, Ints]:
-    """Return the index of each record's slice, or -1 if it has none, and the first offset of its range there."""
-    table, at = np.concatenate([each.table for each in slices], axis=1), np.empty(len(number), np.int64)
-    slice_kernel.locate(table, int(max(table[NUMBER].max(), number.max())) + 1, number, offset, at)
-    owners = np.arange(len(slices)).repeat([len(each.numbers) for each in slices])
-    return np.append(owners, -1)[at], table[BEGIN, at]

@@ -60,7 +60,10 @@ class Deliverer:
     @property
     def available(self) -> int:
         """The number of items that can be delivered without waiting, or a lower bound if that is not 0."""
-        return len(self._ready) or (len(self._machine) if self._gate.obstacle() is None else 0)
+        if count := len(self._ready):
+            return count
+        count = len(self._machine)
+        return count if count and self._gate.obstacle() is None else 0
 
     def take_newly_reached(self) -> Mapping[Source, int]:
         """See Observer.newly_delivered."""
@@ -148,12 +151,11 @@ class Deliverer:
         pieces: list[LivePart | Event] = []
         ready, room = self._ready, budget.BATCH_BYTES
         while max_events > 0 and room > 0 and self.available:
-            is_loss = bool(ready) and ready.block(1) is None
+            is_loss = ready.is_loss_next
             if is_loss and (pieces or (lost and not ready.skips_lost)):
                 break
             # Anything that polls could raise, or bring a callback or a loss, and the items taken so far would be lost.
-            is_free = self._gate.is_next_free() and not (ready and self._lacks_slice()) and self.ledger.room > 0
-            if (lost or pieces) and not is_free:
+            if (lost or pieces) and not self._is_next_free():
                 break
             if (item := self._deliver_some(min(max_events, self.ledger.room))) is None:
                 break
@@ -164,6 +166,9 @@ class Deliverer:
                 room -= item.events.records.payload if isinstance(item, LivePart) else bytes_of(item)
             max_events -= len(item.events) if isinstance(item, LivePart) else 1
         return live_batch(lost, pieces, ready.origin)
+
+    def _is_next_free(self) -> bool:
+        return self._gate.is_next_free() and not (self._ready and self._lacks_slice()) and self.ledger.room > 0
 
     def _deliver_some(self, max_events: int) -> LivePart | Event | Lost | None:
         """Like `deliver_next`, but take up to `max_events` events as columns unless the next item is an exception."""
