@@ -3,6 +3,7 @@
 A module that cannot be compiled, as on a machine without a C compiler, is installed only as Python.
 """
 
+import os
 import runpy
 import shutil
 import subprocess
@@ -18,6 +19,8 @@ native = SimpleNamespace(**runpy.run_path("totalorder/_native.py"))
 SOURCES = {module: native.source_of(module) for module in native.MODULES}
 # Annotations are for mypy. Only .pxd files give C types.
 CYTHON = (sys.executable, "-m", "cython", "-3", "--directive", "annotation_typing=False")
+# CFLAGS replaces Python's own flags, with their optimization. Full debug information would slow the build down.
+FLAGS = ["-g1"] if " -O" in f" {os.environ.get('CFLAGS', '')}" else ["-g1", "-O2"]
 
 
 class BuildModules(build_ext):
@@ -64,6 +67,7 @@ class BuildModules(build_ext):
 
 
 setup(
-    ext_modules=[Extension(module, [], extra_compile_args=["-O2", "-g1"], optional=True) for module in SOURCES],
+    ext_modules=[Extension(module, [], extra_compile_args=FLAGS, optional=True) for module in SOURCES],
+    options={"build_ext": {"parallel": True}},
     cmdclass={"build_ext": BuildModules},
 )

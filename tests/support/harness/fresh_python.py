@@ -62,6 +62,7 @@ class FreshPython:
         pip.write_text(f'#!/bin/sh\nexec {self.bin}/python -m pip "$@"\n')
         pip.chmod(0o755)
         self.environment = {
+            "CFLAGS": "-O0",  # which compiles much faster
             "HOME": str(root),
             "JAVA_HOME": os.environ.get("JAVA_HOME", ""),
             "PATH": f"{self.bin}:{os.environ['PATH'].replace(SCRIPTS, '')}",
