@@ -37,6 +37,7 @@ from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.topic_ids import CERTAIN_S, RECHECK_S
 from totalorder.kafka.transport import Partition, Record
 
+_POLL_RECORDS, _BLOCK_RECORDS = 1_000, 8_000
 _BLOCKS_BYTES, _RECORDS_BYTES = 8 << 20, 4 << 20
 """The most bytes of events that a poll returns as blocks and as records, unless a single record is larger."""
 
@@ -59,7 +60,7 @@ class BuiltinTransport(KafkaTransport):
         prompt: Collection[str] = (),
         connect_timeout_s: float = kafka_clients.CONNECT_TIMEOUT_S,
         outage_timeout_s: float = 60.0,
-        max_poll_records: int = 1_000,
+        max_poll_records: int = _POLL_RECORDS,
     ) -> None:
         server_list(bootstrap_servers)  # raises SettingsError
         connector = Connector(bootstrap_servers, kafka or {})
@@ -124,14 +125,19 @@ class BuiltinTransport(KafkaTransport):
 
     def poll(self, timeout_s: float) -> list[Record]:
         """See Transport."""
-        found = self._polled(partial(self._poll, self._limit, _RECORDS_BYTES), timeout_s)
+        found = self._polled(partial(self._poll, self._limit, self._limit, _RECORDS_BYTES), timeout_s)
         return [record for at, block in found for record in block.records(at)]
 
     def poll_blocks(self, timeout_s: float) -> Fetched:
-        """Like `poll`, but returns blocks, with up to `max_poll_records` events of each partition."""
-        return self._polled(partial(self._poll, sys.maxsize, _BLOCKS_BYTES), timeout_s)
+        """Like `poll`, but returns blocks, with up to `max_poll_records` events of each partition.
 
-    def _poll(self, total: int, total_bytes: int, timeout_s: float) -> Fetched:
+        Unless that limit is below its default, a block may exceed it. The rest of a fetched block would stay in memory
+        anyway, and dividing the block copies it.
+        """
+        each = self._limit if self._limit < _POLL_RECORDS else max(self._limit, _BLOCK_RECORDS)
+        return self._polled(partial(self._poll, each, sys.maxsize, _BLOCKS_BYTES), timeout_s)
+
+    def _poll(self, each: int, total: int, total_bytes: int, timeout_s: float) -> Fetched:
         """Events usually wait for their stamps, so they come after the prompt topics, unless they have waited long."""
         self._require_open()
         self._check_ids()
@@ -144,7 +150,7 @@ class BuiltinTransport(KafkaTransport):
         self._is_interrupted = True
         found = self._first.take(self._limit, self._limit, PROMPT_BYTES) if self._first.ready else []
         if takes_events and self._others.ready:
-            found += self._others.take(self._limit, total, total_bytes)
+            found += self._others.take(each, total, total_bytes)
         self._is_interrupted = False
         if found:
             self._received_at = now
