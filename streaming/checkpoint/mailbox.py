@@ -17,7 +17,7 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 
 _RECORD, _LOOKED, _FIGURES, _CHANGED = "domain.json", "first-trigger-over", "looks.json", "topics-changed"
 _SEED, _LOGGED_END, _LIMIT = "seed", "logged-end.json", "limit"
-_SAMPLING, _ALL_LIVE = "sampler-started", "all-live"
+_SAMPLING, _ALL_LIVE, _STOP = "sampler-started", "all-live", "stop"
 READ, ROWS, _CORES = "read", "rows", "cores"
 _READ_TIMEOUT_S, _READ_POLL_S = 120.0, 0.002
 
@@ -94,6 +94,15 @@ class SourceMailbox:
     def is_awaited(self) -> bool:
         """The latest value of `give_awaited`, or True before the first."""
         return not (self.folder / _ALL_LIVE).exists()
+
+    def request_stop(self) -> None:
+        """Makes the source plan no further batch. Spark's triggers then end at once."""
+        (self.folder / _STOP).touch()
+
+    @property
+    def is_stop_requested(self) -> bool:
+        """Whether the driver is about to stop the query."""
+        return (self.folder / _STOP).exists()
 
     def give_cores(self, cores: int) -> None:
         """Passes on the number of the executors' cores, or 0 when the driver no longer runs reads."""

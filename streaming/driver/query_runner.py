@@ -195,6 +195,10 @@ class QueryRunner:
         query = self.query
         if query is None:
             return
+        if self._mailbox is not None:
+            with contextlib.suppress(OSError):  # The disk may be full.
+                self._mailbox.request_stop()
+
         deadline = time.monotonic() + _BATCH_GRACE_S
         while query.isActive and query.status["isTriggerActive"] and time.monotonic() < deadline:
             time.sleep(0.005)

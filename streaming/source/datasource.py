@@ -110,9 +110,10 @@ class CutReader(_SimpleStreamReaderWrapper):
             if not is_first:
                 coordinator.report_first_trigger_over()
             begin = self._decoded(start)
-            if is_first and coordinator.is_beginning(begin):
+            mailbox = SourceMailbox(self._settings.folder)
+            if mailbox.is_stop_requested or (is_first and coordinator.is_beginning(begin)):
                 return start
-            limit = SourceMailbox(self._settings.folder).limit(self._settings.max_events)
+            limit = mailbox.limit(self._settings.max_events)
             end = coordinator.end_after(begin, limit, wait_s)
             if end is begin:
                 return start

@@ -326,3 +326,13 @@ def test_pyspark_itself_hands_the_rows_over(
     runner.check_support_func(made.reader, flags)
     flags.seek(0)
     assert runner.read_int(flags) == runner.SUPPORTS_ADMISSION_CONTROL
+
+
+def test_no_batch_is_planned_after_a_stop_request(drive, source, new_topic, producer) -> None:
+    driver = drive([topic := new_topic()], max_events_per_batch=1)
+    publish(producer, topic, 2)
+    running = source(driver)
+    end = running.next(running.reader.initialOffset())
+
+    driver.handover.request_stop()
+    assert running.reader.latestOffset() == end
