@@ -153,6 +153,6 @@ class Replicas:
             if server is not without:
                 self.reads += 1
                 self._bank.deposit(id=f"probe{self.reads}", target="probe", amount=1)
-                _, *response = server.request_until_served("/accounts/probe")
+                _, *response = server.request_until_served("/accounts/probe", bound_s=BOUND_S)
                 assert response == [200, {"name": "probe", "balance": self.reads}], response
         self.active()

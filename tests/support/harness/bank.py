@@ -49,7 +49,7 @@ class Uvicorn:
         with self.connect() as connection:
             return exchange(connection, path, body)
 
-    def request_until_served(self, path, body=None):
+    def request_until_served(self, path, body=None, bound_s=BOUND_S):
         """Repeat a request until a ready worker serves it. Return that worker's process id, the status and the body."""
         served = []
 
@@ -61,7 +61,7 @@ class Uvicorn:
                     served.extend([readiness["worker"], *response])
             return served
 
-        wait_until(attempt, f"{path} is served", bound_s=BOUND_S)
+        wait_until(attempt, f"{path} is served", bound_s=bound_s)
         return served
 
     def active_worker(self):
