@@ -10,6 +10,7 @@
 All workers serve requests. One of them also applies the events, and another takes over if it dies. SQLite runs one
 transaction at a time. With DATABASE_URL=postgresql+psycopg://user@host/bank, payments between different accounts
 overlap. Each database needs its own SUBSCRIBER_ID, and a new one starts with the earliest event.
+In PostgreSQL, set idle_in_transaction_session_timeout to about 10 s, so that a frozen worker loses its locks.
 """
 
 import asyncio

@@ -34,6 +34,8 @@ from totalorder.monitoring.observer import DomainObserver
 from totalorder.monitoring.report import status_lines
 
 _PARKED = "bank.parked"
+_FREE_LOCKS = "-cidle_in_transaction_session_timeout%3D10s"
+"""As the bank advises. Otherwise a suspended server keeps its row locks, and its successor waits for them."""
 
 
 def run(logs, *, minutes, kills, rate, payments):
@@ -54,7 +56,8 @@ class Outage:
         self._stack, self._logs = stack, logs
         self._servers = stack.enter_context(LocalBroker()).bootstrap_servers
         self._where = {"domain": DOMAIN, "bootstrap_servers": self._servers}
-        self._database = f"postgresql+psycopg://test@/postgres?host={stack.enter_context(postgres_server()).folder}"
+        socket_folder = stack.enter_context(postgres_server()).folder
+        self._database = f"postgresql+psycopg://test@/postgres?host={socket_folder}&options={_FREE_LOCKS}"
         self._processes = stack.enter_context(Processes("totalorder.demo.worker"))
         stack.callback(self._copy_logs)
         self._observer = stack.enter_context(closing(DomainObserver(KafkaProbe(self._servers, {}), DOMAIN)))

@@ -50,7 +50,7 @@ class Load(Background):
 
     def __init__(self, servers, rate, payments):
         self.sent = 0
-        self._producer = Producer({"bootstrap.servers": servers, "enable.idempotence": True})
+        self._producer = Producer({"bootstrap.servers": servers, "enable.idempotence": True, "log_level": 0})
         self._rate, self._share = rate, payments / rate
         self._random = random.Random(1)
 
