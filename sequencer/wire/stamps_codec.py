@@ -59,6 +59,7 @@ _LEVEL, _LEVEL_OF_SMALL, _SMALL = 3, 6, 1 << 14
 Level 6 compresses 3% better. It would make large batches a third slower to encode, but costs small ones only a few
 tenths of a millisecond.
 """
+_CACHED_BYTES = 1 << 16
 _LENGTH = struct.Struct("<I")
 _ROW_COLUMNS = ("topic", "source", "offset", "g", "crc", "keyframe", "entries")
 _ROW_BYTES, _ENTRY_BYTES = 57, 16
@@ -394,7 +395,7 @@ class StampsAssembler:
 
     def _outline(self, values: Sequence[bytes | None], batch: int) -> StampedBatch:
         with _as_hostile(values[0]) as packed:
-            directory, planes = unpacked(packed, _bytes_of_columns)
+            directory, planes = _unpacked_part(packed)
             first = _batch_of(directory, planes, StampRows.empty())
         return self._checked(first, batch)
 
@@ -476,6 +477,14 @@ def unpacked(value: bytes, bytes_of_columns: Callable[[Any], int]) -> tuple[Any,
     return directory, columns
 
 
+def _unpacked_part(value: bytes) -> tuple[Any, memoryview]:
+    return (_unpacked_last if len(value) <= _CACHED_BYTES else unpacked)(value, _bytes_of_columns)
+
+
+_unpacked_last = lru_cache(maxsize=1)(unpacked)
+"""A subscriber reads a record's topics, and then decodes the same record."""
+
+
 @contextmanager
 def _opened(value: bytes) -> Iterator[tuple[Any, zstandard.ZstdDecompressionReader]]:
     """Yields the directory of a record's value and a stream of the data after it."""
@@ -489,7 +498,7 @@ def _opened(value: bytes) -> Iterator[tuple[Any, zstandard.ZstdDecompressionRead
 def decode_part(value: bytes | None) -> StampedBatch:
     """Decodes one part as a batch of its own. Raises WireError if the encoder cannot have written it."""
     with _as_hostile(value) as packed:
-        directory, planes = unpacked(packed, _bytes_of_columns)
+        directory, planes = _unpacked_part(packed)
         return _decode_rows(planes, directory)
 
 
@@ -502,8 +511,17 @@ def decode_heading(value: bytes | None) -> StampedBatch:
 
 def topics_in(value: bytes | None) -> tuple[list[str], int]:
     """Returns the topic names in a part's directory, and its `control_g`. Raises WireError."""
-    with _as_hostile(value) as packed, _opened(packed) as (directory, _):
+    with _as_hostile(value) as packed:
+        directory = _directory_in(packed)
         return list(map(text, directory["names"])), number(directory["control_g"])
+
+
+def _directory_in(value: bytes) -> Any:
+    if len(value) <= _CACHED_BYTES:
+        directory, _ = _unpacked_part(value)
+        return directory
+    with _opened(value) as (directory, _):
+        return directory
 
 
 def first_offsets(value: bytes | None, selects: Callable[[str], bool]) -> tuple[dict[Source, int], int]:
@@ -512,7 +530,7 @@ def first_offsets(value: bytes | None, selects: Callable[[str], bool]) -> tuple[
     This takes a tenth of the time of decoding and verifying the part. Raises WireError.
     """
     with _as_hostile(value) as packed:
-        directory, planes = unpacked(packed, _bytes_of_columns)
+        directory, planes = _unpacked_part(packed)
         columns = _columns(planes, directory, ("topic", "source", "offset"))
         sources, _ = _sources(planes, directory)
         is_selected = np.array([selects(text(name)) for name in directory["names"]], np.bool_)
@@ -573,7 +591,8 @@ def _decode_rows(planes: memoryview, directory: Mapping[str, Any]) -> StampedBat
 def _batch_of(directory: Mapping[str, Any], planes: memoryview, rows: StampRows) -> StampedBatch:
     sources, ends = _sources(planes, directory)
     scalars = _scalars(directory)
-    _check_rows(rows, len(sources), scalars["g"])
+    if len(rows):
+        _check_rows(rows, len(sources), scalars["g"])
     names = [text(name) for name in directory["names"]]
     if max(map(len, names), default=0) > MAX_TOPIC_CHARS:
         raise ValueError(f"the name of a topic has more than {MAX_TOPIC_CHARS} characters")
@@ -625,7 +644,7 @@ def _sources(planes: memoryview, directory: Mapping[str, Any]) -> tuple[tuple[So
     return _decoded_sources(bytes(planes[: count * sum(widths)]), count, widths, kafka_topics)
 
 
-@lru_cache(maxsize=2)
+@lru_cache(maxsize=4)
 def _decoded_sources(
     data: bytes, count: int, widths: tuple[int, ...], kafka_topics: tuple[tuple[str, str], ...]
 ) -> tuple[tuple[Source, ...], tuple[int, ...]]:

@@ -291,8 +291,9 @@ def stamped_texts(origin: Position, g: Ints) -> list[str]:
     return [f"{start}{each}" for each in g.tolist()]
 
 
-def _listed(parts: Iterable[list[T]]) -> list[T]:
-    return reduce(iadd, parts, [])
+def _listed(parts: Iterator[list[T]]) -> list[T]:
+    """Concatenate lists that nothing else refers to."""
+    return reduce(iadd, parts, next(parts, []))
 
 
 def _joined(parts: Iterable[Ints]) -> Ints:

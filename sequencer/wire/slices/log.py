@@ -33,6 +33,8 @@ from totalorder.sequencer.wire.stamps import Source
 KEY_EVERY = 256
 """The usual number of records between key records."""
 _NONE = np.zeros(0, np.int64)
+_INDEX, _BEGIN, _END = range(3)
+"""The rows of `Slice.table`."""
 _FEW = 32
 """For up to this many entries, a loop is faster than NumPy."""
 _RUN, _AT_ONCE = 8, 20_000
@@ -70,17 +72,17 @@ class Slice:
     @property
     def indexes(self) -> Ints:
         """The partitions that advanced, as ascending indexes into `layout.sources`."""
-        return self.table[0, :]
+        return self.table[_INDEX, :]
 
     @property
     def begins(self) -> Ints:
         """The first offset in each of those partitions."""
-        return self.table[1, :]
+        return self.table[_BEGIN, :]
 
     @property
     def ends(self) -> Ints:
         """The offset after the last in each of them."""
-        return self.table[2, :]
+        return self.table[_END, :]
 
     @property
     def ranges(self) -> list[SliceRange]:
@@ -174,12 +176,14 @@ class SliceLog:
         assert self.layout is not None
         entries, counts = np.frombuffer(b"".join(map(np.ndarray.tobytes, records)), ADVANCE), list(map(len, records))
         table = np.array((self.layout.indexes_of(entries), entries["end"], entries["end"]))
-        places = np.arange(len(records)).repeat(counts) * len(self.ends) + table[0]
-        order = sorted_order(table[0], size=len(self.ends))
-        indexes, ends = table[0, order], table[2, order]
-        table[1, order] = np.where(differences(indexes, -1), self.ends[indexes], np.roll(ends, 1))
-        sizes = table[2] - table[1]
-        if not ((table[0] >= 0) & (differences(places, -1) > 0) & (table[2] > table[1]) & (sizes < 1 << 40)).all():
+        places = np.arange(len(records)).repeat(counts) * len(self.ends) + table[_INDEX]
+        order = sorted_order(table[_INDEX], size=len(self.ends))
+        indexes, ends = table[_INDEX, order], table[_END, order]
+        table[_BEGIN, order] = np.where(differences(indexes, -1), self.ends[indexes], np.roll(ends, 1))
+        sizes = table[_END] - table[_BEGIN]
+        if not (
+            (table[_INDEX] >= 0) & (differences(places, -1) > 0) & (table[_END] > table[_BEGIN]) & (sizes < 1 << 40)
+        ).all():
             return []
         np.maximum.at(self.ends, indexes, ends)
         bounds = [0, *accumulate(counts)]
@@ -224,7 +228,7 @@ class SliceLog:
             indexes, ends = indexes[order], ends[order]
         table = np.array((indexes, self.ends[indexes], ends))
         self.ends[indexes] = ends
-        sizes = table[2] - table[1]
+        sizes = table[_END] - table[_BEGIN]
         return table, int(sizes.sum()) if sizes.max(initial=0) < 1 << 40 else sum(sizes.tolist())
 
 

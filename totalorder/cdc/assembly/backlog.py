@@ -19,11 +19,12 @@ _MIN_HELD = 10_000
 _EVENT_BYTES = 600
 _GROUP, GROUP_BYTES = 1_000, 4 << 20
 """A group of waiting events ends at either limit, because it is loaded into memory as a whole."""
+_PAYLOAD_START, _PAYLOAD_END = Event._fields.index("key"), Event._fields.index("headers") + 1
 
 
 def without_payload(event: Event) -> Event:
     """Return an event that only marks its position. Many of those are kept, also for rows that are on disk."""
-    return tuple.__new__(type(event), (*event[:5], None, None, (), *event[8:]))
+    return tuple.__new__(type(event), (*event[:_PAYLOAD_START], None, None, (), *event[_PAYLOAD_END:]))
 
 
 class Events(Held):

@@ -37,7 +37,9 @@ class LiveChunker:
             assert parts is not None, "a relay's live event has no position"
             if parts.kind in "ek":
                 last_g = parts.g + (0 if parts.window is None else min(parts.window[0], UNBOUNDED))
-                self._append(LiveEntry(0, event.topic, 0, *event[1:9], parts.key, last_g))
+                where = event.kafka_topic, event.topic_id, event.partition, event.offset
+                content = event.key, event.value, event.headers, event.timestamp_ms
+                self._append(LiveEntry(0, event.topic, 0, *where, *content, parts.key, last_g))
             else:
                 self._restart(parts.g)
 

@@ -118,8 +118,7 @@ class Line:
     def first(self) -> Rows | None:
         """See Order."""
         heads = [queue[0] for queue in (self._placed, *self._unplaced.values()) if queue]
-        first = min(heads, key=lambda rows: int(rows.g[0]), default=None)
-        return None if first is None else first.part(0, 1)
+        return _first_of(heads) if heads else None
 
     @property
     def rows(self) -> Rows:
@@ -190,7 +189,7 @@ class Line:
         """Queue some rows on the basis of their entries. Returns whether more may follow."""
         # Entries protect the rows beyond the look-ahead in the same way as rows that are not known yet.
         heads = [queue[0].part(0, _LOOK_AHEAD) for queue in self._unplaced.values() if queue]
-        if not heads or not self._certain(min(heads, key=lambda rows: rows.g.item(0)).part(0, 1), last):
+        if not heads or not self._certain(_first_of(heads), last):
             return False
 
         merged = _merged(heads)
@@ -318,6 +317,11 @@ class Pool:
         indexes = np.flatnonzero(picked)
         self._rows = self._rows.take(np.flatnonzero(~picked))
         return rows.take(indexes), found[indexes]
+
+
+def _first_of(parts: list[Rows]) -> Rows:
+    """Return the row with the smallest g."""
+    return min(parts, key=lambda rows: rows.g.item(0)).part(0, 1)
 
 
 def _fronts(queue: deque[Rows], through: int) -> list[Rows]:

@@ -135,4 +135,5 @@ class StampsPartition:
             mark = self._marks.popleft()
             self._done = (mark.batch, mark.digest)
         offset = self._marks[0].offset if self._marks else self.next_offset
-        return StampsMark(offset=offset, batch=self._done[0], digest=self._done[1])
+        batch, digest = self._done
+        return StampsMark(offset=offset, batch=batch, digest=digest)

@@ -2,12 +2,12 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import groupby, zip_longest
+from collections.abc import Callable, Iterator, Mapping
+from itertools import groupby
 from typing import Protocol
 
 from totalorder.errors import BrokerUnavailable, EventsLost
-from totalorder.kafka.block import Fetched, RecordBlock, blocks_of, poll_blocks
+from totalorder.kafka.block import Fetched, blocks_of, poll_blocks
 from totalorder.kafka.compacted import read_compacted_to_end
 from totalorder.kafka.live import truncated_by
 from totalorder.kafka.losses import CorruptRecords
@@ -238,30 +238,25 @@ class DomainFetcher:
         """Pass on the records of each partition, unless it has been repositioned since they were fetched."""
         for is_own, run in groupby(fetched, lambda each: each[0].topic in self._own):
             if is_own:
-                for is_stamps, own in groupby(run, lambda each: each[0].topic == self._names.stamps):
-                    (self._give_stamps_in_turn if is_stamps else self._give_own)(own)
+                for at, block in run:
+                    self._give_own(at, block.records(at))
             elif blocks := [EventBlock(at.source, block) for at, block in run if at not in self._moved]:
                 self._fed.take_events(blocks)
 
-    def _give_own(self, blocks: Iterable[tuple[Partition, RecordBlock]]) -> None:
-        for at, block in blocks:
-            records = block.records(at)
+    def _give_own(self, at: Partition, records: list[Record]) -> None:
+        topic = at.topic
+        if topic != self._names.stamps:
             self.given[at] += len(records)
-            if at.topic == self._names.grants:
-                for record in records:
-                    self._give_answer(record)
-            else:
-                self._fed.take_others(records)
-
-    def _give_stamps_in_turn(self, blocks: Iterable[tuple[Partition, RecordBlock]]) -> None:
-        """Alternate between the partitions, so that the records of one batch can share its decoded offsets."""
-        records: dict[Partition, list[Record]] = {}
-        for at, block in blocks:
-            records.setdefault(at, []).extend(block.records(at))
-        for turn in zip_longest(*records.values()):
-            for at, record in zip(records, turn, strict=True):
-                if record is not None and at not in self._moved:
-                    self._give_stamps(record)
+        if topic == self._names.grants:
+            for record in records:
+                self._give_answer(record)
+        elif topic == self._names.stamps:
+            for record in records:
+                if at in self._moved:
+                    break
+                self._give_stamps(record)
+        else:
+            self._fed.take_others(records)
 
     def _give_answer(self, record: Record) -> None:
         if record.offset > self._next_answer:

@@ -12,6 +12,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, Slice, SliceLog, find_key, slice_order_with_tau
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery.rows import CRC, OFFSET, SOURCE, G
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import Others
 from totalorder.subscriber.live_position import LiveMismatch, LivePosition, RecordRef, fold, scope_of
@@ -144,7 +145,7 @@ class PositionResolver:
         assert position.window is not None
         checksum, left = 0, position.window.events
         for whole in batches:
-            for g, number, offset, crc in whole.rows.table[2:6, :left].T.tolist():
+            for g, number, offset, crc in zip(*whole.rows.part(0, left).lists(G, SOURCE, OFFSET, CRC), strict=True):
                 source = whole.sources[number]
                 record = RecordRef(topic_ref(source.topic_id), source.partition, offset)
                 checksum, left = fold(checksum, *record, crc), left - 1
@@ -164,7 +165,7 @@ class PositionResolver:
         with suppress(_TopicRetired), self._scan(position, scanned, choices[0]) as batches:
             for whole in batches:
                 refs = [(topic_ref(source.topic_id), source.partition) for source in whole.sources]
-                for g, number, offset in whole.rows.table[2:5].T.tolist():
+                for g, number, offset in zip(*whole.rows.lists(G, SOURCE, OFFSET), strict=True):
                     if position.kind == "e" and (*refs[number], offset) == position.record:
                         return int(g)
                     if (source := whole.sources[number]) not in ends:
