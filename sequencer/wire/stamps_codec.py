@@ -59,7 +59,7 @@ _LEVEL, _LEVEL_OF_SMALL, _SMALL = 3, 6, 1 << 14
 Level 6 compresses 3% better. It would make large batches a third slower to encode, but costs small ones only a few
 tenths of a millisecond.
 """
-_CACHED_BYTES = 1 << 16
+_CACHED_BYTES = 1 << 18
 _LENGTH = struct.Struct("<I")
 _ROW_COLUMNS = ("topic", "source", "offset", "g", "crc", "keyframe", "entries")
 _ROW_BYTES, _ENTRY_BYTES = 57, 16

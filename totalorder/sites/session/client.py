@@ -111,7 +111,8 @@ class KafkaSiteClient:
         """Return the g of a live event that follows `g`. Raises SequencerUnavailable if it is not stamped soon."""
         # The window belongs to no choice of topics, so the slice log verifies the event.
         record, confirmed = RecordRef(event.topic, event.partition, event.offset), Position(self.site.domain, log, 0)
-        start = LivePosition(confirmed.at(max(g, 0)), "e", event[:5], record, Window(UNBOUNDED, 1, 0, 0))
+        key = event.slice_ms, event.tau, event.rank, event.partition, event.offset
+        start = LivePosition(confirmed.at(max(g, 0)), "e", key, record, Window(UNBOUNDED, 1, 0, 0))
         try:
             return self._resolve([self._names.slices], start)
         except (Contradiction, EventsLost) as error:

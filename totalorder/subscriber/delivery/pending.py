@@ -81,6 +81,10 @@ class PendingOffsets:
         Returns the first two adjacent pending columns whose offset and g do not both increase, or None. With
         `is_rising`, the caller has checked that within `more`.
         """
+        if is_rising and not self._end:
+            self._table, self._end = more, more.shape[1]  # It is full, so the next call copies it before any change.
+            return None
+
         self._grow(more.shape[1])
         before = self._end > self._delivered and self._table.item(_OFFSET, self._end - 1) >= more.item(_OFFSET, 0)
         start, self._end = self._end, self._end + more.shape[1]

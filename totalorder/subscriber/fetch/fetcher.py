@@ -112,6 +112,7 @@ class DomainFetcher:
         in the grants offsets until grants are read to an end offset fetched after the gap.
         """
         self._next_answer = 0
+        self._needed: tuple[tuple[Source, ...], tuple[int, ...]] = (), ()
         self._closing: Iterator[None] | None = None
         self._transport, self._domain, self._fed, self._reads = transport, domain, fed, reads
         self._names = DomainTopics(domain=domain)
@@ -275,7 +276,9 @@ class DomainFetcher:
             return
         batch = assembler.add(record.value, headers_of(record), offset=record.offset)
         if batch is not None:
-            self.need(batch.next_offsets)
+            if self._needed != (ends := (batch.sources, batch.ends)):  # They are equal in all stamps partitions.
+                self._needed = ends
+                self.need(batch.next_offsets)
             self._fed.take_stamps(batch, range(assembler.began_at, record.offset + 1))
 
     # --- damaged partitions -------------------------------------------------------------------------------------------

@@ -101,7 +101,8 @@ class ReaderBuffers(EventBuffers):
         self._check_values(rows, here, released.records)
         for state, count in released.counts:
             state.pending_offsets.acknowledge(count)
-            self._resume_or_stop(state)
+            if state.paused or state.closed:
+                self._resume_or_stop(state)
         return released.records
 
     def awaiting_stamps(self) -> Iterator[tuple[Source, int]]:
