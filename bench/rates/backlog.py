@@ -75,6 +75,7 @@ def median_of(trials: Sequence[Cost]) -> Cost:
         cpu_s=median(trial.cpu_s for trial in trials),
         seconds=median(trial.seconds for trial in trials),
         peak_mb=median(trial.peak_mb for trial in trials),
+        start_cpu_s=median(trial.start_cpu_s for trial in trials),
         is_complete=all(trial.is_complete for trial in trials),
     )
 
@@ -113,10 +114,11 @@ def _trial(deployment: Deployment, reading: Reading) -> Cost:
 def _export(deployment: Deployment, reading: Reading) -> Cost:
     with deployment.exporting(reading) as (process, target):
         usage = psutil.Process(process.pid)
-        started, cpu_s = time.monotonic(), cpu_seconds(usage)
+        started, start_cpu_s = time.monotonic(), cpu_seconds(usage)
         _wait_until_written(deployment, target)
-        cpu_s, seconds = cpu_seconds(usage) - cpu_s, time.monotonic() - started
-        return replace(_trial(deployment, target), cpu_s=cpu_s, seconds=seconds, peak_mb=peak_mb(process.pid))
+        cpu_s, seconds = cpu_seconds(usage) - start_cpu_s, time.monotonic() - started
+        checked = _trial(deployment, target)
+        return replace(checked, cpu_s=cpu_s, start_cpu_s=start_cpu_s, seconds=seconds, peak_mb=peak_mb(process.pid))
 
 
 def _wait_until_written(deployment: Deployment, target: Reading) -> None:
@@ -139,6 +141,7 @@ def figures(costs: Mapping[str, Cost], events: int) -> list[dict[str, Any]]:
             "events_per_s": events / cost.seconds,
             "cpu_us_per_event": cost.cpu_s / events * 1e6,
             "cpu_ratio": cost.cpu_s / costs[_baseline(way)].cpu_s,
+            "process_cpu_ratio": cost.process_cpu_s / costs[_baseline(way)].process_cpu_s,
             "peak_mb": cost.peak_mb,
             "memory_ratio": cost.peak_mb / costs[_baseline(way)].peak_mb,
         }

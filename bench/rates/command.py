@@ -16,6 +16,7 @@ _BACKLOG: Columns = (
     ("events/s", "events_per_s", 0),
     ("CPU µs", "cpu_us_per_event", 2),
     ("CPU ratio", "cpu_ratio", 2),
+    ("whole process", "process_cpu_ratio", 2),
     ("peak MB", "peak_mb", 0),
     ("MB ratio", "memory_ratio", 2),
 )

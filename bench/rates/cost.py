@@ -47,6 +47,13 @@ class Cost:
     seconds: float
     peak_mb: float
     is_complete: bool
+    start_cpu_s: float = 0.0
+    """The process's CPU time before `cpu_s`: Python and the imports, which are the same for every way but `export`."""
+
+    @property
+    def process_cpu_s(self) -> float:
+        """The CPU time of the whole process."""
+        return self.start_cpu_s + self.cpu_s
 
 
 def read_backlog(pipe: Connection, reading: Reading) -> None:
@@ -54,7 +61,7 @@ def read_backlog(pipe: Connection, reading: Reading) -> None:
 
     The cost includes opening and closing the reader, and any code that it loads on first use.
     """
-    tally, cpu_s = Tally(), time.process_time()
+    tally, start_cpu_s = Tally(), time.process_time()
     started = reported = time.monotonic()
     with opened(reading) as read:
         while tally.events < reading.backlog:
@@ -63,5 +70,6 @@ def read_backlog(pipe: Connection, reading: Reading) -> None:
                 if (now := time.monotonic()) > reported + 1:
                     reported = now
                     pipe.send(tally.events)
-    cpu_s, seconds = time.process_time() - cpu_s, time.monotonic() - started
-    pipe.send(Cost(cpu_s=cpu_s, seconds=seconds, peak_mb=peak_mb(), is_complete=tally.is_exactly(reading.backlog)))
+    cpu_s, seconds = time.process_time() - start_cpu_s, time.monotonic() - started
+    peak, is_complete = peak_mb(), tally.is_exactly(reading.backlog)
+    pipe.send(Cost(cpu_s=cpu_s, seconds=seconds, peak_mb=peak, is_complete=is_complete, start_cpu_s=start_cpu_s))

@@ -104,13 +104,13 @@ def test_backlog_trials_alternate_with_new_ids_and_give_medians(monkeypatch):
     def trial(_, reading):
         seen.append(reading)
         cpu_s, peak_mb = next(figures)
-        return Cost(cpu_s=cpu_s, seconds=1, peak_mb=peak_mb, is_complete=True)
+        return Cost(cpu_s=cpu_s, seconds=1, peak_mb=peak_mb, is_complete=True, start_cpu_s=2)
 
     monkeypatch.setattr(backlog, "_trial", trial)
     _, row = backlog.measure(deployment, PLANS[Size.FULL].narrowed({"ways": "subscriber", "trials": 3}), "none")
     assert [reading.way for reading in seen] == ["plain", "subscriber"] * 3
     assert len({reading.id for reading in seen}.intersection(subscribed)) == 3
-    assert (row["cpu_ratio"], row["memory_ratio"]) == (1.5, 1.5)
+    assert (row["cpu_ratio"], row["process_cpu_ratio"], row["memory_ratio"]) == (1.5, 1.25, 1.5)
     assert deployment.publish.call_args.kwargs["batched"]
 
 

@@ -15,8 +15,8 @@ from totalorder.sequencer.wire.slices.log import Slice, slice_order_with_tau
 from totalorder.sequencer.wire.slices.records import MAX_OFFSET, Layout
 from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.subscriber.live.events import LivePart
-from totalorder.subscriber.live.ordering import run_kernel
-from totalorder.subscriber.live.ordering.keys import UNKNOWN, StampedKeys, key_in
+from totalorder.subscriber.live.ordering import run_kernel, slice_kernel
+from totalorder.subscriber.live.ordering.keys import RANK, UNKNOWN, StampedKeys, key_in
 from totalorder.subscriber.live.ordering.runs import ordered_run
 from totalorder.subscriber.live.ordering.slices import PartitionTable, QueuedSlice
 from totalorder.subscriber.live.unconfirmed import Unconfirmed
@@ -103,6 +103,32 @@ def test_a_run_has_the_order_and_keys_of_its_slices(monkeypatch, kernel, seed):
     assert found == [(record.value, key) for record, key in history.expected]
 
 
+@pytest.fixture(params=[slice_kernel, interpreted(slice_kernel)], ids=["compiled", "python"])
+def slice_loops(request, monkeypatch):
+    for module in ("keys", "slices"):
+        monkeypatch.setattr(f"totalorder.subscriber.live.ordering.{module}.slice_kernel", request.param)
+    return request.param
+
+
+def test_keys_ascend_only_if_each_is_known_and_greater(slice_loops):
+    for keys in np.random.default_rng(1).choice([0, 0, 0, 1, UNKNOWN], (300, 2, 5)):
+        first, second = keys.tolist()
+        assert slice_loops.are_ascending(keys) == (first < second and UNKNOWN not in keys[:, RANK])
+
+
+def test_ranges_are_counted_and_found(slice_loops):
+    ranges, offsets = np.array([[2, 0, 3], [10, 5, 7], [14, 9, 8]]), np.array([99, 0, 0, 0])
+    slice_loops.raise_ends(np.array([0, 2, 2]), np.array([5, 10, 11]), offsets)
+    assert offsets.tolist() == [99, 0, 12, 0]
+    assert slice_loops.count_below(ranges, offsets) == 6
+    assert [slice_loops.range_of(ranges, number) for number in (0, 1)] == [(5, 9), (0, 0)]
+
+    found = np.zeros(5, np.int64)
+    slice_loops.locate(ranges, 4, np.array([0, 0, 1, 0, 0]), np.array([4, 5, 0, 8, 9]), found)
+    assert found.tolist() == [-1, 1, -1, 1, -1]
+
+
+@pytest.mark.usefixtures("slice_loops")
 @pytest.mark.parametrize("seed", range(40))
 def test_stamped_events_get_their_live_keys_or_only_the_time(seed):
     history = History(seed)
