@@ -287,7 +287,6 @@ def block_sizes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
             (order, "_SMALL", 2),
             (ack_tracker, "_MAX_UNSETTLED", 1),
             (rows, "_FEW", 0),
-            (rows, "_CLOSE", 3),
             (pending, "_MIN_SIZE", 1),
         ):
             monkeypatch.setattr(module, name, value)
