@@ -1,16 +1,19 @@
 """Live delivery on a real broker. The job's stamps are held back, so only the slice log can bring an event."""
 
 import json
+import sqlite3
 import time
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 from harness.thread_sequencer import ThreadSequencer
 from waiting import wait_until
 
 from totalorder.cli.app import main
+from totalorder.errors import Fenced
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.subscriber import Reader, Subscriber
+from totalorder.subscriber import Reader, SqlitePositions, Subscriber
 
 pytestmark = pytest.mark.broker
 
@@ -72,6 +75,48 @@ def test_live_order_is_the_stamped_order_with_transactions_and_a_recreated_topic
                     plain.send(topics[1], value=b"new %d" % number)
         assert take(subscriber, 40) == [b"new %d" % number for number in range(40)]
         wait_until(lambda: confirmed(subscriber), "the stamps confirm the new topic's events")
+
+
+def test_concurrent_handlers_are_replaced_and_sync_without_the_job(broker, new_topic, unique_name, client, tmp_path):
+    servers, domain, topic, path = broker.bootstrap_servers, unique_name("live"), new_topic(), tmp_path / "app.db"
+    where = {"domain": domain, "bootstrap_servers": servers, "client": client, "id": "s", "live": True}
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("CREATE TABLE effects (number)")
+
+    def handle(event, connection):
+        connection.execute("INSERT INTO effects VALUES (?)", [int(event.value)])
+
+    def serve(subscriber, numbers):
+        running = pool.submit(subscriber.run, handle, concurrency=3)
+        for number in numbers:
+            producer.send(topic, key=b"%d" % number, value=b"%d" % number).get(60)
+        subscriber.sync(60)
+        with closing(sqlite3.connect(path)) as connection:
+            assert sorted(connection.execute("SELECT number FROM effects")) == [(n,) for n in range(numbers.stop)]
+        return running
+
+    with (
+        ThreadSequencer(servers, domain, [topic]) as job,
+        kafka_clients.producer(servers) as producer,
+        ThreadPoolExecutor() as pool,
+        ExitStack() as stack,
+    ):
+
+        def start():
+            subscriber = stack.enter_context(Subscriber([topic], positions=SqlitePositions(path), **where))
+            stack.callback(subscriber.stop)
+            return subscriber
+
+        old = start()
+        with without_stamps(job):
+            first = serve(old, range(20))
+            second = serve(new := start(), range(20, 40))
+            assert isinstance(first.exception(60), Fenced)
+        wait_until(lambda: new.granted_g > old.granted_g, "the grant arrives")
+        new.stop()
+        second.result(60)
+        new.close()
+        assert start().poll(0.5) is None
 
 
 def test_commands_print_live_events(broker, new_topic, unique_name, capsys):

@@ -72,4 +72,4 @@ def test_guarantees_hold_in_every_simulation_run(cases) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("case", [COMPACTED_BEFORE, STALE_FIRST_CUT, *LIVE], ids=lambda case: case.seed)
 def test_runs_that_failed_with_compaction_or_live_delivery(case) -> None:
-    assert not run(replace(case, without=(*case.without, "narrow"))).failure
+    assert not run(replace(case, without=(*case.without, "narrow", "outages"))).failure

@@ -92,7 +92,7 @@ class Checker:
 
     def _check_events(self, process: Process) -> None:
         """Check that delivered events equal the published ones and have correct stamps."""
-        first = process.events[0].sequence if process.events and self._stores(process) else 1
+        first = process.events[0].sequence if process.events and (process.is_live or self._stores(process)) else 1
         if self.sim.domain.min_subscriptions == 1:
             assert all(one.g < other.g for one, other in pairwise(process.events)), f"{process.nonce}: g is not rising"
         number = first - 1
@@ -330,6 +330,7 @@ class Checker:
             if process.is_live and any(loss.batch in grants for loss in self.truth.losses):
                 # Its grant was ahead of the slice log, so it tags events until it knows their positions.
                 held = self.truth.items[-1].g
+            held = max(held, self._tagged_through(process))
             for event in process.events:
                 passed = passed_over(event)
                 if event.tag is not None:
@@ -338,6 +339,13 @@ class Checker:
                 for where in [stream.items[at][0].place for at in stream.run([event])] if passed else [place(event)]:
                     assert where not in untagged, f"{where} came untagged to {untagged[where]} and to {process.nonce}"
                     untagged[where] = process.nonce
+
+    def _tagged_through(self, process: Process) -> int:
+        """A process that starts before its grant tags all events up to its request's slice. Return that batch's end."""
+        if process.early_request is None:
+            return 0
+        batch = next(one.batch for one in self.truth.responses if one.offset == process.early_request)
+        return next(one.g for one in self.truth.batches if one.number == batch)
 
     def _stores(self, process: Process) -> bool:
         """Whether the application stores the position. Events that it has finished are counted but not delivered."""
@@ -370,11 +378,15 @@ class Checker:
             own_places = {(receipt.source, receipt.offset) for receipt in mine}
             exempt = self._ungranted[slot.id].unreceipted - own_places
             deliveries = [event for event in process.events if place(event) not in exempt]
-            if slot.stores:
+            if slot.stores or process.is_live:
                 # A process writes receipts for, but does not deliver, events that were finished before it started or
                 # were delivered and then discarded.
                 own = [receipt for receipt in mine if deliveries and receipt.sequence >= deliveries[0].sequence]
-                known = {effect[2:4] for effect in self.sim.stores.effects(slot.id)}
+                known = (
+                    {effect[2:4] for effect in self.sim.stores.effects(slot.id)}
+                    if slot.stores
+                    else {*slot.acknowledged}
+                )
                 known |= {place(event) for other in slot.processes if other.dropping_at for event in other.events}
                 others = [r for r in mine if r not in own and r.source.topic != self.sim.names.stamps]
                 strange = [r for r in others if (r.source, r.offset) not in known]

@@ -51,6 +51,8 @@ class Slot:
         """Whether the application keeps the position in its own database."""
         self.needs_fresh_start = False
         """Set after a lease expiry from which the subscriber cannot resume."""
+        self.acknowledged: set[Any] = set()
+        """The records that any process has acknowledged. sim/live.py sets it after the run."""
         self.must_skip = False
         """Set after a loss has stopped a process."""
 
@@ -236,6 +238,8 @@ class Lives:
         process.subscriber, process.started_at = process.making, sim.moment
         process.patterns[process.subscriber.metrics().generation] = process.choosing.pop()
         process.known.add(process.subscriber.metrics().generation)
+        if (early := process.subscriber._session.early) is not None:
+            process.early_request = early.prediction.offset
 
     def _live_arguments(self, process: Process) -> dict[str, Any]:
         if not process.is_live:

@@ -108,6 +108,11 @@ def restate(checker):
                 and _place(event) not in checker.truth.by_place
                 and not checker.sim.kafka.has(Partition.of(_place(event)[0]))
             }
+            slot.acknowledged = {
+                _place(event)
+                for process in slot.processes
+                for event in process.events[: max((count for _, count in process.acking), default=0)]
+            }
             kept, early = {}, checker._ungranted[slot.id].unreceipted
             for process in (process for process in slot.processes if process.is_live):
                 granted_g = min((response.g for response in chain if response.nonce == process.nonce), default=0)
@@ -200,11 +205,11 @@ def _restate(sim, truth, process, due, granted_g, stores, early):
     own = [one for one in receipts_of(sim.kafka, process.id) if one.nonce == process.nonce]
     compacted = {one.g for one in own if one.compacted}
     found = [(index, event) for index, event in found[:count] if event.g not in compacted]
-    done = [one for one in own if stores and found and one.g < found[0][1].g]  # committed by earlier processes
+    done = [one for one in own if found and one.g < found[0][1].g]  # finished by earlier processes
     receipts, deliveries = iter(one for one in own[len(done) :] if not one.compacted), []
     sequence = max((one.sequence for one in done), default=0)
     early = early - {(one.source, one.offset) for one in own}  # these use delivery numbers and have no receipts
-    if stores and early and (later := own[len(done) :]):
+    if early and (later := own[len(done) :]):
         sequence = later[0].sequence - 1 - sum(event.g < later[0].g for _, event in found)
     has_skipped = compacted or not early.isdisjoint(sim.cleaner.removed)
     for index, event in found:

@@ -57,6 +57,8 @@ class Process:
     skips: bool = field(default=False, init=False)
     """Whether it skips lost events."""
     is_live: bool = field(default=False, init=False)
+    early_request: int | None = field(default=None, init=False)
+    """The control offset of its request, if it started before the response."""
     delivered_live: int = field(default=0, init=False)
     """How many events it had delivered before their stamps, when it last polled."""
     transport: "FaultyTransport" = field(repr=False)

@@ -89,6 +89,7 @@ FAULTS = {
     "rivals": 0.6,
     "supersedes": 0.2,
     "live": 0.4,
+    "outages": 0.6,
     "scarce": 0.4,
     "narrow": 0.5,
 }
@@ -111,6 +112,7 @@ FAULTS = {
 - `rivals`: standby samplers race the job for the slice log, with late, repeated, stale and invalid records.
 - `supersedes`: compaction removes stamped events.
 - `live`: most subscriber processes deliver live, and so do some Readers (sim/live.py).
+- `outages` (with `live`): the job runs no batches for a while, so live processes start without it.
 - `scarce`: subscribers and Readers may buffer only a few events' bytes in total, or less than one's.
 - `narrow`: with topics by key or header, a subscriber soon suspends a partition that has none of its events.
 - `outruns` (with `trims`): retention also deletes stamps that are still needed.
@@ -185,6 +187,7 @@ class Simulation:
         self.retention = Retention(self)
         self.cleaner = Cleaner(self)
         self.lives = Lives(self)
+        self._is_job_down = False
         self.stores = Stores(self)
         self.followers = Followers(self)
         self.live_readers = LiveReaders(self)
@@ -299,6 +302,9 @@ class Simulation:
             # A live process needs many calls to get ahead of the stamps.
             for _ in range(rng.choice([0, 3, 12]) if process is not None and process.is_live else 0):
                 process = self.turns.go_on(0)
+            # It needs even more to start without the job, and that must fit into an outage.
+            for _ in range(10 if self._is_job_down and process is not None and process.is_live else 0):
+                process = self.turns.go_on(0)
             if process is not None and self.has("crashes") and rng.random() < 0.003:
                 self.lives.kill(process)
 
@@ -314,7 +320,7 @@ class Simulation:
             self.sequencer.look()
         if self.has("live"):
             self._let_live_lead()
-        if rng.random() < (0.25 if self.has("live") else 0.5):
+        if not self._is_job_down and rng.random() < (0.25 if self.has("live") else 0.5):
             self.sequence()
         for name, share, happens in (
             ("zombies", 0.01, self._sleep),
@@ -355,6 +361,8 @@ class Simulation:
         if self.rng.random() < 0.5:
             self.sequencer.look()
         self.live_readers.go_on()
+        if self.has("outages") and self.rng.random() < (0.04 if self._is_job_down else 0.08):
+            self._is_job_down = not self._is_job_down and any(one.started_at for one in self.by_nonce.values())
 
     def write_late(self, which: Callable[[Late], bool]) -> None:
         """Write records whose sends had timed out."""

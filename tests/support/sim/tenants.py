@@ -82,9 +82,10 @@ class Tenants:
     def _note_grants(self) -> None:
         """Record the grant that each process holds. Few would reveal a wrong one through their next request."""
         alive = self._sim.turns.alive
-        self._ownership |= {
-            (one.id, one.nonce, one.subscriber.granted_g) for one in alive if one.subscriber is not None
-        }
+        for one in (one for one in alive if one.subscriber is not None):
+            session = one.subscriber._source.session
+            nonce = session.early.prediction.base.nonce if session.subscription.is_predicted else one.nonce
+            self._ownership.add((one.id, nonce, one.subscriber.granted_g))
 
     def check(self, truth: Truth) -> None:
         """Check that no process mistook a response to a tenant that used its nonce for its own."""

@@ -65,7 +65,7 @@ class Reader(EventStream[Handed]):
             your topics. Only they are downloaded. An event of your topics in any other Kafka topic raises
             SettingsError when its stamp arrives, and later events may have been delivered by then.
         max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
-            Each takes 20 bytes. The default is 20,000,000, and 100,000 once a stamp is a minute late.
+            Each takes 20 bytes. The default is 20,000,000.
         outage_timeout_s: How many seconds to retry while no broker responds.
         max_buffered: The approximate maximum number of buffered events per Kafka partition.
         stalled_after_s: Log a warning when published events stay unstamped for this many seconds. An idle topic causes

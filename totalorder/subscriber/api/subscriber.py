@@ -105,7 +105,7 @@ class Subscriber(Hostable[Handed]):
             your topics. Only they are downloaded. An event of your topics in any other Kafka topic raises
             SettingsError when its stamp arrives, and later events may have been delivered by then.
         max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
-            Each takes 20 bytes. The default is 20,000,000, and 100,000 once a stamp is a minute late.
+            Each takes 20 bytes. The default is 20,000,000.
         standby: Whether to wait while another process with this id and `standby=True` is active, instead of taking
             over. The constructor then returns only after that process has closed, failed or been silent for 6 s. All
             such processes need the same topics or pattern, and `start="saved"`.
@@ -565,7 +565,8 @@ class Subscriber(Hostable[Handed]):
     def granted_g(self) -> int:
         """The global sequence number of this process's latest grant, from which its set of topics applies.
 
-        It is 0 in a federation, where no sequencer grants the subscription.
+        It is 0 in a federation, where no sequencer grants the subscription. If a live process has started without the
+        job, it is that of the id's previous grant until its own arrives.
         """
         return self._source.granted_g
 
