@@ -19,7 +19,7 @@ STEPS = 2_500
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("has_earlier", [False, True])
 @pytest.mark.parametrize(
-    "seeds", [pytest.param(SEEDS[:20], marks=pytest.mark.slow), pytest.param(SEEDS[20:], marks=pytest.mark.long)]
+    "seeds", [pytest.param(SEEDS[:16], marks=pytest.mark.slow), pytest.param(SEEDS[16:], marks=pytest.mark.long)]
 )
 def test_racing_processes_keep_the_guarantees_without_the_job(seeds, has_earlier, tmp_path):
     earlier = subscriber_of(EARLIER, tmp_path) if has_earlier else None

@@ -36,10 +36,11 @@ COMPACTED_BEFORE = Case(419, 128, ("changes", "drops", "pauses", "fails"))
 """With m = 2 and topics by key, a compacted event's stamp arrives after that of a later offset of its partition."""
 STALE_FIRST_CUT = Case(172)
 """Retention leaves a stale duplicate of cut 1 at the start of the cuts topic, but not cut 2."""
-LIVE = (Case(924), Case(1024), Case(281), Case(371))
+LIVE = (Case(924), Case(1024), Case(281), Case(371), Case(28))
 """924: stamps deliver the rest of a slice whose first event is never stamped. 1024: a live process closes with
 unconfirmed events, whose positions are higher than it expected. 281: the frontier must pass lost events. 371: the
-log is read behind a checkpoint without landmarks."""
+log is read behind a checkpoint without landmarks. 28: an expiry is read before its batch, and must still count in the
+bound on g."""
 REGRESSIONS = tuple(replace(case, without=(*case.without, "supersedes", "live", "narrow")) for case in _FOUND)
 GROUPS = [
     pytest.param((*map(Case, range(20)), *REGRESSIONS), id="20 seeds"),

@@ -145,7 +145,9 @@ class SitePart(NamedTuple):
     def made(self, at: int) -> SiteItem:
         """Build one item. It does not refer to the shared payload, so keeping or pickling it keeps no other event."""
         item = self.items[at]
-        own = self.delivery.of(Item(item.slice_ms, item.g, item.topic, payload_of(item), item.record, item.stamp, item.within))
+        own = self.delivery.of(
+            Item(item.slice_ms, item.g, item.topic, payload_of(item), item.record, item.stamp, item.within)
+        )
         return item_of(
             own, self.domain, sequence=self.first + at, is_redelivered=self.is_redelivered, source=self.source
         )

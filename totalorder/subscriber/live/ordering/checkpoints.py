@@ -48,8 +48,10 @@ class CheckpointQueue:
         self._last: tuple[int, Mapping[Source, int]] = 0, {}
         """The number and landmarks of the last batch in a checkpoint."""
         self._links: dict[str, tuple[int, bool]] = {}
+        self._expiries: list[int] = []
+        """The g of each known expiry that no checkpoint has covered."""
         self.leases = 0
-        """The number of subscriptions that can expire. Each expiry takes a position without having a record."""
+        """The most expiries that can follow the last checkpoint. Each takes a position without having a record."""
 
     def answer(self, answer: Answer) -> None:
         """Note a record of the grants topic."""
@@ -66,6 +68,9 @@ class CheckpointQueue:
                 has_lease = isinstance(answer, Grant) and answer.lease_s > 0
                 self._links[answer.id] = answer.g, has_lease
                 self.leases += has_lease - had_lease
+                if isinstance(answer, Ended) and answer.reason == "expired":
+                    self._expiries.append(answer.g)
+                    self.leases += 1
 
     def stamped(self, batch: StampedBatch) -> None:
         """Note a batch of any stamps partition. Only the first copy of each batch counts."""
@@ -111,5 +116,8 @@ class CheckpointQueue:
         if answered := [self._answered.pop(batch) for batch in list(self._answered) if batch <= number]:
             ends[CONTROL] = max(answered)
         self._irregular = {batch for batch in self._irregular if batch > number}
+        later = [at for at in self._expiries if at > g]
+        self.leases -= len(self._expiries) - len(later)
+        self._expiries = later
         retired = {topic for topic, at in self._retired.items() if at <= g}
         return Checkpoint(g=g, ends=ends, landmarks=landmarks, retired=retired)
