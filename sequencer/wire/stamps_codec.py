@@ -60,6 +60,7 @@ Level 6 compresses 3% better. It would make large batches a third slower to enco
 tenths of a millisecond.
 """
 _CACHED_BYTES = 1 << 18
+"""The last record stays unpacked if it has at most this size."""
 _LENGTH = struct.Struct("<I")
 _ROW_COLUMNS = ("topic", "source", "offset", "g", "crc", "keyframe", "entries")
 _ROW_BYTES, _ENTRY_BYTES = 57, 16
@@ -478,7 +479,7 @@ def unpacked(value: bytes, bytes_of_columns: Callable[[Any], int]) -> tuple[Any,
 
 
 def _unpacked_part(value: bytes) -> tuple[Any, memoryview]:
-    return (_unpacked_last if len(value) <= _CACHED_BYTES else unpacked)(value, _bytes_of_columns)
+    return (_unpacked_last if len(value) <= _CACHED_BYTES else unpacked)(bytes(value), _bytes_of_columns)
 
 
 _unpacked_last = lru_cache(maxsize=1)(unpacked)
