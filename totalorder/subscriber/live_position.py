@@ -3,8 +3,6 @@
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from functools import cache
-from itertools import accumulate, repeat
 from typing import Literal, NamedTuple, Self, cast
 from zlib import crc32
 
@@ -13,6 +11,7 @@ import numpy.typing as npt
 
 from totalorder.errors import Contradiction, SettingsError
 from totalorder.sequencer.wire.limits import MAX_COUNT
+from totalorder.sequencer.wire.loops import kernel
 from totalorder.subscriber.position import Position, stamped_witness, witnessed
 from totalorder.subscriber.witness import Witness, Witnesses, bookmark_of
 
@@ -24,8 +23,6 @@ _MAX_BOOKMARK_CHARS = MAX_TEXT_CHARS + 34
 UNBOUNDED = 0xFFFF_FFFF
 """The `span` of a window whose upper bound on g is unknown."""
 _Ints = npt.NDArray[np.int64]
-_FOLDED = 1_024
-"""The number of events that `fold_all` takes at a time."""
 _PRIME, _BASE, _SPREAD = 4_294_967_291, 2_654_435_761, 2_246_822_519
 
 Kind = Literal["e", "k", "s", "b", "p", "f"]
@@ -328,29 +325,10 @@ def fold(checksum: int, topic: int, partition: int, offset: int, crc: int) -> in
 
 
 def fold_all(checksum: int, partition_terms: _Ints, offsets: _Ints, crcs: _Ints) -> _Ints:
-    """Return the checksum after each event. Its partition term is `fold(0, topic, partition, 0, 0)`.
-
-    Dividing each event's term by its power of the base turns the recurrence into a sum. No product exceeds 64 bits.
-    """
-    terms = _reduced(_reduced(offsets.view(np.uint64)) * _SPREAD + (partition_terms + crcs).view(np.uint64))
-    for start in range(0, len(terms), _FOLDED):
-        some = terms[start : start + _FOLDED]
-        sums = _reduced(some * _powers(-1)[: len(some)]).cumsum() + checksum
-        some[:] = _reduced(_reduced(sums) * _powers(1)[: len(some)])
-        checksum = some.item(-1)
-    return terms.view(np.int64)
-
-
-def _reduced(numbers: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-    """NumPy divides by a constant with vector instructions, but takes remainders one by one."""
-    return numbers % _PRIME if len(numbers) < _FOLDED // 4 else numbers - numbers // _PRIME * _PRIME
-
-
-@cache
-def _powers(sign: int) -> npt.NDArray[np.uint64]:
-    """Return the first powers of the base or of its inverse."""
-    factors = repeat(pow(_BASE, sign, _PRIME), _FOLDED)
-    return np.fromiter(accumulate(factors, lambda power, factor: power * factor % _PRIME), np.uint64)
+    """Return the checksum after each event. Its partition term is `fold(0, topic, partition, 0, 0)`."""
+    checksums = np.empty(len(offsets), np.int64)
+    kernel.fold(checksum, (_BASE, _SPREAD, _PRIME), partition_terms, offsets, crcs, checksums)
+    return checksums
 
 
 def without_prefix(checksum: int, prefix: int, events: int) -> int:

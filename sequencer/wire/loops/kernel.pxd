@@ -1,7 +1,7 @@
 # The C types of kernel.py.
 
 cimport cython
-from libc.stdint cimport int64_t as i64
+from libc.stdint cimport int64_t as i64, uint64_t as u64
 
 ctypedef const i64[:] Column
 ctypedef const i64[:, :] Table
@@ -37,3 +37,6 @@ cpdef i64 count_rising(Column column, i64 before) except -1
 
 @cython.locals(low=i64, high=i64, guess=i64, middle=i64)
 cdef i64 _index(const i64[::1] ids, i64 value) except -1
+
+@cython.locals(base=u64, spread=u64, prime=u64, row=i64, offset=u64, rest=u64)
+cpdef fold(u64 checksum, tuple factors, Column terms, Column offsets, Column crcs, i64[::1] found)

@@ -153,3 +153,12 @@ def _index(ids: Ints, value: int) -> int:
         else:
             high = middle
     return len(ids)
+
+
+def fold(checksum: int, factors: tuple[int, int, int], terms: Ints, offsets: Ints, crcs: Ints, found: Ints) -> None:
+    """Fills `found` with a live position's checksum after each event. With its factors, no sum exceeds 64 bits."""
+    base, spread, prime = factors
+    for row in range(len(found)):
+        offset, rest = int(offsets[row]), int(terms[row] + crcs[row])
+        checksum = (checksum * base + offset % prime * spread % prime + rest) % prime
+        found[row] = checksum

@@ -21,6 +21,7 @@ from totalorder.errors import WireError
 from totalorder.sequencer.wire.arrays import differences, sorted_order
 from totalorder.sequencer.wire.slices.records import (
     ADVANCE,
+    FEW_ADVANCES,
     Ints,
     KeyRecord,
     Layout,
@@ -35,8 +36,6 @@ KEY_EVERY = 256
 _NONE = np.zeros(0, np.int64)
 _INDEX, _BEGIN, _END = range(3)
 """The rows of `Slice.table`."""
-_FEW = 32
-"""For up to this many entries, a loop is faster than NumPy."""
 _RUN, _AT_ONCE = 8, 20_000
 """The fewest records, and about the most entries, that are worth handling together."""
 
@@ -193,7 +192,7 @@ class SliceLog:
     def _slice(self, offset: int, record: SampleRecord, advanced: tuple[Ints, int] | None = None) -> Slice:
         assert self.layout is not None
         self.time_ms = max(record.time_ms, self.time_ms + 1)
-        advance = self._advance_few if len(record.advances) <= _FEW else self._advance_many
+        advance = self._advance_few if len(record.advances) <= FEW_ADVANCES else self._advance_many
         table, size = advanced or advance(self.layout, record)
         return Slice(
             offset=offset,

@@ -34,6 +34,8 @@ Ints = npt.NDArray[np.int64]
 VERSION = 1
 MAX_OFFSET = 1 << 53
 """The highest end offset. Sums of offsets cannot overflow, and JSON readers in any language keep it exact."""
+FEW_ADVANCES = 32
+"""For up to this many, a loop is faster than NumPy."""
 ADVANCE = np.dtype([("topic", "<i8"), ("partition", "<u4"), ("end", "<i8")])
 """One entry of a sample record. `topic` is the `topic_hash` of the Kafka topic's id."""
 
@@ -218,7 +220,7 @@ def decode_record(value: bytes | None) -> SampleRecord | KeyRecord:
             return _key(body, time_ms, is_standby)
         _check_number(time_ms, 0, MAX_TIME_MS)
         advances = np.frombuffer(_decompressed(body) if flags & _COMPRESSED else body, ADVANCE)
-        if len(advances) > MAX_CUT_SOURCES or np.count_nonzero(advances["end"] > MAX_OFFSET):
+        if len(advances) > MAX_CUT_SOURCES or _highest_end(advances) > MAX_OFFSET:
             raise ValueError("it has too many partitions, or an end offset is out of range")
         return SampleRecord(time_ms=time_ms, advances=advances, is_standby=is_standby)
     except _UNREADABLE as error:
@@ -227,6 +229,12 @@ def decode_record(value: bytes | None) -> SampleRecord | KeyRecord:
             remedy="Only the job and `totalorder sample` may write to this topic. Find the other writer and revoke its "
             "access",
         ) from None
+
+
+def _highest_end(advances: npt.NDArray[np.void]) -> int:
+    if len(advances) > FEW_ADVANCES:
+        return int(advances["end"].max())
+    return max([0, *(end for _, _, end in advances.tolist())])
 
 
 def _decompressed(body: bytes) -> bytes:

@@ -32,16 +32,13 @@ from totalorder.subscriber.live.output.gate import Gate
 from totalorder.subscriber.live.output.prepared import PreparedEvents
 from totalorder.subscriber.live.places import PositionParts
 from totalorder.subscriber.live.replay import replay
+from totalorder.subscriber.live.schedule import StampSchedule
 from totalorder.subscriber.live.states import SessionState, Signal, State
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
 from totalorder.subscriber.session.stamped import StampedSession
 
 LOG = logging.getLogger("totalorder.subscriber")
-CONFIRM_S = 0.25
-"""How often stamps are read while delivery is live. Reading them less often saves requests."""
-_OVERDUE_S = 0.1
-"""How long that is put off while events are ready for the application."""
 _STAMPS_WAIT_S = 0.05
 """The longest wait for stamps before the log is read again."""
 _MAX_POLLS = 50
@@ -106,7 +103,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         stamped.attach(self, self._live_feed.fetched, self._tails)
         self.held = False
         """Whether delivery is paused."""
-        self._confirm_at = self._at_once_until = -math.inf
+        self._schedule = StampSchedule(self.machine)
+        self._at_once_until = -math.inf
         self._is_replaying = False
         self._frontier_g, self._stalled_at = -1, math.inf
         self._searched_g = -1
@@ -229,7 +227,7 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def tick(self) -> None:
         """Read the stamps if that is overdue because the application always finds an event ready."""
-        if self._clock() >= self._confirm_at + _OVERDUE_S and self.available:
+        if self._schedule.is_overdue(self._clock()) and self.available:
             self._read_stamps(0.0)
 
     def pump(self, timeout_s: float) -> int:
@@ -248,10 +246,10 @@ class LiveSession(Observer, ABC, Generic[S]):
         if self._state.current not in _WAITING_FOR_LOG:
             received = self._live_feed.pump(0.0)
             return received + self._read_stamps(0.0 if received else min(timeout_s, _STAMPS_WAIT_S))
-        if now >= self._confirm_at:
-            received = self._read_some_stamps(is_last=now >= self._confirm_at + _OVERDUE_S)
+        if self._schedule.is_due(now):
+            received = self._read_some_stamps(is_last=self._schedule.is_overdue(now))
             return received + (self._live_feed.pump(0.0) if self._live_feed.is_open else 0)
-        return self._live_feed.pump(min(timeout_s, self._confirm_at - now))
+        return self._live_feed.pump(min(timeout_s, self._schedule.due_at - now))
 
     def _check_named(self) -> None:
         """Raise SettingsError if `_unnamed` is next. Call it only where no item is on its way to the application."""
@@ -329,7 +327,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._after_stamps()
         self._confirm()
         now = self._clock()
-        self._confirm_at = now + CONFIRM_S
+        self._schedule.note_read(now)
         self._search_further()
         self._choose_side()
         if not self._is_replaying:

@@ -1,11 +1,13 @@
 """A live reader that is behind catches up, and says so if it cannot. The clock is simulated."""
 
 import logging
+from types import SimpleNamespace
 
 import pytest
 from live_delivery.domain import LiveSimulation, drain, values
 from sim.kafka import SimTransport
 
+from totalorder.subscriber.live.schedule import StampSchedule
 from totalorder.subscriber.session.session import Session
 
 SLICE_S, SLICE_EVENTS = 0.01, 40
@@ -64,6 +66,17 @@ def test_a_slow_application_does_not_reserve_its_whole_backlog():
     sim.running = True
     again = drain(sim.subscriber("ab", "s", live=True, live_transport=sim.transport()))
     assert 50 <= sum(event.tag == "redelivered" for event in again) < 200
+
+
+@pytest.mark.parametrize(("speed", "span_s", "interval_s"), [(5, 3, 2), (1, 3, 0.25), (5, 0, 0.25)])
+def test_only_a_reader_that_is_catching_up_puts_off_the_stamps_and_not_for_long(speed, span_s, interval_s):
+    machine = SimpleNamespace(frontier_ms=0, queue=SimpleNamespace(span_s=span_s))
+    schedule, now = StampSchedule(machine), 0
+    schedule.note_read(now)
+    while not schedule.is_due(now) and now < 10:
+        now += 0.125
+        machine.frontier_ms = 1000 * speed * now
+    assert now == interval_s
 
 
 def warnings(caplog):

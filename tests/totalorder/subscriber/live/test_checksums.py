@@ -4,12 +4,16 @@ import random
 
 import numpy as np
 import pytest
+from harness.native import interpreted
 
+from totalorder.sequencer.wire.loops import kernel
 from totalorder.subscriber.live_position import fold, fold_all
 
 
-@pytest.mark.parametrize("count", [1, 1_024, 1_025, 3_000])
-def test_a_run_has_the_checksums_of_its_single_events(count):
+@pytest.mark.parametrize("count", [1, 3_000])
+@pytest.mark.parametrize("build", [kernel, interpreted(kernel)], ids=["compiled", "python"])
+def test_a_run_has_the_checksums_of_its_single_events(monkeypatch, build, count):
+    monkeypatch.setattr("totalorder.subscriber.live_position.kernel", build)
     rng = random.Random(count)
     events = [[rng.getrandbits(bits) for bits in (64, 31, 62, 32)] for _ in range(count)]
     start = checksum = fold(0, *events[0])

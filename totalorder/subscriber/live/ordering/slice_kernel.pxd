@@ -8,6 +8,18 @@ ctypedef const i64[:, :] Table
 
 cdef i64 _NUMBER, _BEGIN, _END, _TIME, _TAU, _RANK, _PARTITION, _OFFSET, _UNKNOWN
 
+@cython.locals(size=i64, at=i64)
+cpdef renumber(i64[:, :] ranges, Column numbers, i64 counted)
+
+@cython.locals(at=i64)
+cpdef tuple own_ranges(Table ranges, Column is_own, list sources)
+
+@cython.locals(at=i64)
+cpdef copy_ends(Table ranges, i64[:] offsets)
+
+@cython.locals(at=i64)
+cpdef bint lies_below(Table ranges, Column offsets) except -1
+
 @cython.locals(at=i64)
 cpdef tuple range_of(Table ranges, i64 number)
 

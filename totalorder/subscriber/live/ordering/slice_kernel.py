@@ -5,6 +5,7 @@ A table of `ranges` has a column for each partition that advanced. `offsets` has
 """
 
 from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +16,40 @@ _NUMBER, _BEGIN, _END = range(3)
 _TIME, _TAU, _RANK, _PARTITION, _OFFSET = range(5)
 _UNKNOWN = int(np.iinfo(np.int64).min)
 """As in keys.py, which cannot import them because they become C variables."""
+
+
+def renumber(ranges: Ints, numbers: Ints, counted: int) -> int:
+    """Replace the indexes of a layout by its `numbers`. Return the size of the range of the partition `counted`."""
+    size = 0
+    for at in range(ranges.shape[1]):
+        ranges[_NUMBER, at] = numbers[ranges[_NUMBER, at]]
+        if ranges[_NUMBER, at] == counted:
+            size += ranges[_END, at] - ranges[_BEGIN, at]
+    return int(size)
+
+
+def own_ranges(ranges: Ints, is_own: Ints, sources: list[Any]) -> tuple[list[int], dict[Any, int]]:
+    """Return the first offsets of the marked partitions, and their end offsets by their entries in `sources`."""
+    begins, ends = [], {}
+    for at in range(ranges.shape[1]):
+        if is_own[ranges[_NUMBER, at]]:
+            begins.append(int(ranges[_BEGIN, at]))
+            ends[sources[ranges[_NUMBER, at]]] = int(ranges[_END, at])
+    return begins, ends
+
+
+def copy_ends(ranges: Ints, offsets: Ints) -> None:
+    """Set `offsets` to the ends of the ranges."""
+    for at in range(ranges.shape[1]):
+        offsets[ranges[_NUMBER, at]] = ranges[_END, at]
+
+
+def lies_below(ranges: Ints, offsets: Ints) -> bool:
+    """Return whether no range ends above its partition's offset."""
+    for at in range(ranges.shape[1]):  # noqa: SIM110  (A generator would not be compiled to a loop.)
+        if ranges[_END, at] > offsets[ranges[_NUMBER, at]]:
+            return False
+    return True
 
 
 def range_of(ranges: Ints, number: int) -> tuple[int, int]:

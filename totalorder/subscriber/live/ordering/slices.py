@@ -4,7 +4,6 @@ Only a reader's own partitions also get an entry in a dict, so the others cost l
 """
 
 from collections.abc import Collection, Iterator, Mapping
-from functools import cached_property
 
 import numpy as np
 
@@ -77,29 +76,32 @@ class QueuedSlice:
         self._partitions = partitions
         self.offset, self.time_ms, self.layout = piece.offset, piece.time_ms, piece.layout
         self.table: Ints = piece.table.copy()
-        self.table[NUMBER] = self.numbers = numbers[piece.indexes]
-        begin, end = slice_kernel.range_of(self.table, CONTROL_NUMBER)
-        self.size, self.positions = piece.size, piece.size + end - begin
-        self.is_backlog, self.has_events = piece.is_backlog, piece.size > end - begin
+        requests = slice_kernel.renumber(self.table, numbers, CONTROL_NUMBER)
+        self.size, self.positions = piece.size, piece.size + requests
+        self.is_backlog, self.has_events = piece.is_backlog, piece.size > requests
+        self._ends: dict[Source, int] | None = None
 
-    @cached_property
-    def _own(self) -> list[list[int]]:
-        return list(self.table.take(self._partitions.is_own[self.numbers].nonzero()[0], axis=1).tolist())
+    @property
+    def numbers(self) -> Ints:
+        """The numbers of the partitions that advanced."""
+        return self.table[NUMBER, :]
 
-    @cached_property
+    @property
     def ends(self) -> dict[Source, int]:
         """The end offset of each own partition that advanced."""
-        return dict(zip(map(self._partitions.sources.__getitem__, self._own[NUMBER]), self._own[END], strict=True))
+        if self._ends is None:
+            partitions = self._partitions
+            self._begins, self._ends = slice_kernel.own_ranges(self.table, partitions.is_own, partitions.sources)
+        return self._ends
 
     @property
     def begins(self) -> Iterator[tuple[Source, int]]:
         """The first offset of each of them."""
-        return zip(self.ends, self._own[BEGIN], strict=True)
+        return zip(self.ends, self._begins, strict=True)
 
     def forget_own(self) -> None:
         """Note that other partitions are the reader's own now."""
-        vars(self).pop("_own", None)
-        vars(self).pop("ends", None)
+        self._ends = None
 
     def end_of(self, number: int) -> int:
         """Return the end offset of any partition, or 0 if it did not advance."""
@@ -108,7 +110,7 @@ class QueuedSlice:
 
     def copy_ends(self, offsets: Ints) -> None:
         """Set the offset of each partition that advanced to its end."""
-        offsets[self.numbers] = self.table[END]
+        slice_kernel.copy_ends(self.table, offsets)
 
     def count_below(self, offsets: Ints) -> int:
         """Return the number of offsets that lie below those of their partitions."""
@@ -120,4 +122,4 @@ class QueuedSlice:
 
     def lies_below(self, offsets: Ints) -> bool:
         """Return whether all records lie below their partitions' offsets."""
-        return not np.count_nonzero(self.table[END] > offsets[self.numbers])
+        return slice_kernel.lies_below(self.table, offsets)
