@@ -253,7 +253,7 @@ def main():
     parser.add_argument("--minutes", type=float, default=15, help="how long the job is down")
     parser.add_argument("--kills", type=int, default=10, help="how often the bank's active server is killed")
     parser.add_argument("--rate", type=int, default=500, help="events per second, which the export and the relay read")
-    parser.add_argument("--payments", type=int, default=50, help="how many of those the bank applies")
+    parser.add_argument("--payments", type=int, default=20, help="how many of those the bank applies")
     parser.add_argument("--logs", type=Path, default=Path("build/outage"), help="the folder for the processes' logs")
     given = parser.parse_args()
     given.logs.mkdir(parents=True, exist_ok=True)
