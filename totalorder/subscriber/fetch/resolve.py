@@ -194,9 +194,7 @@ class PositionResolver:
             raise SequencerUnavailable(
                 f"No response from the sequencer of domain {position.domain!r} within {self._timeout_s:g} s: position "
                 f"{position} is not stamped yet",
-                remedy="Check that `totalorder sequence` is running and keeps up, and start again. If it does, the "
-                "position is from the future, its event was deleted before the job read it, or Kafka was restored "
-                f"from a backup. Then use {_instead(position)}",
+                remedy=unstamped_remedy(position),
             )
         self._others(records, received)
         if not received:
@@ -314,6 +312,15 @@ def _has_passed(whole: CompleteBatch, position: LivePosition) -> bool:
     """Return whether a batch has read the position's record, or a later one of its partition."""
     assert position.record is not None
     return any(_holds(source, 0, end, position.record) for source, end in zip(whole.sources, whole.ends, strict=True))
+
+
+def unstamped_remedy(position: LivePosition) -> str:
+    """Return the remedy for a position whose stamp is needed and has not come."""
+    return (
+        "Check that `totalorder sequence` is running and keeps up, and start again. If it does, the "
+        "position is from the future, its event was deleted before the job read it, or Kafka was restored "
+        f"from a backup. Then use {_instead(position)}"
+    )
 
 
 def _instead(position: LivePosition) -> str:

@@ -50,7 +50,11 @@ class LiveReading(LiveSession[ReaderSession]):
                 break
             other = stamps._replace(number=number)  # the job may have stopped in the middle of that batch
             batches = self._last_batches(other, self._transport.end_offsets([other])[other])
-        if any(batch.g == from_g for batch in batches):
+        if all(batch.g != from_g for batch in batches):
+            return
+
+        # The session reads a later batch itself, unless the job has left it incomplete.
+        if batches[-1].g == from_g or self.stamped.done.events or self._tails.is_job_down():
             for batch in takewhile(lambda batch: batch.g <= from_g, batches):
                 self.take_stamps(batch)
 

@@ -6,11 +6,14 @@ from collections.abc import Callable
 from totalorder.errors import SequencerUnavailable
 from totalorder.sequencer.wire.position import Ahead
 from totalorder.subscriber.fetch.ahead import rest_after
+from totalorder.subscriber.fetch.resolve import unstamped_remedy
 from totalorder.subscriber.live.output.deliverer import Deliverer
+from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.deadline import WARN_S
 
 _LOG = logging.getLogger("totalorder.subscriber")
+_WITH_JOB = "Start again when `totalorder sequence` is running and has caught up. The stamps then decide"
 
 
 def replay(done: Ahead, deliverer: Deliverer, poll: Callable[[], bool], options: Options) -> None:
@@ -30,7 +33,7 @@ def replay(done: Ahead, deliverer: Deliverer, poll: Callable[[], bool], options:
         return SequencerUnavailable(
             f"Cannot resume without the job: {who} of domain {options.domain!r} is at {done.events} events after g "
             f"{done.g}, which are not stamped yet, and {why}",
-            remedy="Start again when `totalorder sequence` is running and has caught up. The stamps then decide",
+            remedy=unstamped_remedy(options.start) if isinstance(options.start, LivePosition) else _WITH_JOB,
         )
 
     ledger.last_delivered = -done.events

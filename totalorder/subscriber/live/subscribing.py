@@ -10,6 +10,7 @@ from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Ahead
 from totalorder.sequencer.wire.stamps import StampedBatch
+from totalorder.subscriber.delivery.ack_tracker import MAX_UNACKNOWLEDGED
 from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.fetch.tails import JOB_WAIT_S
@@ -95,6 +96,12 @@ class LiveSubscription(LiveSession[Session]):
         grant = self.stamped.subscription.grant
         self.gate.may_repeat |= grant is not None and self._checkpoints.is_irregular(grant.batch)
         super()._confirm()
+
+        # After a long outage, more events can be confirmed between two saves than may be unacknowledged.
+        stamped = self.stamped
+        is_many = stamped.last_delivered - stamped.machine.acknowledged_sequence > MAX_UNACKNOWLEDGED // 4
+        if is_many and (sequence := self.ledger.take_acknowledged()):
+            stamped.acknowledge_soon(sequence)
 
     def _accept_partial_batch(self, early: Resumption) -> None:
         """Start from the last whole batch, if the saved progress lies in one that the job has written only in part."""

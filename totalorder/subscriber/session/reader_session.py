@@ -56,6 +56,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
         """The end offsets of stamps and grants at the start. None once they have been reached."""
         self._start_batches: dict[int, tuple[int, str]] = {}
         """The number and digest of the start's batch in each stamps partition, until the next batch arrives."""
+        self.done = Ahead(0)
+        """The progress at a live start. Its events, if any, have no stamps yet."""
         self.newest = 0, 0
         """With `until="end"`, the g and the cut of the last batch at the start."""
 
@@ -81,10 +83,9 @@ class ReaderSession(StampedSession[ReaderMachine]):
                 history.require(bound, f"{name} is")
         if has_live := isinstance(start, LivePosition) or isinstance(until, LivePosition):
             self._read_grants()
-        done = None
         if isinstance(start, LivePosition):
-            done = self._progress_at(start)
-            start = start.confirmed.at(done.g)
+            self.done = self._progress_at(start)
+            start = start.confirmed.at(self.done.g)
         until = self._resolve(until, options.outage_timeout_s) if isinstance(until, LivePosition) else until
         if has_live:
             _check_range(start, until)
@@ -120,8 +121,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         for answer in answers:
             self._apply(self._machine.answer(answer))
         self.observer.started()
-        if done is not None:
-            self.observer.replay(done)
+        self.observer.replay(self.done)
 
     def _check_bounds(self) -> None:
         """Raise SettingsError if `start` or `until` belongs to another order or is impossible."""
@@ -134,11 +134,11 @@ class ReaderSession(StampedSession[ReaderMachine]):
     def _progress_at(self, start: LivePosition) -> Ahead:
         """Return the start's g if its stamp comes soon. Otherwise return the events that live delivery must pass."""
         options, ahead = self._options, ahead_of(start, self.choice)
-        may_replay = options.live and options.until is None and not options.late_limits
-        if self._tails is None or (ahead is not None and not ahead.events):
+        may_replay = ahead is not None and options.until is None and not options.late_limits
+        if self._tails is None or not options.live or (ahead is not None and not ahead.events):
             return Ahead(self._resolve(start, options.outage_timeout_s).g)
 
-        if not self._tails.is_job_down():
+        if not may_replay or not self._tails.is_job_down():
             with suppress(SequencerUnavailable):
                 return Ahead(self._resolve(start, min(JOB_WAIT_S, options.outage_timeout_s)).g)
         if may_replay and ahead is not None:
@@ -146,6 +146,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
             locator = StartLocator(self._transport, options.domain, self.choice, partitions, self._meanwhile)
             rest = unstamped_part(ahead, self.origin, self.choice, locator, self._answers)
             if rest is not None and rest.events:
+                self.warns_of_unseen = False  # the stamps cannot show later events
                 return rest
         else:
             _LOG.warning(

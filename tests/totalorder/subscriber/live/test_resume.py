@@ -2,6 +2,7 @@
 
 import sqlite3
 from contextlib import closing
+from functools import partial
 
 import pytest
 from live_delivery.domain import LiveSimulation, drain, values
@@ -10,6 +11,8 @@ from sim.receipts import receipts_of
 from totalorder.errors import Fenced, Rejected, SequencerUnavailable
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber import SqlitePositions
+from totalorder.subscriber.delivery import ack_tracker
+from totalorder.subscriber.live import subscribing
 from totalorder.subscriber.live.session import LiveSession
 
 
@@ -167,6 +170,20 @@ def test_predecessor_cannot_commit_after_a_takeover(sim, tmp_path):
         with pytest.raises(Fenced):
             old.ack(y, within=connection)
     assert tagged(drain(new)) == [("y", "redelivered")]
+
+
+def test_outage_may_have_more_events_than_can_be_unacknowledged(sim, monkeypatch):
+    for module in (ack_tracker, subscribing):
+        monkeypatch.setattr(module, "MAX_UNACKNOWLEDGED", 20)
+    subscriber, _ = serving(sim)
+    for _ in range(50):
+        sim.write("a", "event")
+        subscriber.ack(subscriber.poll(1))
+    monkeypatch.setattr(sim.sequencer, "run", partial(sim.sequencer.run, limit=3))
+    sim.running = True
+    subscriber.subscribe(["a"])  # it confirms everything without a save in between
+    subscriber.close()
+    assert len(receipts_of(sim.kafka, "s")) == 52
 
 
 def test_starts_find_the_last_batch_beyond_the_usual_reach(sim, monkeypatch):
