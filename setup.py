@@ -40,6 +40,7 @@ class BuildModules(build_ext):
             stale.unlink()
 
         if self.force or not build.exists():
+            self._require_compiler()
             ext.sources = [self._translate(ext.name)]
             super().build_extension(ext)
 
@@ -48,6 +49,12 @@ class BuildModules(build_ext):
         for build in filter(Path.exists, map(native.build_of, SOURCES.values())):
             for stale in native.stale_builds(build):
                 stale.unlink()
+
+    def _require_compiler(self) -> None:
+        """Saves the time of a translation that could not be compiled."""
+        command = getattr(self.compiler, "compiler_so", None)  # Only Unix compilers have it.
+        if command and shutil.which(command[0]) is None:
+            raise CompileError(f"the C compiler {command[0]} was not found")
 
     def _translate(self, module: str) -> str:
         """Returns the module's C file. Cython gets a copy of the sources whose folders match the import name."""

@@ -15,7 +15,7 @@ import sys
 from itertools import islice
 from totalorder import Reader
 domain, servers, count, *topics = sys.argv[1:]
-with Reader(topics, domain=domain, bootstrap_servers=servers, start="earliest", live=True) as reader:
+with Reader(topics, domain=domain, bootstrap_servers=servers, start="earliest") as reader:
     assert sorted(int(event.value) for event in islice(reader, int(count))) == list(range(int(count)))
 assert "numba" not in sys.modules
 """
@@ -34,8 +34,9 @@ def test_an_installation_sequences_and_reads(source, has_compiler, domain, tmp_p
     monkeypatch.chdir(tmp_path)
     flags = ("--topics", ",".join(domain.topics), "--checkpoint-dir", "state", *domain.flags, *QUICK)
     with Job(python.bin / "totalorder", "sequence", *flags) as job:
-        domain.pass_events(job, 15_000)
+        domain.pass_events(job)
         assert sum("executors read more slowly" in line for line in job.lines) == (not has_compiler)
 
-    log = python.run("python", "-c", READ, domain.name, domain.servers, str(domain.sent), *domain.topics)
+        domain.publish(20_000)
+        log = python.run("python", "-c", READ, domain.name, domain.servers, str(domain.sent), *domain.topics)
     assert log.count("the decoder is not compiled") == (not has_compiler)
