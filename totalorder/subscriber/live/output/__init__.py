@@ -2,5 +2,5 @@
 
 - `gate` says whether live events may be delivered. A Subscriber's gate also writes `reservations`.
 - `deliverer` takes events and records them in the ledger. For a stamped event, `key_finder` supplies the sort key.
-- `prepared` builds stamped events ahead, for an application that takes one at a time.
+- `prepared` lets the application take a stamped block in small steps.
 """

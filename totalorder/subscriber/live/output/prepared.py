@@ -1,9 +1,11 @@
-"""`PreparedEvents`: the next stamped events as LiveEvents, for an application that takes one at a time."""
+"""`PreparedEvents`: lets the application take a stamped block in small steps, and keeps the books only once."""
 
 from collections.abc import Iterator
+from typing import Any
 
+from totalorder.kafka.block import Ints
 from totalorder.subscriber.event import Event
-from totalorder.subscriber.live.events import LazyEvents
+from totalorder.subscriber.live.events import LazyEvents, LiveBatch, LivePart
 from totalorder.subscriber.live.output.deliverer import Deliverer
 
 
@@ -15,12 +17,16 @@ class PreparedEvents:
     taken events without recording them, because metrics may be read in another thread.
     """
 
-    __slots__ = ("_allowed", "_deliverer", "_events", "_g", "_numbers", "_shift", "taken")
+    __slots__ = ("_allowed", "_deliverer", "_events", "_g", "_numbers", "_part", "_shift", "_stamps", "taken")
+
+    _part: LivePart
+    _stamps: Ints
+    """The prepared events, and the g of each."""
 
     def __init__(self, deliverer: Deliverer) -> None:
         self._deliverer = deliverer
-        self._events: Iterator[tuple[Event, int]] = iter(())
-        """Each event with its g."""
+        self._events: Iterator[tuple[Event, int]] | None = None
+        """Each remaining event with its g, once `take` has needed them."""
         self._numbers, self._shift = range(0), 0
         """The delivery numbers of those that are not recorded, and by how much the stamped session's are higher."""
         self._g = 0
@@ -48,7 +54,7 @@ class PreparedEvents:
         return max(self._deliverer.stamped.delivered_g, self._g)
 
     def prepare(self) -> None:
-        """Allow `take` for the next stamped events that need no checks."""
+        """Allow `take` and `take_batch` for the next stamped events that need no checks."""
         deliverer = self.deliverer
         if (block := deliverer.next_plain_block()) is None:
             return
@@ -57,8 +63,7 @@ class PreparedEvents:
             if deliverer.is_overtaken(block):
                 return
             block = deliverer.with_keys(block)
-            events = LazyEvents([(deliverer.part_of(block, first), range(len(block)))])
-            self._events = zip(events, block.rows.g.tolist(), strict=True)
+            self._part, self._stamps, self._events = deliverer.part_of(block, first), block.rows.g, None
             self._numbers, self._shift = range(first, first + len(block)), block.first - first
         self._allowed = min(deliverer.count_free(block), len(self._numbers))
 
@@ -66,9 +71,24 @@ class PreparedEvents:
         """Return the next event, if it is allowed."""
         if self.taken >= self._allowed:
             return None
+        if self._events is None:
+            rows = self._rows_left()
+            self._events = zip(LazyEvents([(self._part, rows)]), self._stamps[rows.start :].tolist(), strict=True)
         event, self._g = next(self._events)
         self.taken += 1
         return event
+
+    def take_batch(self, count: int) -> LiveBatch[Any] | None:
+        """Return exactly `count` events, if so many are allowed."""
+        if self.taken + count > self._allowed:
+            return None
+        rows = self._rows_left()[:count]
+        self._events, self._g = None, self._stamps.item(rows[-1])
+        self.taken += count
+        return LiveBatch((), LazyEvents([(self._part, rows)]), self._part.origin)
+
+    def _rows_left(self) -> range:
+        return range(self._numbers.start + self.taken - self._part.first, len(self._stamps))
 
     def discard(self) -> None:
         """Build the remaining events again at the next `prepare`."""
