@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from totalorder.errors import (
     BrokerUnavailable,
@@ -39,10 +39,12 @@ class RequestDeadline:
         self._clock, self._names = options.clock, DomainTopics(domain=options.domain)
         self._deadline = self._idle_s = 0.0
         self._need, self._warn_at = "", math.inf
+        self._warns: Callable[[], bool] = lambda: True
 
-    def needs_job(self, need: str, warn_after_s: float = WARN_S) -> None:
+    def needs_job(self, need: str, warn_after_s: float = WARN_S, warns: Callable[[], bool] = lambda: True) -> None:
         """Set what the next waits for the job are for, in a warning and in the error. An empty text ends that."""
         self._need, self._warn_at = need, self._clock() + warn_after_s if need else math.inf
+        self._warns = warns
 
     def restart(self) -> None:
         """Restart the deadline for the next wait."""
@@ -52,7 +54,8 @@ class RequestDeadline:
         """Raise if the deadline has passed. `why` describes what the sequencer has not done, for the error."""
         if self._clock() >= self._warn_at:
             self._warn_at = math.inf
-            _LOG.warning("%s. It waits up to %g s for `totalorder sequence`", self._need, self._options.start_timeout_s)
+            if self._warns():
+                _LOG.warning("%s. The limit is %g s (start_timeout_s)", self._need, self._options.start_timeout_s)
         if self._clock() >= self._deadline:
             raise self._unread_yet(str(wait.topic)) if wait.kind == "log" else self._no_sequencer(why)
 

@@ -180,9 +180,11 @@ class Takeover:
         holder = self._history.holder()
         is_down = holder is not None and tails is not None and tails.is_job_down()
         may_disturb = holder is not None and (is_down or is_live_nonce(holder.nonce))
-        if may_disturb or self._options.live:
-            need = f"subscriber {self._options.id!r} cannot start without the job, because {reason}"
+        need = f"subscriber {self._options.id!r} waits for the job, because {reason}"
+        if may_disturb:
             self._waiting.needs_job(need, 0.0 if is_down else WARN_S)
+        elif tails is not None:  # a slow first grant is no reason for a warning
+            self._waiting.needs_job(need, WARN_S, tails.is_job_down)
         if holder is not None and may_disturb and not self._subscription.is_offered:
             self._subscription.await_job(holder)
             self._waiting.restart()

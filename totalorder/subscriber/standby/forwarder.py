@@ -30,8 +30,8 @@ _NOT_STARTED = Reason(
 )
 _NO_RESPONSE = Reason(
     "a response from the active process of this id",
-    f"If that process has died, a standby takes over after {SILENCE_S:g} s, which needs `totalorder sequence` and the "
-    "database. Use a longer timeout, and check that all processes run the same release",
+    f"If that process has died, a standby takes over after {SILENCE_S:g} s, which needs the database and, unless it "
+    "is live, `totalorder sequence`. Use a longer timeout, and check that all processes run the same release",
 )
 _waiting: ContextVar["Forwarder | None"] = ContextVar("waiting", default=None)
 
