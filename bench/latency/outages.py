@@ -139,7 +139,7 @@ class _Trials:
             def is_over() -> bool:
                 batch = subscriber.poll_batch(timeout_s=1)
                 now_s = time.time()
-                sent = [SENT.unpack_from(value)[0] for value in batch.value]
+                sent = [SENT.unpack_from(value)[0] for value in batch.value if value]
                 latencies_s.extend(now_s - sent_s for sent_s in sent if sent_s >= from_s)
                 subscriber.ack(batch)
                 return bool(max(sent, default=0) >= from_s + self._plan.phase_s)

@@ -68,7 +68,7 @@ def running_max(column: Ints, starts: Ints) -> None:
 
 def spans(starts: Ints, lengths: Ints) -> Ints:
     """Concatenates `range(start, start + length)` for each start and length."""
-    found = (starts + lengths - lengths.cumsum()).repeat(lengths)
+    found: Ints = (starts + lengths - lengths.cumsum()).repeat(lengths)
     return found + np.arange(len(found), dtype=np.int64)
 
 

@@ -52,6 +52,7 @@ _FLAG_GROUPS = {
 }
 """The groups of a long command. A flag that is in no group counts as common, and comes first."""
 _OWN_FLAG_GROUPS = {
+    "bench rates": {"Backlog": "events backlog-rate linger-ms"},
     "reshard": {"New layout": "shards stamps-partitions"},
     "lineage": {"Compaction": "compact retention-days delete-before"},
     "read": {"Relays": "relay token-file"},

@@ -234,7 +234,7 @@ def decode_record(value: bytes | None) -> SampleRecord | KeyRecord:
 def _highest_end(advances: npt.NDArray[np.void]) -> int:
     if len(advances) > FEW_ADVANCES:
         return int(advances["end"].max())
-    return max([0, *(end for _, _, end in advances.tolist())])
+    return int(max(advances["end"].tolist(), default=0))
 
 
 def _decompressed(body: bytes) -> bytes:

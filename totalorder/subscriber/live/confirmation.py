@@ -82,8 +82,8 @@ class Confirmation:
         if checkpoint is not None:
             self._machine.checkpoint(checkpoint)
             self._positions.passed(checkpoint.g)
-            for at in [at for at in ledger.late if self._machine.has_stamped(*at)]:
-                del ledger.late[at]  # Kafka removed it before the job read it
+            for late in [late for late in ledger.late if self._machine.has_stamped(*late)]:
+                del ledger.late[late]  # Kafka removed it before the job read it
         while ledger.unconfirmed and self._machine.has_stamped(*ledger.unconfirmed.head.record):
             self._drop_unstamped(removed, "the stamps have passed it")
         return checkpoint is not None

@@ -71,7 +71,7 @@ class LiveEvent(Event):
     @classmethod
     def without_stamp(cls, event: Event, sequence: int, place: PositionParts | None = None) -> "LiveEvent":
         """Create the event for a stamped one, with another delivery number."""
-        return tuple.__new__(cls, (*event[_RECORD], None, None, place, event.tag, sequence, event.origin))
+        return tuple.__new__(cls, (*tuple(event)[_RECORD], None, None, place, event.tag, sequence, event.origin))
 
     @property
     def is_stamped(self) -> bool:
