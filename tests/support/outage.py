@@ -88,9 +88,10 @@ class Outage:
         self._replicas = enter(closing(Replicas(self._bank, self._database)))
         for name in self._arguments:
             self._start_command(name)
+        # Nothing is published until both ids are subscribed, because earlier events get no receipts.
         for _ in range(2):
             self._replicas.add()
-            self._replicas.await_reads()
+            self._replicas.servers[-1].request_until_served("/ready", bound_s=BOUND_S)
         self._until("the export and the relay are ready", self._are_ready)
 
         self._clients["export"] = enter(Client(services.from_export(self._servers)))
