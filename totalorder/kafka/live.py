@@ -20,7 +20,7 @@ the topic was deleted, created and filled beyond the consumer's offset, which ta
 BACKOFF = "fetch.queue.backoff.ms"
 """The setting with which a user fixes the pause between fetches."""
 PAUSE_MS = 4
-"""The usual pause after a fetch that brought records. Without it, every write to any partition costs one fetch."""
+"""librdkafka's pause after a fetch that brought records. Without it, every write to any partition costs one fetch."""
 _LONGEST_PAUSE_S = 0.05
 _QUEUED_S = 0.0015
 """The pause is the square of a response's delay divided by this. A busy broker adds 2 ms, and a saturated one 6 ms."""

@@ -7,7 +7,10 @@ from typing import Any
 
 from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.config import plain_names
-from totalorder.kafka.live import AT_ONCE, BACKOFF, PAUSE_MS, TRUST_S, IdChecks
+from totalorder.kafka.live import AT_ONCE, BACKOFF, TRUST_S, IdChecks
+
+_PAUSE_MS = 6
+"""The pause after a fetch that brought records. Slices are rarely closer, so a shorter one mostly costs CPU time."""
 
 
 class BuiltinLiveTransport(BuiltinTransport):
@@ -20,7 +23,7 @@ class BuiltinLiveTransport(BuiltinTransport):
 
     def _pacing(self, kafka: Mapping[str, str]) -> dict[str, Any]:
         given = plain_names(kafka)
-        return {"pause_s": int(given.get(BACKOFF, PAUSE_MS)) / 1000, "staggers": BACKOFF not in given}
+        return {"pause_s": int(given.get(BACKOFF, _PAUSE_MS)) / 1000, "staggers": BACKOFF not in given}
 
     def _confirm(self, topics: Collection[str]) -> bool:
         """Trusts a recent check, and otherwise checks all active topics together."""
