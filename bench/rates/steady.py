@@ -1,8 +1,8 @@
 """Measures the CPU time and latency of a live Subscriber that keeps up, beside those of another release."""
 
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -21,23 +21,29 @@ _LOW_RATE = 200
 
 
 def measure(deployment: Deployment, producer: JavaProducer, plan: RatesPlan) -> Iterator[dict[str, Any]]:
-    """Yields the medians of each release at a low and a high rate."""
-    for rate in (_LOW_RATE, plan.burst_rate):
-        trials = [_trial(deployment, producer, plan, rate) for _ in range(plan.trials)]
-        for release, first in trials[0].items():
-            medians = {key: median(trial[release][key] for trial in trials) for key in first}
-            yield {"release": release, "rate": rate, **medians}
+    """Yields the medians of each release at a low and a high rate.
+
+    At the low rate they run side by side, so both see the same noise. At the high rate they take turns, because they
+    would otherwise limit each other's CPU time.
+    """
+    releases = ("this",) if plan.against is None else ("this", "other")
+    for rate, turns in ((_LOW_RATE, [releases]), (plan.burst_rate, [(release,) for release in releases])):
+        trials = [_trial(deployment, producer, plan, rate, turn) for turn in turns * plan.trials]
+        for release in releases:
+            own = [trial[release] for trial in trials if release in trial]
+            yield {"release": release, "rate": rate} | {key: median(each[key] for each in own) for key in own[0]}
 
 
-def _trial(deployment: Deployment, producer: JavaProducer, plan: RatesPlan, rate: int) -> dict[str, dict[str, float]]:
-    """Runs a new process of each release at the same time, so that both see the same noise."""
-    events = round(rate * plan.seconds)
+def _trial(
+    deployment: Deployment, producer: JavaProducer, plan: RatesPlan, rate: int, releases: Sequence[str]
+) -> dict[str, dict[str, float]]:
+    """Runs a new process of each of these releases."""
+    events, receivers = round(rate * plan.seconds), {}
     with ExitStack() as stack:
-        receivers = {"this": stack.enter_context(Receiver(receive, deployment.reading("subscriber", plan.client)))}
-        if plan.against is not None:
+        for release in releases:
             reading = deployment.reading("subscriber", plan.client)
-            with _children_importing_from(plan.against):
-                receivers["other"] = stack.enter_context(Receiver(receive, reading))
+            with _children_importing_from(plan.against) if plan.against and release == "other" else nullcontext():
+                receivers[release] = stack.enter_context(Receiver(receive, reading))
         processes = {release: psutil.Process(receiver.pid) for release, receiver in receivers.items()}
         start_s = {release: cpu_seconds(process) for release, process in processes.items()}
         producer.start(deployment.topics, deployment.each, rate, events)

@@ -9,8 +9,8 @@ from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.config import plain_names
 from totalorder.kafka.live import AT_ONCE, BACKOFF, TRUST_S, IdChecks
 
-_PAUSE_MS = 6
-"""The pause after a fetch that brought records. Slices are rarely closer, so a shorter one mostly costs CPU time."""
+_PAUSE_MS = 5
+"""The pause after a fetch that brought records. Each millisecond more saves about 5% of CPU time, and adds latency."""
 
 
 class BuiltinLiveTransport(BuiltinTransport):
