@@ -239,7 +239,7 @@ def test_arrays_and_the_loop_derive_the_same_slices(monkeypatch, seed):
         values.append(encode_record(SampleRecord(time_ms=step, advances=np.array(entries, ADVANCE))))
 
     def derived(few):
-        monkeypatch.setattr("totalorder.sequencer.wire.slices.log._FEW", few)
+        monkeypatch.setattr("totalorder.sequencer.wire.slices.log.FEW_ADVANCES", few)
         log = SliceLog()
         return [piece and (piece.table.tolist(), piece.size) for piece in map(log.add, range(61), values)]
 

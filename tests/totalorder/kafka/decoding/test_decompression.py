@@ -76,6 +76,7 @@ def test_a_batch_may_have_so_many_bytes_unpacked_and_no_more(
     assert whole.value == bytes(5_000)
     beside = 9  # The lengths and other fields around the value.
     monkeypatch.setattr(decompression, "MAX_UNPACKED_BYTES", 5_000 + beside)
+    monkeypatch.setattr("totalorder.kafka.decoding.batches.UNPACKED_BYTES", 5_000)  # the compiled lz4 has less room
     assert read(content) == [whole]
     with pytest.raises(UnreadableError, match=r"has more than 5,009 bytes when decompressed"):
         read(packed_batches.zeros(5_001, codec))
