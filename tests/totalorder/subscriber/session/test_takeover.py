@@ -769,8 +769,10 @@ def test_a_position_that_is_saved_and_compacted_while_positions_are_read_is_foun
     """Only other ids' records remain before the fetched end offset. Our newer position lies after it."""
     sim = Simulation()
     first = sim.subscriber("a")
-    publish(sim, 4)
+    publish(sim, 3)
+    await_ready(first, 3)  # so its reservation covers the third event, however the fetches are divided
     one, two = first.poll(60), first.poll(60)
+    publish(sim, 1)
     assert one is not None
     assert two is not None
     first.ack(one)
