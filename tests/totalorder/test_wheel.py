@@ -14,8 +14,8 @@ DECODE = f"""
 from totalorder import Subscriber
 from totalorder.kafka.decoding.batches import Part, decode
 data = {batch(0, [(0, 5, None, b"v", [])] * 100)!r}
-for _ in range(2):
-    assert decode(data, [Part(0, len(data), 0)] * 110)[-1].block.values() == [b"v"] * 100
+for _ in range(500):
+    assert decode(data, [Part(0, len(data), 0)])[0].block.values() == [b"v"] * 100
 """
 
 
