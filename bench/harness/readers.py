@@ -3,11 +3,12 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass, field
+from importlib import import_module
 from itertools import islice
 from multiprocessing.connection import Connection
 from typing import Any
 
-from totalorder import Reader, Subscriber
+import totalorder as to
 from totalorder.bench.harness.latency import READY_TIMEOUT_S, note_arrivals
 
 Read = Callable[[], Sequence[Any]]
@@ -51,6 +52,14 @@ class Reading:
         return {"domain": self.domain, "bootstrap_servers": self.servers, "live": self.way not in BY_STAMPS, **given}
 
 
+def import_library(reading: Reading) -> None:
+    """Imports what a program that reads in this way would import first, and no other way's library."""
+    if reading.way in PLAIN:
+        import_module("confluent_kafka")
+    else:
+        getattr(to, "Subscriber" if reading.way in SUBSCRIBING else "Reader")
+
+
 def opened(reading: Reading) -> AbstractContextManager[Read]:
     """Opens a reader for a `with` block."""
     return (_consumer if reading.way in PLAIN else _subscriber if reading.way in SUBSCRIBING else _reader)(reading)
@@ -88,13 +97,13 @@ def _consumer(reading: Reading) -> Iterator[Read]:
 
 @contextmanager
 def _reader(reading: Reading) -> Iterator[Read]:
-    with Reader(reading.topics, start="earliest" if reading.backlog else "now", **reading.options) as reader:
+    with to.Reader(reading.topics, start="earliest" if reading.backlog else "now", **reading.options) as reader:
         yield lambda: reader.poll_batch(reading.batch, _POLL_S).value
 
 
 @contextmanager
 def _subscriber(reading: Reading) -> Iterator[Read]:
-    with Subscriber(
+    with to.Subscriber(
         reading.topics, id=reading.id, start_timeout_s=READY_TIMEOUT_S, save_interval_s=1, **reading.options
     ) as subscriber:
         backlog = islice(subscriber, reading.backlog)

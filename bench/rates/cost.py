@@ -5,12 +5,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 
-import confluent_kafka  # noqa: F401  (Every way loads it, so that their memory is comparable.)
 import numpy as np
 import numpy.typing as npt
 
 from totalorder.bench.harness.java_producer import VALUE
-from totalorder.bench.harness.readers import Reading, opened
+from totalorder.bench.harness.readers import Reading, import_library, opened
 from totalorder.bench.harness.usage import peak_mb
 
 _CHECKED_AT_ONCE = 100_000
@@ -48,7 +47,7 @@ class Cost:
     peak_mb: float
     is_complete: bool
     start_cpu_s: float = 0.0
-    """The process's CPU time before `cpu_s`: Python and the imports, which are the same for every way but `export`."""
+    """The process's CPU time before `cpu_s`: Python, NumPy and the way's library."""
 
     @property
     def process_cpu_s(self) -> float:
@@ -61,6 +60,7 @@ def read_backlog(pipe: Connection, reading: Reading) -> None:
 
     The cost includes opening and closing the reader, and any code that it loads on first use.
     """
+    import_library(reading)
     tally, start_cpu_s = Tally(), time.process_time()
     started = reported = time.monotonic()
     with opened(reading) as read:

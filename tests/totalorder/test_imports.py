@@ -1,10 +1,14 @@
 """Modules form no cycle, and directories stay small. `make lint` checks the layers, which pyproject.toml lists."""
 
 import ast
+import subprocess
+import sys
 from functools import cache
 from graphlib import TopologicalSorter
 from importlib.util import find_spec
 from pathlib import Path
+
+from totalorder import subscriber
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("totalorder", "sequencer", "streaming", "sinks", "bench")
@@ -56,3 +60,16 @@ def test_no_directory_has_too_many_modules():
     folders = [path.parent for folder in FOLDERS for path in (ROOT / folder).rglob("__init__.py")]
     sizes = {str(folder.relative_to(ROOT)): len(list(folder.glob("[!_]*.py"))) for folder in folders}
     assert {folder: size for folder, size in sizes.items() if size > MAX_MODULES} == {}
+
+
+def test_a_reader_loads_nothing_that_only_a_subscriber_needs():
+    program = "import sys, totalorder; totalorder.Reader; print(*sys.modules)"
+    loaded = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
+    assert "totalorder.subscriber.api.reader" in loaded
+    assert not loaded & {"asyncio", "nanoarrow", "totalorder.subscriber.session.session"}
+
+
+def test_every_name_of_the_subscriber_package_loads():
+    assert all(getattr(subscriber, name) for name in subscriber.__all__)
+    assert set(subscriber.__all__) <= set(dir(subscriber))
+    assert not hasattr(subscriber, "Subscribers")

@@ -13,22 +13,26 @@
 All work happens in the caller's thread. `AsyncSubscriber` and `AsyncReader` use a dedicated thread for asyncio.
 """
 
-from totalorder.subscriber import payloads
-from totalorder.subscriber.api.async_reader import AsyncReader
-from totalorder.subscriber.api.async_subscriber import AsyncSubscriber
-from totalorder.subscriber.api.reader import Reader
-from totalorder.subscriber.api.subscriber import Subscriber
-from totalorder.subscriber.batch import EventBatch
-from totalorder.subscriber.delivery.effects import PassedOver
-from totalorder.subscriber.event import Event, Lost, TypedEvent
-from totalorder.subscriber.handlers.policy import Retry
-from totalorder.subscriber.live.events import LiveEvent, TypedLiveEvent
-from totalorder.subscriber.live_position import LivePosition, parse_position
-from totalorder.subscriber.monitoring.metrics import Metrics
-from totalorder.subscriber.monitoring.monitor import Changed, Granted, Hold, Stalled, Wait
-from totalorder.subscriber.position import Position
-from totalorder.subscriber.positions.sqlite import SqlitePositions
-from totalorder.subscriber.positions.store import PositionStore
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from totalorder.subscriber import payloads
+    from totalorder.subscriber.api.async_reader import AsyncReader
+    from totalorder.subscriber.api.async_subscriber import AsyncSubscriber
+    from totalorder.subscriber.api.reader import Reader
+    from totalorder.subscriber.api.subscriber import Subscriber
+    from totalorder.subscriber.batch import EventBatch
+    from totalorder.subscriber.delivery.effects import PassedOver
+    from totalorder.subscriber.event import Event, Lost, TypedEvent
+    from totalorder.subscriber.handlers.policy import Retry
+    from totalorder.subscriber.live.events import LiveEvent, TypedLiveEvent
+    from totalorder.subscriber.live_position import LivePosition, parse_position
+    from totalorder.subscriber.monitoring.metrics import Metrics
+    from totalorder.subscriber.monitoring.monitor import Changed, Granted, Hold, Stalled, Wait
+    from totalorder.subscriber.position import Position
+    from totalorder.subscriber.positions.sqlite import SqlitePositions
+    from totalorder.subscriber.positions.store import PositionStore
 
 __all__ = [
     "AsyncReader",
@@ -56,3 +60,36 @@ __all__ = [
     "parse_position",
     "payloads",
 ]
+
+_NAMES = {
+    "api.async_reader": ("AsyncReader",),
+    "api.async_subscriber": ("AsyncSubscriber",),
+    "api.reader": ("Reader",),
+    "api.subscriber": ("Subscriber",),
+    "batch": ("EventBatch",),
+    "delivery.effects": ("PassedOver",),
+    "event": ("Event", "Lost", "TypedEvent"),
+    "handlers.policy": ("Retry",),
+    "live.events": ("LiveEvent", "TypedLiveEvent"),
+    "live_position": ("LivePosition", "parse_position"),
+    "monitoring.metrics": ("Metrics",),
+    "monitoring.monitor": ("Changed", "Granted", "Hold", "Stalled", "Wait"),
+    "position": ("Position",),
+    "positions.sqlite": ("SqlitePositions",),
+    "positions.store": ("PositionStore",),
+}
+"""The public names of each module. They load on first use, so a program pays only for the classes that it uses."""
+_HOMES = {name: module for module, names in _NAMES.items() for name in names}
+
+
+def __getattr__(name: str) -> object:
+    if name == "payloads":
+        return import_module(f"{__name__}.{name}")
+    if name not in _HOMES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    value = globals()[name] = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+    return value
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -7,7 +7,7 @@ connections. It is ready when its constructor returns, and releases everything i
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from totalorder.errors import Error, SettingsError
 from totalorder.subscriber.api.selection import Selection
@@ -18,7 +18,9 @@ from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import News
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.positions.marks import Marks
-from totalorder.subscriber.sync.subscribing import SubscriptionTracker
+
+if TYPE_CHECKING:  # A Reader would load a Subscriber's whole session.
+    from totalorder.subscriber.sync.subscribing import SubscriptionTracker
 
 Delivered = Event | Lost | EventBatch[Any]
 
@@ -193,7 +195,7 @@ class SubscriptionSource(StreamSource):
         """With concurrent handlers, saves are periodic, and a receipt is sent only once its event is acknowledged."""
 
     @property
-    def tracker(self) -> SubscriptionTracker:
+    def tracker(self) -> "SubscriptionTracker":
         """What `sync` and `catch_up` wait with. Raises SettingsError if this source has none."""
         raise SettingsError(
             "Not available with federation=: sync(), catch_up() and caught_up",

@@ -128,6 +128,14 @@ def test_ranges_are_counted_and_found(slice_loops):
     assert found.tolist() == [-1, 1, -1, 1, -1]
 
 
+@pytest.mark.parametrize(
+    ("floors", "are_below"), [({"a": 9, "c": 14}, True), ({"a": 9, "c": 13}, False), ({"c": 14, "d": 8}, False)]
+)
+def test_only_own_ranges_must_lie_below_their_floors(slice_loops, floors, are_below):
+    ranges, is_own = np.array([[2, 0, 3], [10, 5, 7], [14, 9, 8]]), np.array([1, 1, 1, 0])
+    assert slice_loops.are_own_below(ranges, is_own, list("abcd"), floors) == are_below
+
+
 @pytest.mark.usefixtures("slice_loops")
 @pytest.mark.parametrize("seed", range(40))
 def test_stamped_events_get_their_live_keys_or_only_the_time(seed):

@@ -27,7 +27,7 @@ class Floors:
         """The offsets from `raise_past` that are not in `_offsets` yet."""
 
     @property
-    def offsets(self) -> Mapping[Source, int]:
+    def offsets(self) -> dict[Source, int]:
         """The floors above 0, regardless of `retired`."""
         self._merge_runs()
         return self._offsets

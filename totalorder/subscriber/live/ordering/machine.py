@@ -283,8 +283,7 @@ class LiveMachine:
         if queued.time_ms > self.builder.ordered_ms:
             if not self.is_following:
                 return False
-            floors = self._floors.offsets
-            if all(end <= floors.get(at, 0) for at, end in queued.ends.items()):
+            if queued.are_own_below(self._floors.offsets):
                 return True
             self._trim()
             if (run := self.builder.build()) is None:

@@ -14,6 +14,9 @@ cpdef renumber(i64[:, :] ranges, Column numbers, i64 counted)
 @cython.locals(at=i64)
 cpdef tuple own_ranges(Table ranges, Column is_own, list sources)
 
+@cython.locals(at=i64, floor=i64)
+cpdef bint are_own_below(Table ranges, Column is_own, list sources, dict floors) except -1
+
 @cython.locals(at=i64)
 cpdef copy_ends(Table ranges, i64[:] offsets)
 

@@ -38,6 +38,16 @@ def own_ranges(ranges: Ints, is_own: Ints, sources: list[Any]) -> tuple[list[int
     return begins, ends
 
 
+def are_own_below(ranges: Ints, is_own: Ints, sources: list[Any], floors: dict[Any, int]) -> bool:
+    """Return whether no range of a marked partition ends above the floor of its entry in `sources`, or above 0."""
+    for at in range(ranges.shape[1]):
+        if is_own[ranges[_NUMBER, at]]:
+            floor = floors.get(sources[ranges[_NUMBER, at]], 0)
+            if ranges[_END, at] > floor:
+                return False
+    return True
+
+
 def copy_ends(ranges: Ints, offsets: Ints) -> None:
     """Set `offsets` to the ends of the ranges."""
     for at in range(ranges.shape[1]):

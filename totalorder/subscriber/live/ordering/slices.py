@@ -120,6 +120,10 @@ class QueuedSlice:
         """Return whether any record lies below its partition's offset."""
         return bool(np.count_nonzero(self.table[BEGIN] < offsets[self.numbers]))
 
+    def are_own_below(self, floors: dict[Source, int]) -> bool:
+        """Return whether all records of the reader's own partitions lie below these offsets."""
+        return slice_kernel.are_own_below(self.table, self._partitions.is_own, self._partitions.sources, floors)
+
     def lies_below(self, offsets: Ints) -> bool:
         """Return whether all records lie below their partitions' offsets."""
         return slice_kernel.lies_below(self.table, offsets)
