@@ -10,23 +10,20 @@ it has caught up with the existing events. Keys are product names, and values ar
 import argparse
 import asyncio
 import json
-import signal
 
 import totalorder as to
 
 prices: dict[str, int] = {}
 
 
-async def follow(subscriber: to.AsyncSubscriber[to.Event]) -> None:
-    async for event in subscriber:
-        if event.key is not None:
-            prices[event.key.decode()] = json.loads(event.value or b"{}")["number"]
-        await subscriber.ack(event)
+async def update(event: to.Event) -> None:
+    if event.key is not None:
+        prices[event.key.decode()] = json.loads(event.value or b"{}")["number"]
 
 
 async def main(port: str, servers: str) -> None:
     async with to.AsyncSubscriber(
-        ["prices"], id="price-service", domain="shop", bootstrap_servers=servers, start="earliest", save_interval_s=1
+        ["prices"], id="price-service", domain="shop", bootstrap_servers=servers, live=True, start="earliest"
     ) as subscriber:
 
         async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -34,10 +31,8 @@ async def main(port: str, servers: str) -> None:
             writer.write(f"{prices.get(good)}\n".encode() if subscriber.caught_up else b"not yet\n")
             writer.close()
 
-        for each in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(each, subscriber.stop)
         async with await asyncio.start_server(answer, "127.0.0.1", int(port)):
-            await follow(subscriber)
+            await subscriber.run(update)
 
 
 if __name__ == "__main__":

@@ -42,6 +42,7 @@ def main(registry: str, servers: str) -> None:
         domain="shop",
         bootstrap_servers=servers,
         initial="earliest",
+        live=True,
         deserializer=deserializer,
     ) as subscriber:
         subscriber.run(handle, retry=to.Retry(times=8))

@@ -120,8 +120,8 @@ def new_subscriber() -> to.AsyncSubscriber[to.TypedEvent[Deposit]]:
         bootstrap_servers=KAFKA_SERVERS,
         initial="earliest",
         live=True,
-        standby=True,
-        positions=store,
+        standby=True,  # another worker takes over if this one dies
+        positions=store,  # commits with the handler's writes
         deserializer=parse,
     )
 

@@ -8,31 +8,34 @@ written in one transaction, so each payment is applied exactly once.
 
 import argparse
 import json
-import signal
 import sqlite3
+from contextlib import closing
 
 import totalorder as to
 
 
+def pay(event: to.Event, connection: sqlite3.Connection) -> None:
+    connection.execute(
+        "INSERT INTO balances VALUES (:account, :amount) "
+        "ON CONFLICT (account) DO UPDATE SET balance = balance + :amount",
+        json.loads(event.value or b"{}"),
+    )
+
+
 def main(path: str, servers: str) -> None:
-    database = sqlite3.connect(path)
-    database.execute("CREATE TABLE IF NOT EXISTS balances (account TEXT PRIMARY KEY, balance INTEGER NOT NULL)")
-    database.commit()
-    store = to.SqlitePositions(path)
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("CREATE TABLE IF NOT EXISTS balances (account TEXT PRIMARY KEY, balance INTEGER NOT NULL)")
+
     with to.Subscriber(
-        ["payments"], id="balances", domain="bank", bootstrap_servers=servers, positions=store
+        ["payments"],
+        id="balances",
+        domain="bank",
+        bootstrap_servers=servers,
+        initial="earliest",
+        live=True,
+        positions=to.SqlitePositions(path),
     ) as subscriber:
-        for each in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(each, lambda *_: subscriber.stop())
-        for event in subscriber:
-            payment = json.loads(event.value or b"{}")
-            with database:  # one transaction
-                database.execute(
-                    "INSERT INTO balances VALUES (:account, :amount) "
-                    "ON CONFLICT (account) DO UPDATE SET balance = balance + :amount",
-                    payment,
-                )
-                subscriber.ack(event, within=database)
+        subscriber.run(pay)
 
 
 if __name__ == "__main__":

@@ -2,9 +2,10 @@
 
     python incident.py "$BEGIN" "$END" localhost:9092
 
-Both arguments are values of event.position from your logs, such as shop/0b428b26-2b39-414d-8c3a-ea9f07d8f88a/42.
+Both arguments are values of event.position from your logs, whether the service is live or not.
 The program prints each event after BEGIN, up to and including END, as a line of JSON with the number of orders that
 its customer has placed since BEGIN. A Reader has no subscription, so it affects no service and needs no running job.
+It is not live, because only the stamps show where reading ends.
 """
 
 import argparse
@@ -15,7 +16,7 @@ import totalorder as to
 
 
 def main(begin: str, end: str, servers: str) -> None:
-    start, until = to.Position.parse(begin), to.Position.parse(end)
+    start, until = to.parse_position(begin), to.parse_position(end)
     seen: collections.Counter[int] = collections.Counter()
     with to.Reader(
         ["customers", "orders"], domain=start.domain, bootstrap_servers=servers, start=start, until=until

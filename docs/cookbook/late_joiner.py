@@ -32,11 +32,11 @@ def main(source: str, name: str, path: str, servers: str) -> None:
     if not Path(path).exists():
         copied(source, path)
     with closing(sqlite3.connect(path)) as database:
-        own = database.execute(PLACE, (f"replica-{name}",)).fetchone()
         place, nonce = database.execute(PLACE, ("replica-one",)).fetchone()
     witness = nonce.partition("/")[2]  # with it, the start fails if a restore of Kafka has lost the copy's events
-    bookmark = f"{place}_{witness}" if witness else place
-    follow(name, path, servers, start="saved" if own else to.Position.parse(bookmark))
+    stamped, separator, live = place.partition("~")
+    bookmark = f"{stamped}_{witness}{separator}{live}" if witness else place
+    follow(name, path, servers, initial=to.parse_position(bookmark))
 
 
 if __name__ == "__main__":

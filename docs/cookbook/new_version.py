@@ -9,31 +9,31 @@ wrote it.
 """
 
 import argparse
-import signal
 import sqlite3
 import sys
+from contextlib import closing
 
 import totalorder as to
 
 
 def main(version: str, path: str, servers: str) -> None:
-    database = sqlite3.connect(path)
-    database.execute("CREATE TABLE IF NOT EXISTS done (value TEXT NOT NULL, version TEXT NOT NULL)")
-    database.commit()
+    def record(event: to.Event, connection: sqlite3.Connection) -> None:
+        connection.execute("INSERT INTO done VALUES (CAST(? AS TEXT), ?)", (event.value, version))
+
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("CREATE TABLE IF NOT EXISTS done (value TEXT NOT NULL, version TEXT NOT NULL)")
+
     try:
         with to.Subscriber(
             ["tickets"],
             id="desk",
             domain="desk",
             bootstrap_servers=servers,
+            initial="earliest",
+            live=True,
             positions=to.SqlitePositions(path),
         ) as subscriber:
-            for each in (signal.SIGTERM, signal.SIGINT):
-                signal.signal(each, lambda *_: subscriber.stop())
-            for event in subscriber:
-                with database:  # one transaction
-                    database.execute("INSERT INTO done VALUES (CAST(? AS TEXT), ?)", (event.value, version))
-                    subscriber.ack(event, within=database)
+            subscriber.run(record)
     except to.Fenced as fenced:
         print(f"{version} ends: {fenced}", file=sys.stderr)
 

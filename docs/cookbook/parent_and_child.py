@@ -31,8 +31,16 @@ def main(path: str, servers: str) -> None:
     database = sqlite3.connect(path)
     database.executescript(SCHEMA)
     database.execute("PRAGMA foreign_keys = ON")
-    store = to.SqlitePositions(path)
-    with to.Subscriber(INSERT, id="shop-db", domain="shop", bootstrap_servers=servers, positions=store) as subscriber:
+
+    with to.Subscriber(
+        ["customers", "orders"],
+        id="shop-db",
+        domain="shop",
+        bootstrap_servers=servers,
+        initial="earliest",
+        live=True,
+        positions=to.SqlitePositions(path),
+    ) as subscriber:
         for each in (signal.SIGTERM, signal.SIGINT):
             signal.signal(each, lambda *_: subscriber.stop())
         while not subscriber.stopped:

@@ -4,13 +4,13 @@
     python two_replicas.py two two.db localhost:9092
 
 The last write wins, and the domain's order makes it the same write for both replicas. The fingerprint is a running
-hash of all values in delivery order, so replicas with equal fingerprints have applied the same history.
+hash of all events in delivery order, so replicas with equal fingerprints have applied the same history.
 """
 
 import argparse
 import hashlib
-import signal
 import sqlite3
+from contextlib import closing
 
 import totalorder as to
 
@@ -20,31 +20,33 @@ CREATE TABLE IF NOT EXISTS history (fingerprint TEXT NOT NULL);
 """
 
 
-def follow(name: str, path: str, servers: str, start: to.Position | str) -> None:
-    database = sqlite3.connect(path)
-    database.executescript(SCHEMA)
+def apply(event: to.Event, connection: sqlite3.Connection) -> None:
+    connection.execute("INSERT OR REPLACE INTO state VALUES (?, ?)", (event.key, event.value))
+
+    (before,) = connection.execute("SELECT fingerprint FROM history").fetchone() or ("",)
+    after = hashlib.sha256(repr((before, event.topic, event.partition, event.offset, event.value)).encode())
+    connection.execute("DELETE FROM history")
+    connection.execute("INSERT INTO history VALUES (?)", (after.hexdigest(),))
+
+
+def follow(name: str, path: str, servers: str, initial: to.Position | to.LivePosition | str) -> None:
+    with closing(sqlite3.connect(path)) as database:
+        database.executescript(SCHEMA)
+
     with to.Subscriber(
         ["prices", "discounts"],
         id=f"replica-{name}",
         domain="shop",
         bootstrap_servers=servers,
-        start=start,
+        initial=initial,
+        live=True,
         positions=to.SqlitePositions(path),
     ) as subscriber:
-        for each in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(each, lambda *_: subscriber.stop())
-        for event in subscriber:
-            with database:  # one transaction
-                (before,) = database.execute("SELECT fingerprint FROM history").fetchone() or ("",)
-                after = hashlib.sha256(before.encode() + repr((event.g, event.value)).encode()).hexdigest()
-                database.execute("DELETE FROM history")
-                database.execute("INSERT INTO history VALUES (?)", (after,))
-                database.execute("INSERT OR REPLACE INTO state VALUES (?, ?)", (event.key, event.value))
-                subscriber.ack(event, within=database)
+        subscriber.run(apply)
 
 
 if __name__ == "__main__":
     given = argparse.ArgumentParser()
     for name in ("name", "path", "servers"):
         given.add_argument(name)
-    follow(**vars(given.parse_args()), start="saved")
+    follow(**vars(given.parse_args()), initial="earliest")

@@ -1,14 +1,26 @@
-"""One `pip install` gives both jobs, outside a checkout. These tests use the package index and the Maven repository."""
+"""One `pip install` gives both jobs and the README's uses, outside a checkout."""
 
+import importlib.metadata
 import os
+import re
 import shutil
+import signal
+import subprocess
 import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
 from deltalake import DeltaTable
 from deployment.jobs import QUICK, ROOT, Domain, Job, output_of
+from deployment.servers import BOUND_S
+from harness.fresh_python import FreshPython
+from kafka import TopicPartition
+from waiting import wait_until
 
+from totalorder.kafka.kafka_python import clients
+from totalorder.local.jars import cache_dir
 from totalorder.local.java import SHORT_RUN, find_java
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(2400)]
@@ -30,7 +42,10 @@ def repository(folder: Path) -> Path:
 def test_one_pip_install_gives_both_jobs(
     source: str, domain: Domain, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """pip chooses the newest Spark that fits. The jobs use the shipped settings, under spark-submit for the wheel."""
+    """pip chooses the newest Spark that fits. The jobs use the shipped settings, under spark-submit for the wheel.
+
+    This test uses the package index and the Maven repository.
+    """
     origin, programs = repository(tmp_path / "source"), tmp_path / "venv" / "bin"
     output_of(sys.executable, "-m", "venv", programs.parent)
     url = f"git+file://localhost{origin}"  # pip 23 needs a host.
@@ -68,3 +83,67 @@ def test_one_pip_install_gives_both_jobs(
         assert f"{domain.sent} deliveries, 0 without a stamp" in said
         with Job(*lineage, "--tables", tables, "--compact") as job:
             job.succeeds("compacted")
+
+
+def readme_block(language: str, word: str) -> str:
+    blocks = re.findall(rf"```{language}\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    (found,) = (block for block in blocks if word in block)
+    return found
+
+
+@contextmanager
+def terminal(python: FreshPython, name: str, *command: str) -> Iterator[Callable[[str], str]]:
+    """Run a command until Ctrl-C. Yield a function that waits for a text, and returns all output so far."""
+    path = python.folder / f"{name}.out"
+    with path.open("w") as file:
+        process = subprocess.Popen(
+            command, cwd=python.folder, env=python.environment, stdout=file, stderr=file, process_group=0
+        )
+
+    def until(text: str) -> str:
+        wait_until(lambda: text in path.read_text() or process.poll() is not None, f"{name}: {text}", bound_s=BOUND_S)
+        assert text in path.read_text(), path.read_text()
+        return path.read_text()
+
+    try:
+        yield until
+    finally:
+        with suppress(ProcessLookupError, subprocess.TimeoutExpired):
+            os.killpg(process.pid, signal.SIGINT)
+            process.wait(60)
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait(BOUND_S)
+
+
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_the_three_uses_of_the_readme_run_as_written(source: str, tmp_path: Path) -> None:
+    """Only the broker's port differs. The dependencies are links to those of this Python."""
+    python = FreshPython(tmp_path, "totalorder[spark]")
+    (python.install_wheel if source == "wheel" else python.install_from_git)()
+    shutil.rmtree(tmp_path / "source")
+    for file in importlib.metadata.files("pyspark") or ():
+        if file.parts[0] == ".." and file.parent.name == "bin":  # pip installs spark-submit beside Python
+            shutil.copy(file.locate(), python.bin)
+    python.environment |= {"TOTALORDER_CACHE": str(cache_dir()), "PYTHONUNBUFFERED": "1"}
+
+    with ExitStack() as terminals:
+        broker = terminals.enter_context(terminal(python, "broker", "totalorder", "broker", "--port", "0"))
+        (servers,) = re.findall(r"listens on (\S+)", broker("Ctrl-C"))
+        python.environment["TOTALORDER_BOOTSTRAP_SERVERS"] = servers
+
+        job = terminals.enter_context(terminal(python, "job", "sh", "-ec", readme_block("sh", "spark-submit")))
+        job("sequencer ready")
+
+        code = readme_block("python", "to.Subscriber(")
+        code = code.replace('domain="shop"', f'domain="shop", bootstrap_servers="{servers}"')
+        program = terminals.enter_context(terminal(python, "program", "python", "-c", code))
+        with clients.consumer(servers) as consumer:
+            control = TopicPartition("shop.control", 0)
+            wait_until(lambda: consumer.end_offsets([control])[control] > 0, "a request", bound_s=BOUND_S)
+        python.run("sh", "-ec", readme_block("sh", "totalorder publish"))
+        assert """orders b'{"order": 1}'\npayments b'{"paid": 5}'\n""" in program("payments b")
+
+        output = python.run("sh", "-ec", readme_block("sh", "totalorder sql"))
+    expected = readme_block("text", "subscriber").splitlines()
+    assert [line.rstrip() for line in output.splitlines()[-len(expected) :]] == expected, output

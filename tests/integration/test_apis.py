@@ -8,17 +8,18 @@ import inspect
 import json
 import re
 import signal
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 from confluent_kafka import Producer
 from harness.thread_sequencer import ThreadSequencer
-from kafka import KafkaProducer, TopicPartition
+from kafka import KafkaProducer
 from sim.small_domain import Simulation
 from waiting import wait_until
 
@@ -33,6 +34,8 @@ from totalorder.subscriber import AsyncSubscriber, Event, Subscriber
 EACH = 6
 ROOT = Path(__file__).parents[2]
 BOUND_S = 60
+ORDERS = (b'{"amount": 7}', b"damaged", b'{"amount": 8}')
+PAYMENT = b"paid"
 
 
 @pytest.fixture(scope="module")
@@ -259,77 +262,72 @@ def test_every_api_handles_fencing_redelivery_and_topic_changes(
 # --- the manual's examples, and parking -------------------------------------------------------------------------------
 
 
-def of_page(page: str, word: str, domain: str, servers: str) -> subprocess.Popen[str]:
-    """Run the page's example that contains `word`, on the topics and domain of these tests."""
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(encoding="utf-8"), re.DOTALL)
-    (code,) = (block for block in blocks if word in block)
-    code = code.replace('"orders"', '"faces-a"').replace('"payments"', '"faces-b"')
-    code = code.replace('domain="shop"', f'domain="{domain}", bootstrap_servers="{servers}"')
-    grants = TopicPartition(f"{domain}.grants", 0)
-    with kafka_clients.consumer(servers) as consumer:
-        before = consumer.end_offsets([grants])[grants]
-        process = subprocess.Popen([sys.executable, "-u", "-c", code], stdout=subprocess.PIPE, text=True)
-        wait_until(
-            lambda: consumer.end_offsets([grants])[grants] > before or process.poll() is not None,
-            "the example subscribes",
-            bound_s=BOUND_S,
-        )
-    return process
+@pytest.fixture(scope="module")
+def shop(broker: LocalBroker, kafka_admin: Any, producer: KafkaProducer) -> Iterator[str]:
+    """The bootstrap servers of a domain that already has `ORDERS` and then `PAYMENT`."""
+    topics = ["guide-orders", "guide-payments"]
+    kafka_admin.create_topics({name: {"num_partitions": 1} for name in topics})
+    kafka_admin.wait_for_topics(topics)
+    with ThreadSequencer(broker.bootstrap_servers, "guide", topics):
+        for value in ORDERS:
+            producer.send("guide-orders", value=value).get(BOUND_S)
+        producer.send("guide-payments", value=PAYMENT).get(BOUND_S)
+        yield broker.bootstrap_servers
 
 
-def output_until(process: subprocess.Popen[str], number: signal.Signals, lines: int) -> list[str]:
-    """Read some lines of output, stop the process with a signal, and return what it printed."""
-    assert process.stdout is not None
-    with process.stdout as stdout:
+@contextmanager
+def example(page: str, word: str, servers: str, folder: Path) -> Iterator[Callable[[], str]]:
+    """Run the guide's example that contains `word` on `shop`, and yield a function that reads a line of its output."""
+    text = (ROOT / "docs/guides" / page).read_text(encoding="utf-8")
+    (code,) = (block for block in re.findall(r"```python\n(.*?)```", text, re.DOTALL) if word in block)
+    code = code.replace('"orders"', '"guide-orders"').replace('"payments"', '"guide-payments"')
+    code = code.replace('domain="shop"', f'domain="guide", bootstrap_servers="{servers}"')
+    with subprocess.Popen([sys.executable, "-u", "-c", code], cwd=folder, stdout=subprocess.PIPE, text=True) as process:
         try:
-            output = [stdout.readline() for _ in range(lines)]
-            process.send_signal(number)
-            process.wait(BOUND_S)
+            assert process.stdout is not None
+            yield process.stdout.readline
+            if ".run(" in code:
+                process.send_signal(signal.SIGTERM)
+            assert process.wait(BOUND_S) == 0
         finally:
             process.kill()
-            process.wait(BOUND_S)
-    return output
 
 
 @pytest.mark.broker
-def test_the_first_example_of_the_readme(broker: LocalBroker, producer: KafkaProducer, domain: str) -> None:
-    process = of_page("README.md", "live=True", domain, broker.bootstrap_servers)
-    for value in (b"one", b"two"):
-        producer.send("faces-a", value=value, partition=0)
-    producer.flush(10)
-    assert output_until(process, signal.SIGINT, 2) == ["faces-a b'one'\n", "faces-a b'two'\n"]
+def test_the_asyncio_example(shop: str, tmp_path: Path) -> None:
+    with example("subscribing.md", "AsyncSubscriber", shop, tmp_path) as line:
+        expected = [*(f"guide-orders {value!r}\n" for value in ORDERS), f"guide-payments {PAYMENT!r}\n"]
+        assert sorted(line() for _ in expected) == sorted(expected)
 
 
 @pytest.mark.broker
-def test_readme_asyncio_example(broker: LocalBroker, producer: KafkaProducer, domain: str) -> None:
-    process = of_page("docs/guides/subscribing.md", "AsyncSubscriber", domain, broker.bootstrap_servers)
-    producer.send("faces-b", value=b"seen")
-    producer.flush(10)
-    (output,) = output_until(process, signal.SIGINT, 1)
-    assert re.fullmatch(r"\d+ faces-b b'seen'\n", output)
-    assert process.returncode != 0  # KeyboardInterrupt, as in any program
+def test_the_example_of_live_positions(shop: str, tmp_path: Path) -> None:
+    with example("live.md", "parse_position", shop, tmp_path) as line:
+        assert line() == "True True\n"
 
 
 @pytest.mark.broker
-def test_readme_run_example(
-    broker: LocalBroker,
-    producer: KafkaProducer,
-    domain: str,
-    capsys: pytest.CaptureFixture[str],
-    kafka_admin: Any,
+def test_the_example_of_a_position_store(shop: str, tmp_path: Path) -> None:
+    def rows(query: str) -> list[Any]:
+        with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
+            return database.execute(query).fetchall()
+
+    with example("exactly-once.md", "SqlitePositions", shop, tmp_path):
+        wait_until(lambda: bool(rows("SELECT 1 FROM sqlite_master WHERE name = 'payments'")), "a row", bound_s=BOUND_S)
+    assert rows("SELECT value FROM payments") == [(PAYMENT,)]
+
+
+@pytest.mark.broker
+def test_the_example_of_retries_and_parking(
+    shop: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], kafka_admin: Any
 ) -> None:
     kafka_admin.create_topics({"mailer.parked": {"num_partitions": 1, "configs": {"cleanup.policy": "compact"}}})
     kafka_admin.wait_for_topics(["mailer.parked"])
-    process = of_page("docs/guides/handlers.md", "to.Retry(times=5)", domain, broker.bootstrap_servers)
-    for value in (b'{"amount": 7}', b"damaged", b'{"amount": 8}'):
-        producer.send("faces-a", value=value, partition=0)
-    producer.flush(10)
-    output = output_until(process, signal.SIGTERM, 2)
-    assert process.returncode == 0
-    assert [line.split()[1:] for line in output] == [["faces-a", "7"], ["faces-a", "8"]]
+    with example("handlers.md", "to.Retry(times=5)", shop, tmp_path) as line:
+        assert [line(), line()] == ["guide-orders 7\n", "guide-orders 8\n"]
     with pytest.raises(SystemExit):
-        main(["parked", "list", "mailer.parked", "--bootstrap-servers", broker.bootstrap_servers])
-    assert re.search(r"faces-a#\d+ .*attempt 6: PayloadError: .*JSONDecodeError", capsys.readouterr().out)
+        main(["parked", "list", "mailer.parked", "--bootstrap-servers", shop])
+    assert re.search(r"guide-orders#\d+ .*attempt 6: PayloadError: .*JSONDecodeError", capsys.readouterr().out)
 
 
 @pytest.mark.broker

@@ -31,15 +31,28 @@ COOKBOOK = Path(__file__).parents[2] / "docs/cookbook"
 NewTopic = Callable[..., str]
 
 
-@pytest.fixture(scope="module")
-def own() -> Iterator[LocalBroker]:
-    """A separate broker, because the scripts use fixed topic and domain names."""
+@contextmanager
+def new_broker() -> Iterator[LocalBroker]:
     with LocalBroker() as running:
         with kafka_clients.admin(running.bootstrap_servers) as admin:
             topics = ("payments", "tickets", *SHOP)
             admin.create_topics({name: {"num_partitions": 2} for name in topics})
             admin.wait_for_topics(list(topics))
         yield running
+
+
+@pytest.fixture(scope="module")
+def own() -> Iterator[LocalBroker]:
+    """A separate broker, because the scripts use fixed topic and domain names."""
+    with new_broker() as running:
+        yield running
+
+
+@pytest.fixture
+def empty_shop_servers() -> Iterator[str]:
+    """A domain `shop` without the events of other tests, for scripts that start at the earliest event."""
+    with new_broker() as broker, ThreadSequencer(broker.bootstrap_servers, "shop", list(SHOP)):
+        yield broker.bootstrap_servers
 
 
 @pytest.fixture(scope="module")
@@ -104,8 +117,8 @@ def test_balances_are_right_though_the_process_is_killed(own: LocalBroker, tmp_p
 
 
 @pytest.mark.long
-def test_no_order_comes_before_its_customer_and_replicas_agree(shop_servers: str, tmp_path: Path) -> None:
-    servers, shop = shop_servers, tmp_path / "shop.db"
+def test_no_order_comes_before_its_customer_and_replicas_agree(empty_shop_servers: str, tmp_path: Path) -> None:
+    servers, shop = empty_shop_servers, tmp_path / "shop.db"
     replicas = [tmp_path / f"{name}.db" for name in ("one", "two", "late")]
     with (
         ExitStack() as joined,
@@ -140,11 +153,12 @@ def test_no_order_comes_before_its_customer_and_replicas_agree(shop_servers: str
 
 
 @pytest.mark.long
-def test_an_incident_is_replayed_between_two_places(shop_servers: str) -> None:
+@pytest.mark.parametrize("live", [False, True])
+def test_an_incident_is_replayed_between_two_places(shop_servers: str, live: bool) -> None:
     settings: dict[str, Any] = {"domain": "shop", "bootstrap_servers": shop_servers}
     with (
         kafka_clients.producer(shop_servers) as producer,
-        to.Reader(["customers", "orders"], start="now", **settings) as reader,
+        to.Reader(["customers", "orders"], start="now", live=live, **settings) as reader,
     ):
         for number in range(30):
             send(producer, "customers", "1", id=number % 3, name="a customer")
@@ -156,7 +170,10 @@ def test_an_incident_is_replayed_between_two_places(shop_servers: str) -> None:
     command = [sys.executable, str(COOKBOOK / "incident.py"), places[9], places[49], shop_servers]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
     told = [json.loads(line) for line in done.stdout.splitlines()]
-    assert [line["at"] for line in told] == places[10:50]
+    assert [(line["topic"], line["id"]) for line in told] == [
+        (event.topic, json.loads(event.value)["id"]) for event in events[10:50]
+    ]
+    assert live or [line["at"] for line in told] == places[10:50]
     orders = [line for line in told if line["topic"] == "orders"]
     assert [line["orders"] for line in orders] == [at // 3 + 1 for at in range(20)]
 

@@ -1,4 +1,7 @@
-"""Run the programs and commands of the README, the quick start and the replay guide, as written, on a real broker."""
+"""Run the programs and commands of the quick start and the replay guide, as written, on a real broker.
+
+The README has the same program. tests/deployment/test_install.py runs its commands.
+"""
 
 import os
 import re
@@ -31,9 +34,9 @@ def block_with(text: str) -> str:
     return found
 
 
-def commands(text: str = PAGES) -> list[list[str]]:
-    """Return every `totalorder …` line in the text's shell blocks, without its comment."""
-    shell = "".join(re.findall(r"```sh\n(.*?)```", text, re.DOTALL))
+def commands() -> list[list[str]]:
+    """Return every `totalorder …` line in the pages' shell blocks, without its comment."""
+    shell = "".join(re.findall(r"```sh\n(.*?)```", PAGES, re.DOTALL))
     lines = re.findall(r"^(?:echo .* \| )?(totalorder .*)$", shell, re.MULTILINE)
     return [shlex.split(line, comments=True) for line in lines]
 
@@ -71,7 +74,7 @@ def running_dev(folder: Path) -> Iterator[str]:
 def test_the_documented_commands_and_programs_run_on_dev(tmp_path: Path) -> None:
     block = block_with('id="billing"')  # test_apis.py runs the other examples
     assert len(block.strip().splitlines()) <= 10
-    assert commands(README) == commands()[:3]  # so running the quick start also runs the README's commands
+    assert block in README
     with running_dev(tmp_path) as banner:
         (servers,) = re.findall(r"Kafka  (\S+)", banner)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -87,12 +90,14 @@ def test_the_documented_commands_and_programs_run_on_dev(tmp_path: Path) -> None
         assert "hello" in run(*command("subscribe"), "--max", "1").stdout
         run(*command("publish"), stdin="second\nthird\n")
         # The program uses the same id, and so resumes where the command stopped.
-        code = block.replace(DEFAULT_SERVERS, servers)
+        code = block.replace('domain="shop"', f'domain="shop", bootstrap_servers="{servers}"')
         with subprocess.Popen([sys.executable, "-u", "-c", code], stdout=subprocess.PIPE, text=True) as consumer:
             try:
                 assert consumer.stdout is not None
-                assert re.fullmatch(r"\d+ orders 2 b'second'\n", consumer.stdout.readline())
-                assert re.fullmatch(r"\d+ orders 3 b'third'\n", consumer.stdout.readline())
+                assert consumer.stdout.readline() == "orders b'second'\n"
+                assert consumer.stdout.readline() == "orders b'third'\n"
+                consumer.terminate()
+                assert consumer.wait(START_BOUND_S) == 0  # it has waited for the stamps of its events
             finally:
                 consumer.kill()
         assert "orders" in run(*command("inspect")).stdout
@@ -102,8 +107,9 @@ def test_the_documented_commands_and_programs_run_on_dev(tmp_path: Path) -> None
         lines = [rf"{position} orders {n} b'{value}'\n" for n, value in enumerate(("hello", "second", "third"), 1)]
         assert re.fullmatch("".join(lines), read.stdout), read.stdout
         words = command("read")
-        assert words[-1] == "--follow"
+        assert words[-1] == "--live"
         words[words.index("--start") + 1] = read.stdout.split()[0]
+        assert re.findall("hello|second|third", run(*words, "--max", "2").stdout) == ["second", "third"]
         printed = run(*words[:-1])
         assert [line.split()[1] for line in printed.stdout.splitlines()] == ["orders#2", "orders#3"]
         assert re.fullmatch(rf"read through {position}\n", printed.stderr.splitlines(keepends=True)[-1])

@@ -26,7 +26,7 @@ def test_names_used_on_the_page_exist(block: str) -> None:
     names = {"subscriber": to.AsyncSubscriber if "await" in block else to.Subscriber, "to": to}
     calls = [node for node in ast.walk(ast.parse(block)) if isinstance(node, ast.Call)]
     ours = [call for call in calls if isinstance(call.func, ast.Attribute)]
-    assert {call.func.attr for call in ours if isinstance(call.func, ast.Attribute)} >= {"ack"}
+    assert {call.func.attr for call in ours if isinstance(call.func, ast.Attribute)} >= {"run"}
     for call in ours:
         assert isinstance(call.func, ast.Attribute)
         assert isinstance(call.func.value, ast.Name)
