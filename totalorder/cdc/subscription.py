@@ -38,6 +38,7 @@ class _CursorSource(DomainSubscriptionSource):
             if self.options.transport is None:
                 transport.close()
         super()._start(replace(options, start=start), choice)
+        self.session.slow_saves.is_watching = False  # the stream, not the application, acknowledges these events
 
 
 class CursorSubscriber(Subscriber[Event]):

@@ -565,3 +565,16 @@ def test_an_error_within_a_batch_is_raised_after_the_events_already_taken(shop, 
     assert names(reader.poll_batch(10, 5)) == ["eu1"]
     with pytest.raises(to.EventsLost, match="deleted"):
         reader.poll_batch(10, 5)
+
+
+@pytest.mark.parametrize(("backlog", "live", "expected"), [(300, False, 1), (300, True, 0), (1, False, 0)])
+def test_a_backlog_with_a_save_for_every_ack_is_reported_once(shop, caplog, monkeypatch, backlog, live, expected):
+    monkeypatch.setattr("totalorder.subscriber.monitoring.slow_saves.MIN_SHARE", 0.0)  # only the backlog decides
+    with shop.subscriber(live=live) as subscriber:
+        for _ in range(300 // backlog):
+            for _ in range(backlog):
+                shop.eu.publish("a")
+            for event in islice(subscriber, backlog):
+                subscriber.ack(event)
+    warnings = [text for text in caplog.messages if "of federation 'shop' is behind because every ack" in text]
+    assert len(warnings) == expected

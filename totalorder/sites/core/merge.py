@@ -300,6 +300,12 @@ class Merge:
             self._remove(lane)
         return None
 
+    @property
+    def has_next(self) -> bool:
+        """Whether an item could be delivered without waiting for a site. Unlike `peek`, this changes nothing."""
+        lane = min(self.lanes.values(), key=lambda lane: (lane.next_ms, bool(lane.items)), default=None)
+        return lane is not None and bool(lane.items) and lane.next_ms <= self._limit_ms()
+
     def take(self, lane: Lane) -> Delivery:
         """Deliver the first item of the lane that `peek` has just returned."""
         item, time_ms = lane.items[0][0], lane.next_ms

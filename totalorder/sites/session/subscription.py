@@ -20,6 +20,7 @@ from totalorder.sites.session.directory import RETRY_S
 from totalorder.sites.session.ownership import Ownership
 from totalorder.sites.session.store import StoredPosition, check_room
 from totalorder.sites.session.stream import MergedStream
+from totalorder.subscriber.monitoring.slow_saves import SlowSaves
 from totalorder.subscriber.options import Options
 
 _LOG = logging.getLogger("totalorder.subscriber")
@@ -73,6 +74,7 @@ class Subscription:
         self._is_tolerant = bool(options.late_limits)
         self._check_at = self._save_at = self._copy_at = self._retry_at = 0.0
         self._active_until = -math.inf
+        self._slow_saves = SlowSaves()
 
     # --- start --------------------------------------------------------------------------------------------------------
 
@@ -289,11 +291,19 @@ class Subscription:
         if self.stored is not None:
             self.stored.write(within, sequence, delivery.position)
         elif sequence > self.acknowledged:
+            events = sequence - self.acknowledged
             self.acknowledged, self._position = sequence, delivery.stamped_position
             if not self._save_interval_s:
-                self.save()
+                self._save_acknowledged(events)
                 return
         self._save_at = min(self._save_at, self._links.now() + (self._save_interval_s or _REFRESH_S))
+
+    def _save_acknowledged(self, events: int) -> None:
+        started = self._links.now()
+        self.save()
+        if self._slow_saves.note_save(started, self._links.now(), events=events, is_behind=self.stream.merge.has_next):
+            who = f"subscriber {self._options.id!r} of federation {self._directory.federation.name!r}"
+            _LOG.warning("%s", self._slow_saves.warning(who, can_be_live=True))
 
     @property
     def position(self) -> FederationPosition:

@@ -9,6 +9,7 @@ from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Finished, Switched
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.monitoring.monitor import LOG_INTERVAL_S, Changed, Granted, Monitor, named
+from totalorder.subscriber.monitoring.slow_saves import SlowSaves
 
 LOG = logging.getLogger("totalorder.subscriber")
 _CHECK_S = 1.0
@@ -92,6 +93,10 @@ class Reporter(Monitor):
         """Report that the position could not be saved on close."""
         text = "was closed without saving its position: events acknowledged since the last save will be redelivered"
         self._report(logging.WARNING, f"{self._who} {text}. {error}")
+
+    def slowed_by(self, saves: SlowSaves, *, can_be_live: bool) -> None:
+        """Report that saving every `ack` keeps the subscriber behind."""
+        self._report(logging.WARNING, saves.warning(self._who, can_be_live=can_be_live))
 
     def vanished(self, topic: str, topic_id: str) -> None:
         """Report a deleted topic once, although this is called for each of its partitions."""

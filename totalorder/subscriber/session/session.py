@@ -35,6 +35,7 @@ from totalorder.subscriber.fetch.losses import SKIP_REMEDY, without_order
 from totalorder.subscriber.fetch.ready_queue import lag_s
 from totalorder.subscriber.fetch.topic_names import topics_of
 from totalorder.subscriber.live_position import LivePosition
+from totalorder.subscriber.monitoring.slow_saves import SlowSaves
 from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.positions.receipts import ReceiptLog
@@ -108,6 +109,7 @@ class Session(StampedSession[DeliveryMachine]):
         """`at_once` may deliver events until this time."""
         self._ownership = OwnershipCheck(transport, options, self.pump, self._fetcher.given)
         self._pace = ReservationSizer(is_live=options.live)
+        self.slow_saves = SlowSaves()
 
     # --- start --------------------------------------------------------------------------------------------------------
 
@@ -419,13 +421,23 @@ class Session(StampedSession[DeliveryMachine]):
 
     def acknowledge(self, sequence: int) -> None:
         """Acknowledge everything up to delivery number `sequence`."""
-        self._machine.acknowledge(sequence)
         if self._options.save_interval_s:
-            return
-        if self._is_concurrent:
+            self._machine.acknowledge(sequence)
+        elif self._is_concurrent:
+            self._machine.acknowledge(sequence)
             self._save_at = min(self._save_at, self._clock() + CONCURRENT_SAVE_S)
         else:
-            self.save(carries=len(self.ready) >= _BACKLOG)
+            self._acknowledge_and_save(sequence)
+
+    def _acknowledge_and_save(self, sequence: int) -> None:
+        events = max(0, sequence - self._machine.acknowledged_sequence)
+        self._machine.acknowledge(sequence)
+        started = self._clock()
+        self.save(carries=len(self.ready) >= _BACKLOG)
+
+        is_behind = bool(self.ready or self._machine.waiting_stamps)
+        if self.slow_saves.note_save(started, self._clock(), events=events, is_behind=is_behind):
+            self.reporter.slowed_by(self.slow_saves, can_be_live=self._machine.follows_order)
 
     def set_concurrent(self, *, is_concurrent: bool) -> None:
         """See SubscriptionSource."""
