@@ -41,6 +41,7 @@ JOBS: dict[str, tuple[str, type[BaseModel]]] = {
     "Lineage job": ("lineage", LineageSettings),
     "Export": ("export", ExportSettings),
 }
+_UNSET = "Not set by default."
 _BOUNDS = {"gt": "more than", "ge": "at least", "le": "at most"}
 
 
@@ -68,7 +69,8 @@ def _entries(model: type[BaseModel], options: Mapping[str, Any], prefix: tuple[s
         assert description, f"The setting {name} has neither a docstring nor a flag with help"
         yield f"### {'.'.join(path)}\n"
         yield f"{one_line(description)}\n"
-        facts = (_default(field), _allowed_values(field), f"Also set by `{variable}`{flag}.")
+        default = _UNSET if name in getattr(model, "when_unset", {}) else _default(field)
+        facts = (default, _allowed_values(field), f"Also set by `{variable}`{flag}.")
         yield " ".join(filter(None, facts)) + "\n"
 
 
@@ -87,7 +89,7 @@ def _field_docstrings(model: type[BaseModel]) -> dict[str, str]:
 def _default(field: FieldInfo) -> str:
     if field.is_required():
         return "Required."
-    return "Not set by default." if field.default is None else f"Default: `{json.dumps(field.default)}`."
+    return _UNSET if field.default is None else f"Default: `{json.dumps(field.default)}`."
 
 
 def _allowed_values(field: FieldInfo) -> str:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import date
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, Literal, TypeVar, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 from pydantic_settings import (
@@ -121,6 +121,11 @@ class Settings(BaseSettings):
     model_config = SettingsConfigDict(
         env_prefix=ENV_PREFIX, env_nested_delimiter="__", extra="forbid", frozen=True, validate_default=True
     )
+    when_unset: ClassVar[Mapping[str, str]] = {
+        "max_events_per_batch": "chosen per batch",
+        "reading_tasks": "chosen per batch",
+    }
+    """The settings that act differently when unset than when set to their field's default. Help shows these texts."""
 
     domain: str = "totalorder"
     """The name of the domain: a set of topics that share one order. It is also the prefix of its internal topics."""
@@ -167,8 +172,8 @@ class Settings(BaseSettings):
     """What to do when retention removes events before they are stamped. "fail" stops the job. "record" continues and
     gives the loss a place in the order, so that every subscriber is notified."""
     max_events_per_batch: int = Field(default=100_000, ge=1, le=10_000_000)
-    """The approximate maximum number of events in a micro-batch. If it is not set, a batch may take the default for
-    each shard, or what the job stamps in two `trigger_ms` or 4 s if that is more, up to 1,000,000 events."""
+    """The approximate maximum number of events in a micro-batch. If it is not set, a batch may take 100,000 for each
+    shard, or what the job stamps in two `trigger_ms` or 4 s if that is more, up to 1,000,000 events."""
     reading_tasks: int = Field(default=1, ge=1, le=256)
     """How many Spark tasks read a batch of 20,000 events or more from Kafka. More than one adds a shuffle. If it is not
     set and the executors have at least three cores, a batch gets a task per 20,000 events, and at most one per core."""

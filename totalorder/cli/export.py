@@ -127,11 +127,7 @@ def run(
         ),
     ] = None,
     replication_factor: Annotated[
-        int | None,
-        _option(
-            "--replication-factor",
-            "Replication factor of new topics. -1 uses the broker's default.  [default: up to 3]",
-        ),
+        int | None, _option("--replication-factor", "Replication factor of new topics. -1 uses the broker's default.")
     ] = None,
     start_timeout_s: Annotated[
         float | None, _option("--start-timeout", "Wait this long for the sequencer.", "SECONDS")

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, field_validator
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
@@ -20,6 +20,8 @@ class ExportSettings(BaseSettings):
     """The settings of `totalorder export`."""
 
     model_config = SettingsConfigDict(env_prefix=ENV_PREFIX, extra="forbid", frozen=True, validate_default=True)
+    when_unset: ClassVar[Mapping[str, str]] = {"replication_factor": "3, or the number of brokers if lower"}
+    """See the sequencer's Settings."""
 
     id: str = Field(min_length=1)
     """The subscriber id. A new process of the id replaces the previous one."""

@@ -98,3 +98,22 @@ def test_reshard_shows_no_default_for_a_required_flag(helps, flag):
         return re.findall(r"\[(\w+)", re.search(rf"^  {flag} <.*(\n   .*)*", helps[words], re.M)[0])
 
     assert (notes("reshard"), notes("recover")) == (["required"], ["default"])
+
+
+def test_no_option_shows_two_defaults(helps):
+    for words, text in helps.items():
+        for row in re.findall(r"^  -.*(?:\n   .*)*", text, re.M):
+            assert row.lower().count("default:") <= 1, (words, row)
+
+
+@pytest.mark.parametrize(
+    ("words", "flag", "default"),
+    [
+        ("sequence", "--max-events-per-batch", "chosen per batch"),
+        ("sequence", "--reading-tasks", "chosen per batch"),
+        ("export", "--replication-factor", "3, or the number of brokers if lower"),
+    ],
+)
+def test_no_number_is_shown_as_the_default_if_passing_it_would_change_the_behaviour(helps, words, flag, default):
+    row = " ".join(re.search(rf"^  {flag} .*(\n   .*)*", helps[words], re.M)[0].split())
+    assert re.findall(r"\[default: (.*?)\]", row) == [default]

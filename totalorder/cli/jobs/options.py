@@ -160,17 +160,16 @@ def command_of(models: Iterable[str] = _SEQUENCER_MODELS, *, required: tuple[str
     class JobCommand(Command):
         def format_help(self, ctx: Any, formatter: Any) -> None:
             """Formats the help with the defaults added, and with the setting's name for each renamed flag."""
-            fields = {name: field for model in models for name, field in resolve_name(model).model_fields.items()}
+            defaults = {name: default for model in models for name, default in _defaults(resolve_name(model)).items()}
             for option in self.params:
-                field = fields.get(option.name or "")
-                if not isinstance(option, TyperOption) or field is None:
+                if not isinstance(option, TyperOption) or option.name not in defaults:
                     continue
                 if FORMER_FLAGS.keys() & option.opts:
                     option.help = f"{option.help}  [setting: {option.name}]"
                 if option.name in required:
                     option.help = f"{option.help}  [required]"
-                elif _is_shown(field.default):
-                    option.help = f"{option.help}  [default: {field.default}]"
+                elif _is_shown(default := defaults[option.name]):
+                    option.help = f"{option.help}  [default: {default}]"
             super().format_help(ctx, formatter)
 
         def invoke(self, ctx: Any) -> Any:
@@ -183,6 +182,11 @@ def command_of(models: Iterable[str] = _SEQUENCER_MODELS, *, required: tuple[str
                 raise
 
     return JobCommand
+
+
+def _defaults(model: Any) -> dict[str, object]:
+    """Returns the default of each setting, in words if no value has the same effect as leaving it unset."""
+    return {**{name: field.default for name, field in model.model_fields.items()}, **getattr(model, "when_unset", {})}
 
 
 def _is_shown(default: object) -> bool:

@@ -12,6 +12,10 @@ from totalorder.interrupts import interrupts_kept
 
 _HELP = """Run the sequencer job until Ctrl-C. It is safe to stop or kill it at any time.
 
+\b
+totalorder sequence -d shop --topics orders,payments \\
+    --checkpoint-dir state --trigger-ms auto
+
 Each setting can also be given in the --config file (checkpoint_dir = "…") or as an environment variable with the prefix
 TOTALORDER_ (TOTALORDER_CHECKPOINT_DIR=…). Flags override the environment, which overrides the file.
 """
@@ -38,8 +42,8 @@ def run(
         typer.Option(
             "--trigger-ms",
             metavar="N|auto",
-            help="Interval between batches. 0 starts one as soon as there is input. auto slows to one every 3 s "
-            "while all subscribers are live.",
+            help="Interval between batches. 0 starts one as soon as there is input. auto is recommended: it slows to "
+            "one every 3 s while all subscribers are live.",
         ),
     ] = None,
     starting_offsets: Annotated[
@@ -66,8 +70,7 @@ def run(
         int | None, typer.Option("--max-events-per-batch", help="Approximate maximum number of events in a batch.")
     ] = None,
     reading_tasks: Annotated[
-        int | None,
-        typer.Option("--reading-tasks", help="Number of tasks that read a large batch.  [default: chosen per batch]"),
+        int | None, typer.Option("--reading-tasks", help="Number of tasks that read a large batch.")
     ] = None,
     look_ms: Annotated[
         float | None,
