@@ -74,7 +74,7 @@ _INTERNAL_METHODS = {
 }
 """Methods that only the library itself calls."""
 _INTERNAL_BASES = {"EventStream", "AsyncStream"}
-_TEST_ARGUMENTS = {"transport", "clock", "wall_clock", "nonce"}
+_TEST_ARGUMENTS = {"transport", "live_transport", "clock", "wall_clock", "nonce"}
 _HIDDEN = {"self", "cls", *_TEST_ARGUMENTS}
 _WIDTH = 100
 Function = ast.FunctionDef | ast.AsyncFunctionDef

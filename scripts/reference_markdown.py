@@ -4,8 +4,10 @@ import re
 import textwrap
 from collections.abc import Iterable, Sequence
 
-SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields|Examples?):\n((?:(?: +.*)?\n)+)", re.MULTILINE)
-"""A Google-style docstring section: its title and its indented body."""
+SECTION = re.compile(
+    r"^(Args(?: for [\w ,]+)?|Attributes|Raises|Returns|Yields|Examples?):\n((?:(?: +.*)?\n)+)", re.MULTILINE
+)
+"""A Google-style docstring section: its title and its indented body. A long `Args` continues in `Args for …`."""
 _CODE = re.compile(r"(```.*?```|`[^`]*`|(?<=\n\n)(?: {4}[^\n]*\n)+)", re.DOTALL)
 _NAMED_ITEM = re.compile(r"([\w*.]+(?:, [\w*.]+)*): (.*)")
 
@@ -32,6 +34,8 @@ def docstring(text: str) -> str:
 
 def _section(found: re.Match[str]) -> str:
     title, body = found[1], textwrap.dedent(found[2]).strip("\n")
+    if title == "Args for tests":
+        return ""
     if title.startswith("Example"):
         return f"**{title}**\n\n" + (body if "```" in body else f"```python\n{body}\n```") + "\n\n"
     if title in ("Returns", "Yields"):

@@ -1,12 +1,17 @@
 """The generated pages in docs/reference/ match the code."""
 
+import inspect
+import re
 import runpy
 import shutil
 import subprocess
 import sys
+from itertools import chain
 from pathlib import Path
 
 import pytest
+
+from totalorder import Subscriber
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -74,3 +79,13 @@ if a < b:
     poll()
 ```"""
     assert render(docstring).rstrip() == expected
+
+
+def test_every_argument_of_subscriber_is_in_one_short_group_in_the_order_of_the_signature():
+    render = runpy.run_path(str(ROOT / "scripts/reference_markdown.py"))["docstring"]
+    sections = re.findall(r"^\*\*Args.*\n\n((?:- .*\n)+)", render(inspect.getdoc(Subscriber)), re.M)
+    groups = [re.findall(r"^- `(\w+)`", section, re.M) for section in sections]
+    assert groups[0] == ["topics", "id", "domain", "bootstrap_servers", "live", "initial", "positions"]
+    assert max(map(len, groups)) <= 8
+    for_tests = ["transport", "live_transport", "clock", "wall_clock", "nonce"]
+    assert [*chain(*groups), *for_tests] == list(inspect.signature(Subscriber.__init__).parameters)[1:]

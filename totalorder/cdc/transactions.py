@@ -69,7 +69,7 @@ _MAX_UNACKNOWLEDGED = 1_000_000
 class Transactions:
     """Delivers a database's transactions whole and in commit order, from Debezium's PostgreSQL connector.
 
-        with Transactions({"shop": ["public.orders"]}, id="search", domain="shop") as stream:
+        with Transactions({"shop": ["public.orders"]}, id="search", domain="shop", live=True) as stream:
             for transaction in stream:
                 handle(transaction.changes)
                 stream.ack(transaction)

@@ -28,6 +28,11 @@ _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 class LocalDomain:
     """A local Kafka broker, its topics and a sequencer. It needs Java and the extra `spark`.
 
+        with LocalDomain(["orders"], domain="shop") as local:
+            options = {"bootstrap_servers": local.bootstrap_servers, "live": True, "initial": "earliest"}
+            with Subscriber(["orders"], id="billing", domain="shop", **options) as subscriber:
+                subscriber.run(handle)
+
     As a context manager, it starts them on entry, waits until they are ready, and stops them on exit. They also stop if
     this process is killed. The jobs read further settings from `TOTALORDER_` environment variables.
 

@@ -49,8 +49,9 @@ class SubscriberCollector:
 
         collector = SubscriberCollector()
         prometheus_client.REGISTRY.register(collector)
-        with Subscriber(["orders"], id="billing", domain="shop") as subscriber:
+        with Subscriber(["orders"], id="billing", domain="shop", live=True, initial="earliest") as subscriber:
             collector.add(subscriber)
+            subscriber.run(handle)
 
     The polling thread takes a snapshot about once a second, and a scrape returns the newest one. A scrape therefore
     never waits for a handler. Use one collector per registry, for any number of subscribers.

@@ -1,9 +1,7 @@
 """The subscriber library: delivers the events of any set of topics in the order that all subscribers share.
 
-    with Subscriber(["orders", "payments"], id="billing", domain="shop") as subscriber:
-        for event in subscriber:
-            handle(event)
-            subscriber.ack(event)
+    with Subscriber(["orders", "payments"], id="billing", domain="shop", live=True, initial="earliest") as subscriber:
+        subscriber.run(handle)
 
 `api` has the classes that applications call. Each polls a source. That of a domain drives a `session`, which uses
 `fetch` to read stamps and events from Kafka and passes them to a pure state machine: `delivery` for a Subscriber,

@@ -100,6 +100,7 @@ def _require_free(flag: str, port: int) -> None:
 
 def _next_steps(local: "LocalDomain", data_dir: Path | None) -> str:
     servers = f"-b {local.bootstrap_servers}"
+    topics = " ".join(local.topics)
     lines = [
         f"\nThe domain {local.domain} is ready. Ctrl-C stops it.",
         f"  Kafka  {local.bootstrap_servers}",
@@ -108,7 +109,7 @@ def _next_steps(local: "LocalDomain", data_dir: Path | None) -> str:
         f"  logs   {local.log_dir}",
         "\nIn another terminal, run:",
         f"  echo hello | totalorder publish {local.topics[0]} {servers}",
-        f"  totalorder subscribe {' '.join(local.topics)} --id me --initial earliest -d {local.domain} {servers}",
+        f"  totalorder subscribe {topics} --id me --live --initial earliest -d {local.domain} {servers}",
         *([f"  totalorder audit --tables {shlex.quote(str(local.tables))}"] if local.tables else []),
     ]
     return "\n".join(lines)

@@ -23,10 +23,8 @@ from totalorder.subscriber.sync.tracker import CHECK_S
 class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
     """A Subscriber for asyncio, with the same arguments, order, guarantees and errors.
 
-        async with AsyncSubscriber(["orders", "payments"], id="billing", domain="shop") as subscriber:
-            async for event in subscriber:
-                await handle(event)
-                await subscriber.ack(event)
+        async with AsyncSubscriber(["orders"], id="mail", domain="shop", live=True, initial="earliest") as subscriber:
+            await subscriber.run(handle)
 
     It does not contact Kafka before `async with` or `await start()`, and it never blocks the event loop. A dedicated
     thread owns the Subscriber and runs one call at a time. That thread ends with the subscriber and does not keep the

@@ -52,38 +52,23 @@ class Reader(EventStream[Handed]):
         pattern: A regular expression that must match the whole topic name.
         domain: The name of the domain.
         bootstrap_servers: The Kafka brokers, as comma-separated `host:port` pairs.
+        live: Whether to deliver each event as soon as the slice log fixes its place, without waiting for its stamp
+            (docs/guides/live.md). The events and their order are the same, but each is a LiveEvent, which has no `g`,
+            `n` or `entries`, and whose `position` is a LivePosition. With `until`, events wait for their stamps.
         start: Where reading starts; see above.
         until: Where reading ends; see above. None reads forever.
         where: A content filter (docs/reference/filters.md). Only matching events, and every Lost, are returned.
         on_lost: What to do when Kafka has deleted an event. "fail" raises EventsLost after all earlier events are
             delivered. "skip" delivers a Lost instead; annotate the reader as `Reader[Event | Lost]`. Deleted stamps
             always raise EventsLost, because the order is unknown without them.
-        live: Whether to deliver each event as soon as the slice log fixes its place, without waiting for its stamp
-            (docs/guides/live.md). The events and their order are the same, but each is a LiveEvent, which has no `g`,
-            `n` or `entries`, and whose `position` is a LivePosition. With `until`, events wait for their stamps.
-        kafka_topics: With `live`, in a domain whose topics come from keys or headers: the Kafka topics that carry
-            your topics. Only they are downloaded. An event of your topics in any other Kafka topic raises
-            SettingsError when its stamp arrives, and later events may have been delivered by then.
-        max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
-            Each takes 20 bytes. The default is 20,000,000.
-        outage_timeout_s: How many seconds to retry while no broker responds.
-        max_buffered: The approximate maximum number of buffered events per Kafka partition.
         stalled_after_s: Log a warning when published events stay unstamped for this many seconds. An idle topic causes
             no warning.
         warn_unseen: Whether to warn about a topic that the domain does not read, or that has no event between `start`
             and now, in case its name is mistyped.
-        deserializer: A function from an Event to its `payload`, as for Subscriber.
-        client: The Kafka client: "kafka-python", or "confluent" for librdkafka (the extra `confluent`).
-        kafka: Kafka client settings, by their Java names. "sasl.oauthbearer.token.callback" may be a function.
-        federation: A federation file (docs/guides/sites.md), or a Federation. The topics are then names such as
-            "eu/orders", and the events of all their sites arrive in one order. It replaces `domain`,
-            `bootstrap_servers` and `kafka`.
-        wait_for: With `federation`: "all" also waits for the sites without chosen topics, so that an event which you
-            publish at any site follows those that you have received.
-        max_wait_ms: Stop waiting for a slow site (with `federation`) or an unavailable partition (with `live`) when an
-            event has waited this long. Its late events are then tagged "out_of_order".
-        max_buffered_events: Stop waiting likewise when more than this many events wait. Unlike `max_buffered`, it
-            gives up the order. In a federation with only `max_wait_ms`, it is ten times `max_buffered`.
+        kafka, client, outage_timeout_s, max_buffered, deserializer: As for Subscriber.
+        kafka_topics, max_unconfirmed, federation, wait_for, max_wait_ms, max_buffered_events: As for Subscriber.
+
+    Args for tests:
         transport: Replaces the Kafka client, for tests.
         live_transport: Replaces the second Kafka client that `live` needs, for tests.
         clock: A monotonic clock in seconds, for tests.

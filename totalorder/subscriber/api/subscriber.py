@@ -49,10 +49,10 @@ _ACKNOWLEDGED = (Event, Lost, EventBatch)
 class Subscriber(Hostable[Handed]):
     """Delivers events in a domain's total order, at least once. An event whose `ack` is saved is not redelivered.
 
-        with Subscriber(["orders", "payments"], id="billing", domain="shop") as subscriber:
-            for event in subscriber:
-                handle(event)
-                subscriber.ack(event)
+        with Subscriber(["orders"], id="billing", domain="shop", live=True, initial="earliest") as subscriber:
+            subscriber.run(handle)
+
+    `run` acknowledges each event when its handler returns. To write the loop yourself, iterate and call `ack`.
 
     The constructor returns once the sequencer has granted the subscription. A new process resumes after the last
     acknowledged event. Events that a previous process may have delivered without acknowledging them are delivered
@@ -70,85 +70,97 @@ class Subscriber(Hostable[Handed]):
 
     Args:
         topics: The names of the topics, which need not exist yet. Give either `topics` or `pattern`.
+        id: The name of the subscription. One process holds it at a time: the newest takes over, and the older one stops
+            with Fenced.
+        domain: The name of the domain.
+        bootstrap_servers: The Kafka brokers, as comma-separated `host:port` pairs.
+        live: Whether to deliver each event as soon as the slice log fixes its place, without waiting for its stamp
+            (docs/guides/live.md). Most services should set it. The events and their order are the same, but each is a
+            LiveEvent, which has no `g`, `n` or `entries`, and whose `position` is a LivePosition. `ack` does not wait
+            for Kafka. With `positions`, your transaction commits before the stamp arrives. Not available with
+            `min_subscriptions = 2`.
+        initial: Where an id starts that has no saved position, like Kafka's `auto.offset.reset`: "now", "earliest", a
+            position or a datetime. It has no effect once a process of the id has started, even after `unsubscribe`,
+            or if `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
+        positions: A position store (SqlitePositions, SqlAlchemyPositions or KafkaPositions). `run` or `ack` then writes
+            the position in the application's transaction, so each event takes effect exactly once, even across crashes.
+            A new process resumes from the store. The position in Kafka follows it every two seconds, or every
+            `save_interval_s`. Once an id uses a store, it cannot be opened without one unless `start` gives a new
+            starting point.
+
+    Args for choosing events:
         pattern: A regular expression that must match the whole name of a Kafka topic. At least one topic that the
             domain reads must match at the start. A topic that appears later is delivered from its first event and in
             order, even if no process was running then. With `min_subscriptions = 2`, its events before the next grant
             are a loss (`on_lost`). A topic that leaves the domain is dropped at the next change of the set. Not
             available if the domain takes topics from keys or headers (`topic_by`).
-        id: The name of the subscription. One process holds it at a time: the newest takes over, and the older one stops
-            with Fenced.
-        domain: The name of the domain.
-        bootstrap_servers: The Kafka brokers, as comma-separated `host:port` pairs.
+        where: A content filter (docs/reference/filters.md). Only matching events, and every Lost, are returned. The
+            others count as delivered in receipts and are acknowledged automatically, never ahead of a returned event.
+            With `positions`, the next `ack` covers them.
         start: Where to start. "saved" resumes after the last acknowledged event; any other value discards undelivered
             events before the new start. "now" starts with new events. A Position, a datetime or "earliest" (see Reader)
             may lie before the id first subscribed. Events from before the subscription have no receipts and are
             delivered after all stamps since that point have been read; the lease is not renewed during that read. Later
             processes should use "saved" or a position stored since. If a process is killed while it applies such a
             start, the next one starts the same way. "new" is an alias of "now".
-        initial: Where an id starts that has no saved position, like Kafka's `auto.offset.reset`: "now", "earliest", a
-            position or a datetime. It has no effect once a process of the id has started, even after `unsubscribe`,
-            or if `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
-        where: A content filter (docs/reference/filters.md). Only matching events, and every Lost, are returned. The
-            others count as delivered in receipts and are acknowledged automatically, never ahead of a returned event.
-            With `positions`, the next `ack` covers them.
         on_lost: What to do when Kafka has deleted data that is still needed. "fail" raises EventsLost: for an event,
             after all earlier events are delivered; for stamps, immediately. "skip" delivers a Lost instead, which you
             acknowledge like an event; annotate the subscriber as `Subscriber[Event | Lost]`. If stamps were deleted,
             "skip" delivers one Lost for the whole gap and resumes at the first batch whose stamps are complete. That
             needs a new grant from the sequencer, and one `poll` reads all remaining stamps.
-        live: Whether to deliver each event as soon as the slice log fixes its place, without waiting for its stamp
-            (docs/guides/live.md). The events and their order are the same, but each is a LiveEvent, which has no `g`,
-            `n` or `entries`, and whose `position` is a LivePosition. Kafka's position follows an `ack` when the event's
-            stamp has arrived. With `positions`, your transaction commits before that stamp. Not available with
-            `min_subscriptions = 2`.
-        kafka_topics: With `live`, in a domain whose topics come from keys or headers: the Kafka topics that carry
-            your topics. Only they are downloaded. An event of your topics in any other Kafka topic raises
-            SettingsError when its stamp arrives, and later events may have been delivered by then.
-        max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
-            Each takes 20 bytes. The default is 20,000,000.
+        deserializer: A function from an Event to a payload, such as those in `totalorder.payloads`. Events are then
+            TypedEvents, whose `payload` is computed on first access. An unreadable event is therefore delivered
+            normally and fails where it is handled. Annotate the subscriber as `Subscriber[TypedEvent[...]]`.
+
+    Args for the subscription:
         standby: Whether to wait while another process with this id and `standby=True` is active, instead of taking
             over. The constructor then returns only after that process has closed, failed or been silent for 6 s. All
             such processes need the same topics or pattern, and `start="saved"`.
         lease_s: The subscription ends if no process renews it for this many seconds. 0 means never.
-        start_timeout_s: How many seconds to wait for the sequencer to respond to a request.
-        outage_timeout_s: How many seconds to retry while no broker responds.
         save_interval_s: How often to save the acknowledged position to Kafka, in seconds. With 0, every `ack` saves it,
-            which takes a few milliseconds; if that is too slow, acknowledge only every hundredth event. With an
-            interval, it is also saved when the topics change and on `close`, and events acknowledged since the last
-            save are redelivered after a crash.
-        max_buffered: The approximate maximum number of buffered events per Kafka partition.
-        positions: A position store in the application's database (SqlitePositions or SqlAlchemyPositions). `ack` then
-            writes the position in the application's transaction, so each event takes effect exactly once, even across
-            crashes. A new process resumes from the store. The position in Kafka follows it every two seconds, or every
-            `save_interval_s`. Once an id uses a store, it cannot be opened without one unless `start` gives a new
-            starting point.
+            which takes a few milliseconds unless you use `live` or `positions`. A subscriber that stays behind for that
+            reason logs one warning. With an interval, it is also saved when the topics change and on `close`, and
+            events acknowledged since the last save are redelivered after a crash.
         receipts: Whether to report deliveries to the domain so that the order can be audited. Receipts are in Kafka
             by the time their position is saved, and are sent within about two seconds while you poll.
-        control_key: The key that signs requests if the domain requires signatures: the id's own key, the secret key of
-            its key pair (`totalorder control-key` creates both kinds), or the domain's key.
-        deserializer: A function from an Event to a payload, such as those in `totalorder.payloads`. Events are then
-            TypedEvents, whose `payload` is computed on first access. An unreadable event is therefore delivered
-            normally and fails where it is handled. Annotate the subscriber as `Subscriber[TypedEvent[...]]`.
+
+    Args for connecting:
+        kafka: Kafka client settings, by their Java names. "sasl.oauthbearer.token.callback" may be a function.
         client: The Kafka client: "kafka-python", or "confluent" for librdkafka (the extra `confluent`). The default
             uses less CPU.
-        kafka: Kafka client settings, by their Java names. "sasl.oauthbearer.token.callback" may be a function.
+        control_key: The key that signs requests if the domain requires signatures: the id's own key, the secret key of
+            its key pair (`totalorder control-key` creates both kinds), or the domain's key.
+        start_timeout_s: How many seconds to wait for the sequencer to respond to a request.
+        outage_timeout_s: How many seconds to retry while no broker responds.
+        max_buffered: The approximate maximum number of buffered events per Kafka partition.
+
+    Args for callbacks:
         on_granted: Called with a Granted when a subscription request takes effect.
         on_change: Called with a Changed when the set of topics changes, before the first event after the change.
         on_stalled: Called with a Stalled when delivery stalls, again at growing intervals, and once when the stall
             ends.
         stalled_after_s: Delivery counts as stalled when something that must arrive has not arrived for this many
             seconds, for example because no sequencer is running.
+
+    Args for live delivery and sites:
+        kafka_topics: With `live`, in a domain whose topics come from keys or headers: the Kafka topics that carry
+            your topics. Only they are downloaded. An event of your topics in any other Kafka topic raises
+            SettingsError when its stamp arrives, and later events may have been delivered by then.
+        max_unconfirmed: With `live`, delivery waits for the job once this many delivered events have no stamp yet.
+            Each takes 20 bytes. The default is 20,000,000.
         federation: A federation file (docs/guides/sites.md), or a Federation. The topics are then names such as
             "eu/orders", and the events of all their sites arrive in one order. It replaces `domain`,
             `bootstrap_servers` and `kafka`.
+        home: With `federation`: the site that stores the position, which should be near. By default it is the
+            lowest-ranked site of the topics.
         wait_for: With `federation`: "all" also waits for the sites without chosen topics, so that an event which you
             publish at any site follows those that you have received.
         max_wait_ms: Stop waiting for a slow site (with `federation`) or an unavailable partition (with `live`) when an
             event has waited this long. Its late events are then tagged "out_of_order".
         max_buffered_events: Stop waiting likewise when more than this many events wait. Unlike `max_buffered`, it
             gives up the order. In a federation with only `max_wait_ms`, it is ten times `max_buffered`.
-        home: With `federation`: the site that stores the position, which should be near. By default it is the
-            lowest-ranked site of the topics.
+
+    Args for tests:
         transport: Replaces the Kafka client, for tests.
         live_transport: Replaces the second Kafka client that `live` needs, for tests.
         clock: A monotonic clock in seconds, for tests.
@@ -178,38 +190,38 @@ class Subscriber(Hostable[Handed]):
         self,
         topics: Iterable[str] | None = None,
         *,
-        pattern: str | None = None,
         id: str,  # noqa: A002
         domain: str = "",
         bootstrap_servers: str = "localhost:9092",
-        start: Start | Literal["saved", "new"] = "saved",
-        initial: Start = "now",
-        where: str | None = None,
-        on_lost: Literal["fail", "skip"] = "fail",
         live: bool = False,
-        kafka_topics: Iterable[str] | None = None,
-        max_unconfirmed: int | None = None,
+        initial: Start = "now",
+        positions: PositionStore | None = None,
+        pattern: str | None = None,
+        where: str | None = None,
+        start: Start | Literal["saved", "new"] = "saved",
+        on_lost: Literal["fail", "skip"] = "fail",
+        deserializer: Callable[[Event], Any] | None = None,
         standby: bool = False,
         lease_s: int = 86_400,
+        save_interval_s: float = 0.0,
+        receipts: bool = True,
+        kafka: Mapping[str, Any] | None = None,
+        client: Client = "kafka-python",
+        control_key: str | None = None,
         start_timeout_s: float = 60.0,
         outage_timeout_s: float = 60.0,
-        save_interval_s: float = 0.0,
         max_buffered: int = 1_000,
-        positions: PositionStore | None = None,
-        receipts: bool = True,
-        control_key: str | None = None,
-        deserializer: Callable[[Event], Any] | None = None,
-        client: Client = "kafka-python",
-        kafka: Mapping[str, Any] | None = None,
         on_granted: Callable[[Granted], object] | None = None,
         on_change: Callable[[Changed], object] | None = None,
         on_stalled: Callable[[Stalled], object] | None = None,
         stalled_after_s: float = 10.0,
+        kafka_topics: Iterable[str] | None = None,
+        max_unconfirmed: int | None = None,
         federation: Any = None,
+        home: str | None = None,
         wait_for: Literal["own", "all"] = "own",
         max_wait_ms: int | None = None,
         max_buffered_events: int | None = None,
-        home: str | None = None,
         transport: Transport | None = None,
         live_transport: Transport | None = None,
         clock: Callable[[], float] = time.monotonic,

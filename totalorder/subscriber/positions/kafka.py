@@ -148,16 +148,17 @@ class KafkaTransaction:
 class KafkaPositions(PositionStore):
     """Keeps one subscriber id's position in a Kafka topic, in the same transactions as the records that you produce.
 
-        with KafkaPositions("billing.position") as store:
-            with Subscriber(["orders"], id="billing", domain="shop", positions=store) as subscriber:
-                for event in subscriber:
-                    with store.transaction() as transaction:
-                        transaction.produce("invoices", invoice_of(event), key=event.key)
-                        subscriber.ack(event, within=transaction)
+        def bill(event, transaction):
+            transaction.produce("invoices", invoice_of(event), key=event.key)
 
-    Consumers with `isolation.level=read_committed` then get each record exactly once. `Subscriber.run` passes such a
-    transaction to its handler. A commit takes several milliseconds, so use `poll_batch` for high rates. If Kafka lets
-    a transaction or the transactional id expire, the store reconnects and repeats up to 64 MiB of records.
+        with KafkaPositions("billing.position") as store:
+            options = {"live": True, "initial": "earliest", "positions": store}
+            with Subscriber(["orders"], id="billing", domain="shop", **options) as subscriber:
+                subscriber.run(bill)
+
+    Consumers with `isolation.level=read_committed` then get each record exactly once. A commit takes several
+    milliseconds. For high rates, use `poll_batch`, and give `ack` one `transaction()` per batch as `within`. If Kafka
+    lets a transaction or the transactional id expire, the store reconnects and repeats up to 64 MiB of records.
 
     Args:
         topic: The topic for the position, which is created if it is missing. Each id needs its own. Its name is also

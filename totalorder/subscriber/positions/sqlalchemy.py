@@ -44,16 +44,16 @@ _TABLE = Table(
 class SqlAlchemyPositions(PositionStore):
     """Keeps positions in the table `totalorder_positions` of a SQLAlchemy engine's database.
 
-        store = SqlAlchemyPositions(engine)
-        with Subscriber(["orders"], id="shop", domain="shop", positions=store) as subscriber:
-            for event in subscriber:
-                with engine.begin() as connection:  # one transaction
-                    connection.execute(…)
-                    subscriber.ack(event, within=connection)
+        def apply(event, connection):  # one transaction, with the position
+            connection.execute(…)
 
-    `within` must be a Connection to the same database. For an ORM session, use `session.connection()`. An
-    AsyncSubscriber also accepts an AsyncConnection. If another process has locked the row, the store waits for the
-    database's lock timeout, or five seconds on PostgreSQL.
+        options = {"live": True, "initial": "earliest", "positions": SqlAlchemyPositions(engine)}
+        with Subscriber(["orders"], id="billing", domain="shop", **options) as subscriber:
+            subscriber.run(apply)
+
+    Without `run`, give `ack` a Connection to the same database as `within`. For an ORM session, use
+    `session.connection()`. An AsyncSubscriber also accepts an AsyncConnection. If another process has locked the row,
+    the store waits for the database's lock timeout, or five seconds on PostgreSQL.
 
     An open subscriber connects through a second pool with the engine's settings, so that requests which wait for it
     cannot take its connections. It uses one connection for the position, and one for each running handler.

@@ -26,14 +26,14 @@ CREATE TABLE IF NOT EXISTS totalorder_positions (
 class SqlitePositions(PositionStore):
     """Keeps positions in the table `totalorder_positions` of a SQLite database.
 
-        store = SqlitePositions("shop.db")
-        with Subscriber(["orders"], id="shop", domain="shop", positions=store) as subscriber:
-            for event in subscriber:
-                with connection:  # one transaction
-                    connection.execute("INSERT …")
-                    subscriber.ack(event, within=connection)
+        def apply(event, connection):  # one transaction, with the position
+            connection.execute("INSERT …")
 
-    `within` must be a sqlite3.Connection to the same file.
+        options = {"live": True, "initial": "earliest", "positions": SqlitePositions("shop.db")}
+        with Subscriber(["orders"], id="billing", domain="shop", **options) as subscriber:
+            subscriber.run(apply)
+
+    Without `run`, give `ack` a sqlite3.Connection to the same file as `within`.
 
     Args:
         path: The database file.
