@@ -22,10 +22,10 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture outage soak wide mutants vectors reference api surface docs bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
+.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture outage soak wide mutants vectors reference api surface docs figures bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
 
 help:
-	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | outage | soak | wide | mutants | vectors | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | outage | soak | wide | mutants | vectors | figures | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
@@ -120,6 +120,11 @@ simulate-sites: setup
 
 simulate-edge: setup
 	@$(VENV)/python tests/support/edge_groups/simulation.py $(SEEDS)
+
+# Measures the figures of the README and the manual, and rewrites their tables and plot. It needs an idle machine.
+# ARGS=--add pools the run with the stored ones, and ARGS=--render only rewrites.
+figures: classes
+	@$(VENV)/python scripts/figures.py $(ARGS)
 
 # Checks that benchmarks run, two at a time. At this size their figures mean nothing.
 SMOKED := kernel

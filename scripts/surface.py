@@ -295,9 +295,11 @@ def _has_more_types(before: str, now: str | None) -> bool:
 
 
 def _is_relaxed(name: str, before: str, now: str | None) -> bool:
-    """Return whether the only change is that a requirement has become optional, or a setting accepts more."""
+    """Return whether the only change is that a requirement has become optional, or a setting or flag accepts more."""
     if name.startswith("setting: "):
         return re.sub(r'"enum": \[.*?\], ', "", before) == now or _has_more_types(before, now)
+    if name.startswith("command: ") and re.sub(r"(min|max) \S+, ", "", before) == now:
+        return True
     if name.endswith((" requires", "()")):
         required, still = (set(re.findall(r"[\w-]+", text)) - {"requires", "nothing"} for text in (before, now or ""))
         return still <= required

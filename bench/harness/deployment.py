@@ -90,10 +90,9 @@ class Deployment:
         self.stop(process)
 
     def subscribe(self, name: str) -> None:
-        """Subscribes an id to all events from now on."""
-        Subscriber(
-            self.topics, id=name, domain=self.domain, bootstrap_servers=self.servers, start_timeout_s=_START_S
-        ).close()
+        """Subscribes an id to all events from now on. It is live, so that it does not keep an "auto" job busy."""
+        where: dict[str, Any] = {"domain": self.domain, "bootstrap_servers": self.servers}
+        Subscriber(self.topics, id=name, live=True, start_timeout_s=_START_S, **where).close()
 
     def publish(self, events: int, rate: int, compression: str = "none", **settings: Any) -> None:
         """Publishes to all partitions with a JavaProducer that has these settings."""

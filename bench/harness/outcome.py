@@ -8,6 +8,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, TypeVar
 
+from totalorder.subscriber.validation import check_choice
+
 T = TypeVar("T")
 
 
@@ -98,3 +100,9 @@ class Request:
     out: Path
     beside: Path | None = None
     flags: Mapping[str, Any] = field(default_factory=dict)
+
+    def parts(self, known: Sequence[str]) -> Sequence[str]:
+        """Returns the parts that `--only` names, or all. Raises SettingsError for an unknown one."""
+        for name in (chosen := self.flags.get("only") or known):
+            check_choice("--only", name, *known)
+        return chosen

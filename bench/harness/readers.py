@@ -103,9 +103,9 @@ def _reader(reading: Reading) -> Iterator[Read]:
 
 @contextmanager
 def _subscriber(reading: Reading) -> Iterator[Read]:
-    with to.Subscriber(
-        reading.topics, id=reading.id, start_timeout_s=READY_TIMEOUT_S, save_interval_s=1, **reading.options
-    ) as subscriber:
+    saving = {"save_interval_s": 1} if reading.way in BY_STAMPS else {}
+    options: dict[str, Any] = {"start_timeout_s": READY_TIMEOUT_S, **saving, **reading.options}
+    with to.Subscriber(reading.topics, id=reading.id, **options) as subscriber:
         backlog = islice(subscriber, reading.backlog)
 
         def poll_batch() -> Sequence[Any]:

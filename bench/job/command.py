@@ -24,7 +24,7 @@ from totalorder.bench.harness.batches import (
 from totalorder.bench.harness.cluster import Cluster, copies_of
 from totalorder.bench.harness.latency import Receiver, delays_of, percentiles_ms
 from totalorder.bench.harness.load import fill, publish_phase
-from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, progress
+from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
 from totalorder.bench.harness.readers import SHORT_FETCH
 from totalorder.bench.harness.topics import TOPICS
 from totalorder.bench.workload import Floats
@@ -34,6 +34,7 @@ KINDS = {"copy": "baseline", "tuned": "tuned baseline", "job": "job"}
 """The compared queries: their JSON keys and printed names."""
 LIVE = "live"
 """The job with a live subscriber. Only its latency is measured."""
+_PARTS = ("throughput", "latency")
 _NAMES = KINDS | {LIVE: "job, live"}
 SLOWEST = 200
 """The event rate per second of the headline latency figures."""
@@ -46,12 +47,13 @@ class JobPlan:
     """The size of a run.
 
     A trial publishes for `settle_s` seconds at the first of `rates`, then for `phase_s` seconds at each rate. Round 0
-    uses `warm_up_s` instead of `settle_s`.
+    uses `warm_up_s` instead of `settle_s`. Latency has `rounds` more rounds, and throughput has `backlog_rounds`.
     """
 
     events: int
     batch: int
     rounds: int
+    backlog_rounds: int = 1
     rates: tuple[int, ...]
     warm_up_s: float
     settle_s: float = 0
@@ -65,6 +67,7 @@ PLANS = {
         events=10**6,
         batch=100_000,
         rounds=2,
+        backlog_rounds=5,
         rates=(SLOWEST, 1_000, 5_000),
         warm_up_s=180,
         settle_s=20,
@@ -78,6 +81,8 @@ class Measured:
     """The measurements of one kind of query over all rounds. `delays` has the latencies in seconds, by rate."""
 
     backlog: list[BatchTime] = field(default_factory=list)
+    speeds: list[float] = field(default_factory=list)
+    """The events per second of each trial on the backlog."""
     small: list[BatchTime] = field(default_factory=list)
     delays: dict[int, list[Floats]] = field(default_factory=dict)
     stages: int = 0
@@ -87,20 +92,18 @@ class Measured:
 
 def run(request: Request) -> Outcome:
     """Measures latency, then throughput. Round 0 of each is discarded, because the JVM takes minutes to warm up."""
-    plan = PLANS[request.size]
+    plan, parts = PLANS[request.size], request.parts(_PARTS)
     measured = {kind: Measured() for kind in KINDS}
     live = Measured()
     progress("Starting a broker and Spark")
     with Cluster(TOPICS, max_events_per_batch=plan.batch) as cluster:
-        progress(f"Publishing a backlog of {plan.events} events")
-        fill(cluster.servers, TOPICS, [None] * plan.events)
-        for number in range(plan.rounds + 1):
-            for kind in KINDS:
-                kept = measured[kind] if number else Measured()
-                _latency(cluster, plan, kind, number, kept)
-            if number:
-                _latency(cluster, plan, LIVE, number, live)
-        _backlogs(cluster, plan, measured)
+        if "throughput" in parts:
+            progress(f"Publishing a backlog of {plan.events} events")
+            fill(cluster.servers, TOPICS, [None] * plan.events)
+        if "latency" in parts:
+            _latencies(cluster, plan, measured, live)
+        if "throughput" in parts:
+            _backlogs(cluster, plan, measured)
     data = summary(measured, live)
     return Outcome(data=data, tables=tables(data))
 
@@ -109,7 +112,7 @@ def run(request: Request) -> Outcome:
 
 
 def _backlogs(cluster: Cluster, plan: JobPlan, measured: Mapping[str, Measured]) -> None:
-    for number in range(plan.rounds + 1):
+    for number in range(plan.backlog_rounds + 1):
         for kind in KINDS:
             settings = cluster.settings(f"backlog-{kind}-{number}")
             if kind == "job":
@@ -119,10 +122,19 @@ def _backlogs(cluster: Cluster, plan: JobPlan, measured: Mapping[str, Measured])
             counted = whole_batches(batches)
             if number:
                 measured[kind].backlog += counted
+                measured[kind].speeds.append(events_per_s(counted))
             progress(f"Backlog, round {number}, {KINDS[kind]}: {events_per_s(counted):,.0f} events/s")
 
 
 # --- latency ----------------------------------------------------------------------------------------------------------
+
+
+def _latencies(cluster: Cluster, plan: JobPlan, measured: Mapping[str, Measured], live: Measured) -> None:
+    for number in range(plan.rounds + 1):
+        for kind in KINDS:
+            _latency(cluster, plan, kind, number, measured[kind] if number else Measured())
+        if number:
+            _latency(cluster, plan, LIVE, number, live)
 
 
 def _latency(cluster: Cluster, plan: JobPlan, kind: str, number: int, measured: Measured) -> None:
@@ -183,13 +195,6 @@ def measure_latency(
 
 def summary(measured: Mapping[str, Measured], live: Measured) -> dict[str, Any]:
     """Returns the JSON output. Ratios compare the job with the baseline, or with the tuned baseline in `tuned_*`."""
-    speeds = {kind: events_per_s(each.backlog) for kind, each in measured.items()}
-    rates = {
-        str(rate): _compared({kind: percentiles_ms(*each.delays[rate]) for kind, each in measured.items()})
-        for rate in measured["job"].delays
-    }
-    for rate, delays in live.delays.items():
-        rates[str(rate)] |= dict(zip(("live_p50_ms", "live_p99_ms"), percentiles_ms(*delays), strict=True))
     phases = {
         f"{kind}_{name}": parts_ms(batches)
         for name in ("small", "backlog")
@@ -197,12 +202,32 @@ def summary(measured: Mapping[str, Measured], live: Measured) -> dict[str, Any]:
         if (batches := getattr(each, name))
     }
     return {
+        **(_throughput_summary(measured) if measured["job"].backlog else {}),
+        **(_latency_summary(measured, live) if measured["job"].delays else {}),
+        "phases": phases,
+    }
+
+
+def _throughput_summary(measured: Mapping[str, Measured]) -> dict[str, Any]:
+    speeds = {kind: events_per_s(each.backlog) for kind, each in measured.items()}
+    return {
         "throughput_ratio": speeds["job"] / speeds["copy"],
         "tuned_throughput_ratio": speeds["job"] / speeds["tuned"],
         **{_key(kind, "events_per_s"): speed for kind, speed in speeds.items()},
+        "throughput_trials": {kind: each.speeds for kind, each in measured.items()},
+    }
+
+
+def _latency_summary(measured: Mapping[str, Measured], live: Measured) -> dict[str, Any]:
+    rates = {
+        str(rate): _compared({kind: percentiles_ms(*each.delays[rate]) for kind, each in measured.items()})
+        for rate in measured["job"].delays
+    }
+    for rate, delays in live.delays.items():
+        rates[str(rate)] |= dict(zip(("live_p50_ms", "live_p99_ms"), percentiles_ms(*delays), strict=True))
+    return {
         **rates[str(SLOWEST)],
         "rates": rates,
-        "phases": phases,
         "plans": {kind: {"stages": each.stages, "tasks": each.tasks} for kind, each in measured.items()},
         "state_bytes": measured["job"].state_bytes,
     }
@@ -223,35 +248,36 @@ def _compared(found: Mapping[str, tuple[float, float]]) -> dict[str, float]:
 
 
 def tables(data: Mapping[str, Any]) -> list[Table]:
-    """Formats the summary as tables."""
-    compared = (*KINDS.values(), "job : baseline", "job : tuned")
-    speeds = [f"{data[_key(kind, 'events_per_s')]:,.0f}" for kind in KINDS]
-    ratios = [f"{data[key]:.2f}" for key in ("throughput_ratio", "tuned_throughput_ratio")]
-    plans = [[what, *(str(data["plans"][kind][what]) for kind in KINDS), "", "", ""] for what in ("stages", "tasks")]
-    state = ["state bytes written", "0", "0", str(data["state_bytes"]), "", "", ""]
-    return [
-        Table(
-            title="Backlog of 200-byte events, events/s", columns=("", *compared), rows=[("events/s", *speeds, *ratios)]
-        ),
-        *(
+    """Formats the parts that were measured."""
+    compared, found = (*KINDS.values(), "job : baseline", "job : tuned"), []
+    if "events_per_s" in data:
+        speeds = [f"{data[_key(kind, 'events_per_s')]:,.0f}" for kind in KINDS]
+        ratios = [f"{data[key]:.2f}" for key in ("throughput_ratio", "tuned_throughput_ratio")]
+        rows = [("events/s", *speeds, *ratios)]
+        found.append(Table(title="Backlog of 200-byte events, events/s", columns=("", *compared), rows=rows))
+    if "rates" in data:
+        found += [
             Table(
                 title=f"Latency from publishing to receiving, ms: {title}",
                 columns=("events/s", *compared, _NAMES[LIVE]),
                 rows=[_delay_row(rate, figures, part) for rate, figures in data["rates"].items()],
             )
             for part, title in (("p50", "median"), ("p99", "99th percentile"))
-        ),
-        Table(
-            title=f"Median time per batch, ms: at {SLOWEST} events/s (left three) and on the backlog (right three)",
-            columns=("", *KINDS.values(), *KINDS.values()),
-            rows=[*([part, *_cells(data["phases"], part)] for part in (WHOLE, *PARTS, "rest")), *plans, state],
-        ),
-    ]
+        ]
+    return [*found, _phases_table(data)]
 
 
-def _cells(phases: Mapping[str, Mapping[str, float]], part: str) -> list[str]:
-    columns = [f"{kind}_{name}" for name in ("small", "backlog") for kind in KINDS]
-    return [f"{phases[column][part]:.0f}" for column in columns]
+def _phases_table(data: Mapping[str, Any]) -> Table:
+    columns = [data["phases"].get(f"{kind}_{name}", {}) for name in ("small", "backlog") for kind in KINDS]
+    rows = [[part, *(cell(column.get(part), 0) for column in columns)] for part in (WHOLE, *PARTS, "rest")]
+    if plans := data.get("plans"):
+        rows += [[what, *(str(plans[kind][what]) for kind in KINDS), "", "", ""] for what in ("stages", "tasks")]
+        rows.append(["state bytes written", "0", "0", str(data["state_bytes"]), "", "", ""])
+    return Table(
+        title=f"Median time per batch, ms: at {SLOWEST} events/s (left three) and on the backlog (right three)",
+        columns=("", *KINDS.values(), *KINDS.values()),
+        rows=rows,
+    )
 
 
 def _delay_row(rate: str, figures: Mapping[str, float], part: str) -> list[str]:

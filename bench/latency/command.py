@@ -26,7 +26,6 @@ from totalorder.errors import Error
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.local.processes import Process
 from totalorder.streaming.standby import READY as SAMPLER_READY
-from totalorder.subscriber.validation import check_choice
 
 _PARTS = ("delivery", *outages.PARTS)
 _PARTITIONS = 4
@@ -54,10 +53,7 @@ PLANS = {
 
 def run(request: Request) -> Outcome:
     """Runs the parts that `--only` names, or all."""
-    parts = request.flags.get("only") or _PARTS
-    for name in parts:
-        check_choice("--only", name, *_PARTS)
-
+    parts = request.parts(_PARTS)
     outcomes = [_delivery(request.size)] if "delivery" in parts else []
     if set(parts) & set(outages.PARTS):
         outcomes.append(outages.run(request.size, parts))

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
-from totalorder.bench.harness.deployment import SPARING_JOB, Deployment
+from totalorder.bench.harness.deployment import Deployment
 from totalorder.bench.harness.nats_server import NatsServer
 from totalorder.bench.harness.outcome import progress
 from totalorder.bench.harness.stamps import Assemblers, StampsConsumer
@@ -100,7 +100,7 @@ class _PeerTrial:
         if self._peer.kind == "totalorder":
             self._print_progress("starting the sequencer on Spark")
             deployment = Deployment(self._address, self._processes, names, 1, domain_of(self._prefix))
-            deployment.start_job(*SPARING_JOB if self._peer.live else ())
+            deployment.start_job("--trigger-ms", "auto")
         self._print_progress("starting subscribers and producers")
         common = {"kind": self._peer.kind, "address": self._address, "prefix": self._prefix}
         self._subscribers = {

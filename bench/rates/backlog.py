@@ -48,7 +48,15 @@ def measure(deployment: Deployment, plan: RatesPlan, compression: str) -> list[d
         trials[reading.way].append(cost)
         progress(f"{reading.way}: {cost.cpu_s / events * 1e6:.2f} µs per event, {cost.peak_mb:.0f} MB")
     costs = {way: median_of(found) for way, found in trials.items()}
-    return figures(costs, events)
+    return [row | {"trials": _trial_figures(trials[row["way"]], events)} for row in figures(costs, events)]
+
+
+def _trial_figures(trials: Sequence[Cost], events: int) -> dict[str, list[float]]:
+    return {
+        "cpu_us_per_event": [trial.cpu_s / events * 1e6 for trial in trials],
+        "process_cpu_s": [trial.process_cpu_s for trial in trials],
+        "peak_mb": [trial.peak_mb for trial in trials],
+    }
 
 
 def measure_large(deployment: Deployment, plan: RatesPlan) -> list[dict[str, Any]]:

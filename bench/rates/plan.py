@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from totalorder.bench.harness.outcome import Size
 from totalorder.errors import SettingsError
@@ -11,7 +11,7 @@ from totalorder.kafka.factory import CLIENTS
 
 LIVE_PARTS = ("burst", "suspension", "steady")
 PARTS = ("backlog", "latency", "large", "narrow", "advances", *LIVE_PARTS)
-WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "export")
+WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "stamps-subscriber", "export")
 COMPRESSIONS = ("lz4", "none")
 SPARSE_PARTITIONS = 100
 """From this many partitions, a backlog has few records in each Kafka batch."""
@@ -20,10 +20,11 @@ _SPARSE_SHARE = 5
 _BACKLOG_RATE = 50_000
 _CHOICES = {"parts": PARTS, "ways": WAYS, "compression": COMPRESSIONS}
 _MAX_VALUES = {"partitions": 10_000, "rates": 1_000_000}
+_MAX_TRIGGER_MS = 30_000
 _ONLY_FOR = {
     "rates": ("latency",),
     "seconds": ("latency", "narrow", *LIVE_PARTS),
-    "trials": ("backlog", *LIVE_PARTS),
+    "trials": ("backlog", "latency", *LIVE_PARTS),
     "burst_rate": LIVE_PARTS,
     "against": ("steady",),
     **dict.fromkeys(("events", "backlog_rate", "linger_ms"), ("backlog",)),
@@ -32,13 +33,15 @@ _ONLY_FOR = {
 
 @dataclass(frozen=True, kw_only=True)
 class RatesPlan:
-    """The size of a run. The fields after the first four are the command's flags."""
+    """The size of a run. The fields after the first five are the command's flags."""
 
     warm_up_s: float
     backlog_s: float
     """The time for which a backlog of the default size and rate is published."""
     large_events: int = 5_600
     advances: int = 1_800_000
+    ramps: int = 1
+    """How often the rate is raised for each way. `--trials` sets it too."""
     seconds: float
     trials: int = 5
     """The number of new processes behind a median. Bursts get twice as many."""
@@ -53,11 +56,12 @@ class RatesPlan:
     backlog_rate: int | None = None
     linger_ms: int | None = None
     client: str | None = None
-    trigger_ms: int | None = None
+    trigger_ms: int | Literal["auto"] | None = None
 
     def narrowed(self, flags: Mapping[str, Any]) -> Self:
         """Applies the flags that were given. Raises SettingsError for an invalid one, or one without an effect."""
-        plan = replace(self, **{name: _parsed(name, value) for name, value in flags.items()})
+        given = {name: _parsed(name, value) for name, value in flags.items()}
+        plan = replace(self, **given, ramps=given.get("trials", self.ramps))
         for name, parts in _ONLY_FOR.items():
             if name in flags and set(parts).isdisjoint(plan.parts):
                 raise SettingsError(f"--{name.replace('_', '-')} needs the part {parts[0]}", remedy="Add it to --parts")
@@ -106,4 +110,10 @@ def _parsed(name: str, value: Any) -> Any:
                 f"Invalid --{name}: {value!r}", remedy=f"Give numbers from 1 to {_MAX_VALUES[name]}, such as 300,1000"
             )
         return tuple(sorted(map(int, words)))
+    if name == "trigger_ms" and value != "auto":
+        if not (str(value).isdecimal() and float(value) <= _MAX_TRIGGER_MS):
+            raise SettingsError(
+                f"Invalid --trigger-ms: {value!r}", remedy=f"Give a number from 0 to {_MAX_TRIGGER_MS}, or auto"
+            )
+        return int(value)
     return value

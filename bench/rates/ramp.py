@@ -11,6 +11,7 @@ from totalorder.bench.harness.outcome import progress
 from totalorder.bench.harness.readers import BY_STAMPS, receive
 from totalorder.bench.rates.plan import RatesPlan
 from totalorder.bench.workload import Floats
+from totalorder.streaming.source import pace
 
 _BEHIND_S, _BEHIND_STAMPS_S = 1.0, 5.0
 """A reader is behind if the last quarter of a step has a higher median latency."""
@@ -20,12 +21,12 @@ _WARM_UP_RATE = 1_000
 
 
 def measure(deployment: Deployment, plan: RatesPlan, compression: str) -> Iterator[dict[str, Any]]:
-    """Yields the steps and the highest rates of each way."""
+    """Yields the steps and the highest rates of each way, in each trial."""
     with JavaProducer(deployment.servers, compression) as producer:
         progress("Warming up")
         producer.prime(deployment.topics, deployment.each)
         _publish(deployment, producer, _WARM_UP_RATE, plan.warm_up_s)
-        for way in plan.ways:
+        for way in plan.ways * plan.ramps:
             deployment.wait_until_stamped()  # A new Reader starts after the last stamp.
             steps = _steps(deployment, producer, plan, way)
             yield {"way": way, "steps": steps, **highest(steps)}
@@ -37,7 +38,8 @@ def _publish(deployment: Deployment, producer: JavaProducer, rate: int, seconds:
 
 
 def _steps(deployment: Deployment, producer: JavaProducer, plan: RatesPlan, way: str) -> list[dict[str, Any]]:
-    behind_s = _BEHIND_STAMPS_S + (plan.trigger_ms or 0) / 1_000 if way in BY_STAMPS else _BEHIND_S
+    trigger_s = pace.INTERVAL_S if plan.trigger_ms == "auto" else (plan.trigger_ms or 0) / 1_000
+    behind_s = _BEHIND_STAMPS_S + trigger_s if way in BY_STAMPS else _BEHIND_S
     readings = {name: deployment.reading(name, plan.client) for name in ("plain", way)}
     with ExitStack() as stack:
         if way == "export":

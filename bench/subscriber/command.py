@@ -27,7 +27,6 @@ from totalorder.bench.subscriber.readers import (
     subscribe,
 )
 from totalorder.errors import Error
-from totalorder.subscriber.validation import check_choice
 
 LAYOUTS = {"even": ("a", "b", "c", "d"), "skewed": ("e", "f", "g", "h"), "faces": ("i", "j", "k", "l")}
 """The topics of each layout, with one partition each. In "skewed", the first topic has nearly all events. "faces" is an
@@ -89,8 +88,7 @@ def run(request: Request) -> Outcome:
         "handlers": (handlers.TOPICS, handlers.run),
         "sync": (sync.TOPICS, sync.run),
     }
-    for name in (only := request.flags.get("only") or list(parts)):
-        check_choice("--only", name, *parts)
+    only = request.parts(list(parts))
     chosen = [part for name, part in parts.items() if name in only]
     progress("Starting a broker and Spark")
     with Cluster([topic for topics, _ in chosen for topic in topics]) as cluster:

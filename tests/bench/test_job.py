@@ -97,3 +97,11 @@ def test_ratios_are_the_job_over_each_copy() -> None:
     shown = tables(data)
     assert all(len(row) == len(table.columns) for table in shown for row in table.rows)
     assert list(shown[1].rows[0]) == ["200", "100", "50", "300", "3.00", "6.00", "8"]
+
+
+def test_throughput_alone_has_its_trials_and_no_latency() -> None:
+    found = {kind: Measured(backlog=[batch(1_000, 100)], speeds=[9_000, 11_000]) for kind in ("copy", "tuned", "job")}
+    data = summary(found, Measured())
+    assert data["throughput_trials"]["job"] == [9_000, 11_000]
+    assert "rates" not in data
+    assert [{len(row) for row in table.rows} for table in tables(data)] == [{6}, {7}]

@@ -37,6 +37,18 @@ def test_flags_narrow_the_plan():
     assert (plan.backlog(4), plan.backlog(300)) == ((7, 50_000), (7, 10_000))
 
 
+def test_the_trigger_may_be_auto_and_only_given_trials_repeat_the_latency_part():
+    plan = PLANS[Size.FULL]
+    assert [plan.narrowed({"trigger_ms": given}).trigger_ms for given in ("auto", "3000")] == ["auto", 3_000]
+    assert (plan.narrowed({}).ramps, plan.narrowed({"trials": 3, "parts": "latency"}).ramps) == (1, 3)
+
+
+@pytest.mark.parametrize("given", ["soon", "-1", "30001"])
+def test_an_invalid_trigger_is_named(given):
+    with pytest.raises(SettingsError, match="--trigger-ms"):
+        PLANS[Size.QUICK].narrowed({"trigger_ms": given})
+
+
 @pytest.mark.parametrize(
     "flags",
     [
@@ -127,6 +139,7 @@ def test_backlog_trials_alternate_with_new_ids_and_give_medians(monkeypatch):
     assert [reading.way for reading in seen] == ["plain", "subscriber"] * 3
     assert len({reading.id for reading in seen}.intersection(subscribed)) == 3
     assert (row["cpu_ratio"], row["process_cpu_ratio"], row["memory_ratio"]) == (1.5, 1.25, 1.5)
+    assert row["trials"]["process_cpu_s"] == [11, 5, 3]
     assert deployment.publish.call_args.kwargs["batched"]
 
 

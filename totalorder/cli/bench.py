@@ -69,7 +69,7 @@ Out = Annotated[Path, typer.Option("--out", metavar="DIR", help="Directory for p
 def register(app: typer.Typer) -> None:
     """Add the group, with one command per benchmark."""
     group = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
-    own: dict[str, Callable[..., None]] = {"rates": _rates, "latency": _latency}
+    own: dict[str, Callable[..., None]] = {"job": _job, "rates": _rates, "latency": _latency}
     for name, text in _BENCHMARKS.items():
         group.command(name, help=text)(own.get(name) or _command(name))
     app.add_typer(group, name="bench", help="Run benchmarks on this machine (docs/performance/README.md).")
@@ -84,15 +84,26 @@ def _command(name: str) -> Callable[..., None]:
     ) -> None:
         _measure(name, out, quick=quick, smoke=smoke, as_json=as_json)
 
-    def run_beside(quick: Quick = False, smoke: Smoke = False, as_json: Json = False, beside: Beside = None) -> None:
-        _measure(name, Path(), quick=quick, smoke=smoke, as_json=as_json, beside=beside)
-
     def run_parts(quick: Quick = False, smoke: Smoke = False, as_json: Json = False, only: Only = None) -> None:
         _measure(name, Path(), quick=quick, smoke=smoke, as_json=as_json, flags={"only": only})
 
-    if name in ("job", "subscriber"):
-        return run_beside if name == "job" else run_parts
+    if name == "subscriber":
+        return run_parts
     return run_writing if name in _WRITING else run
+
+
+def _job(
+    quick: Quick = False,
+    smoke: Smoke = False,
+    as_json: Json = False,
+    beside: Beside = None,
+    only: Annotated[
+        list[str] | None, typer.Option("--only", metavar="PART", help="Run only this part: throughput or latency.")
+    ] = None,
+) -> None:
+    if only and beside is not None:
+        raise SettingsError("--only and --beside cannot be combined", remedy="Give only one")
+    _measure("job", Path(), quick=quick, smoke=smoke, as_json=as_json, beside=beside, flags={"only": only})
 
 
 def _latency(
@@ -123,7 +134,11 @@ def _rates(
     ] = None,
     ways: Annotated[
         str | None,
-        typer.Option("--ways", metavar="NAME,…", help="Any of plain, stamps, live, subscriber, iterator and export."),
+        typer.Option(
+            "--ways",
+            metavar="NAME,…",
+            help="Any of plain, stamps, live, subscriber, iterator, stamps-subscriber and export.",
+        ),
     ] = None,
     partitions: Annotated[
         str | None, typer.Option("--partitions", metavar="N,…", help="Total numbers of event partitions.")
@@ -162,8 +177,8 @@ def _rates(
         typer.Option("--client", metavar="NAME", help="Kafka client of Readers and Subscribers, if not the default."),
     ] = None,
     trigger_ms: Annotated[
-        int | None,
-        typer.Option("--trigger-ms", min=0, max=30_000, metavar="N", help="The job's trigger, if not the default."),
+        str | None,
+        typer.Option("--trigger-ms", metavar="N|auto", help="The job's trigger, if not the default."),
     ] = None,
 ) -> None:
     flags = given_flags(locals(), without=("quick", "smoke", "as_json"))

@@ -1,0 +1,145 @@
+"""Write the stored results into the README and the manual, between `<!-- figures: NAME -->` and `<!-- /figures -->`."""
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+import matplotlib as mpl
+from figures_results import COMMANDS, ROOT, Comparison, Run, Spread, comparisons
+from matplotlib.figure import Figure
+
+Figures = Mapping[str, Comparison]
+_PAGES = ("README.md", "docs/performance/README.md", "docs/performance/job.md", "docs/performance/rates.md")
+_BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
+_PLOT = "docs/figures/latency.svg"
+_MIN_TRIALS = 3
+_NOT_MEASURED = "too few trials"
+"""A trial ends at the first rate that it cannot keep up with, so a higher one may have too few trials."""
+
+_HEADLINE = {
+    "[Sequencer](docs/performance/job.md) on a backlog, events/s": "throughput copy",
+    "[Live latency](docs/performance/rates.md) at 200 events/s, ms": "latency 4 iterator 200 p50_ms",
+    "At 20,000 events/s": "latency 4 iterator 20000 p50_ms",
+    "By stamps, at 200 events/s": "latency 4 stamps-subscriber 200 p50_ms",
+    "CPU µs per backlog event, singly": "backlog 4 iterator cpu_us_per_event",
+    "With `poll_batch`": "backlog 4 subscriber cpu_us_per_event",
+}
+
+
+def number(value: float) -> str:
+    """Format a figure with two significant digits, or three from 100 on."""
+    rounded = float(f"{value:.{3 if value >= 100 else 2}g}")
+    return f"{rounded:,.{0 if rounded >= 10 else 1 if rounded >= 1 else 2}f}"
+
+
+def _spread(found: Spread) -> str:
+    return f"{number(found.median)} ({number(found.low)}\N{EN DASH}{number(found.high)})"
+
+
+def _cells(found: Comparison | None) -> list[str]:
+    if found is None or found.trials < _MIN_TRIALS:
+        return [_NOT_MEASURED, "", ""]
+    return [_spread(found.value), _spread(found.baseline), number(found.ratio.median)]
+
+
+def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    ruler = "|---|" + "---:|" * (len(columns) - 1)
+    head, *body = (f"| {' | '.join(cells)} |" for cells in (columns, *rows))
+    return "\n".join([head, ruler, *body])
+
+
+def _cases(figures: Figures, kind: str, figure: str) -> list[list[str]]:
+    """Return the words between `kind` and `figure` in each name that has both."""
+    return [words[1:-1] for words in map(str.split, figures) if (words[0], words[-1]) == (kind, figure)]
+
+
+def _headline(runs: Sequence[Run], figures: Figures) -> str:
+    rows = [[label, *_cells(figures.get(name))] for label, name in _HEADLINE.items()]
+    method = (
+        "[`make figures`](docs/performance/README.md#headline-figures) measured these medians and ranges, with "
+        f"everything on {runs[0]['hardware']['cores']} cores.\n"
+        "The baseline is a plain confluent-kafka consumer, or for the sequencer a Spark query that only copies."
+    )
+    plot = f"![Median latency of a live subscriber and a plain consumer, by event rate]({_PLOT})"
+    return "\n\n".join([method, plot, _table(("Measure", "totalorder", "Baseline", "Ratio"), rows)])
+
+
+def _runs(runs: Sequence[Run], _: Figures) -> str:
+    machine = "{cores} cores of {cpu}, {memory_gib} GiB, Python {python}"
+    rows = [[run["date"], f"`{run['commit']}`", machine.format(**run["hardware"]), str(run["minutes"])] for run in runs]
+    commands = "\n".join(f"    totalorder bench {command}" for command in COMMANDS.values())
+    return f"{commands}\n\n{_table(('Run', 'Commit', 'Machine', 'Minutes'), rows)}"
+
+
+def _throughput(_: Sequence[Run], figures: Figures) -> str:
+    baselines = {"Baseline": "throughput copy", "Tuned baseline": "throughput tuned"}
+    rows = [["Job", _spread(figures["throughput copy"].value), ""]]
+    rows += [
+        [label, _spread(figures[name].baseline), _spread(figures[name].ratio)] for label, name in baselines.items()
+    ]
+    return _table(("Query", "events/s", "The job's ratio to it"), rows)
+
+
+def _backlog(_: Sequence[Run], figures: Figures) -> str:
+    rows = []
+    for partitions, way in _cases(figures, "backlog", "peak_mb"):
+        name = f"backlog {partitions} {way}"
+        process, peak = figures[f"{name} process_cpu_s"], figures[f"{name} peak_mb"]
+        cells = [*_cells(figures[f"{name} cpu_us_per_event"]), _spread(process.ratio)]
+        rows.append([f"`{way}`", partitions, *cells, f"{number(peak.value.median)} : {number(peak.baseline.median)}"])
+    columns = ("Way", "Partitions", "CPU µs per event", "Plain", "Ratio", "Ratio of whole processes", "Peak MB : plain")
+    return _table(columns, rows)
+
+
+def _latency(_: Sequence[Run], figures: Figures) -> str:
+    rows = []
+    for partitions, way, rate in _cases(figures, "latency", "p50_ms"):
+        name = f"latency {partitions} {way} {rate}"
+        cells = [*_cells(figures[f"{name} p50_ms"]), *_cells(figures[f"{name} p99_ms"])[:2]]
+        rows.append([f"`{way}`", partitions, f"{int(rate):,}", *cells])
+    return _table(("Way", "Partitions", "events/s", "p50, ms", "Plain", "Ratio", "p99, ms", "Plain"), rows)
+
+
+_BLOCKS = {"headline": _headline, "runs": _runs, "throughput": _throughput, "backlog": _backlog, "latency": _latency}
+
+
+def pages(runs: Sequence[Run]) -> dict[Path, str]:
+    """Return the new text of each page."""
+    figures = comparisons(runs)
+
+    def filled(block: re.Match[str]) -> str:
+        return f"{block[1]}\n{_BLOCKS[block[2]](runs, figures)}\n\n{block[3]}"
+
+    return {ROOT / page: _BLOCK.sub(filled, (ROOT / page).read_text(encoding="utf-8")) for page in _PAGES}
+
+
+def results_text(runs: Sequence[Run]) -> str:
+    """Return the results file, with one line for each figure of a run."""
+    text = json.dumps({"runs": runs}, indent=1)
+    return re.sub(r"\[[\[\]\d\s.,]+\]", lambda trials: json.dumps(json.loads(trials[0])), text) + "\n"
+
+
+def draw(runs: Sequence[Run]) -> None:
+    """Draw the README's plot: the median latency at each rate, with the range of the trials."""
+    figures = comparisons(runs)
+    rates = [int(rate) for *case, rate in _cases(figures, "latency", "p50_ms") if case == ["4", "iterator"]]
+    found = [figures[f"latency 4 iterator {rate} p50_ms"] for rate in rates]
+    lines = (
+        ("totalorder, live=True", "o-", "tab:blue", [each.value for each in found]),
+        ("plain consumer, no common order", "s-", "tab:gray", [each.baseline for each in found]),
+    )
+
+    figure = Figure(figsize=(6.4, 2.8), layout="constrained")
+    axes = figure.subplots()
+    for label, style, color, spreads in lines:
+        ranges = [[each.median - each.low for each in spreads], [each.high - each.median for each in spreads]]
+        axes.errorbar(rates, [each.median for each in spreads], ranges, fmt=style, color=color, capsize=3, label=label)
+    axes.set_xscale("log")
+    axes.set_xticks(rates, [f"{rate:,}" for rate in rates])
+    axes.set(xlabel="Events per second, in 4 partitions", ylabel="Median latency, ms", ylim=(0, None))
+    axes.minorticks_off()
+    axes.grid(alpha=0.3)
+    axes.legend()
+    with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": "totalorder"}):
+        figure.savefig(ROOT / _PLOT, metadata={"Date": None})
