@@ -85,7 +85,8 @@ def main() -> None:
         sys.exit("figures: the stored results are from other hardware. Run without --add to replace them")
     if not arguments.render:
         run = measure()
-        compare(runs, run)
+        if runs:
+            compare(runs, run)
         runs = [*runs, run] if arguments.add else [run]
         RESULTS.write_text(figures_pages.results_text(runs), encoding="utf-8")
 
