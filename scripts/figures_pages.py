@@ -20,10 +20,10 @@ _NOT_MEASURED = "too few trials"
 _HEADLINE = {
     "[Sequencer](docs/performance/job.md) on a backlog, events/s": "throughput copy",
     "[Live latency](docs/performance/rates.md) at 200 events/s, ms": "latency 4 iterator 200 p50_ms",
-    "At 20,000 events/s": "latency 4 iterator 20000 p50_ms",
-    "By stamps, at 200 events/s": "latency 4 stamps-subscriber 200 p50_ms",
-    "CPU µs per backlog event, singly": "backlog 4 iterator cpu_us_per_event",
-    "With `poll_batch`": "backlog 4 subscriber cpu_us_per_event",
+    "Live latency at 20,000 events/s, ms": "latency 4 iterator 20000 p50_ms",
+    "Latency by stamps at 200 events/s, ms": "latency 4 stamps-subscriber 200 p50_ms",
+    "A live subscriber's CPU time per event of a backlog, µs": "backlog 4 iterator cpu_us_per_event",
+    "The same with `poll_batch`, µs": "backlog 4 subscriber cpu_us_per_event",
 }
 
 
