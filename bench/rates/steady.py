@@ -38,12 +38,14 @@ def _trial(
     deployment: Deployment, producer: JavaProducer, plan: RatesPlan, rate: int, releases: Sequence[str]
 ) -> dict[str, dict[str, float]]:
     """Runs a new process of each of these releases."""
-    events, receivers = round(rate * plan.seconds), {}
+    events, receivers, opening_s = round(rate * plan.seconds), {}, {}
     with ExitStack() as stack:
         for release in releases:
             reading = deployment.reading("subscriber", plan.client)
             with _children_importing_from(plan.against) if plan.against and release == "other" else nullcontext():
                 receivers[release] = stack.enter_context(Receiver(receive, reading))
+            # Read it now, or the first release would pay for idling while the second one starts.
+            opening_s[release] = cpu_seconds(psutil.Process(receivers[release].pid))
         processes = {release: psutil.Process(receiver.pid) for release, receiver in receivers.items()}
         start_s = {release: cpu_seconds(process) for release, process in processes.items()}
         producer.start(deployment.topics, deployment.each, rate, events)
@@ -52,9 +54,10 @@ def _trial(
         rows = arrivals(receivers, events)
     found = {}
     for release in receivers:
-        cores = (total_s[release] - start_s[release]) / seconds
+        busy_s = total_s[release] - start_s[release]
+        cores = busy_s / seconds
         p50, p99 = percentiles_ms(delays_of(rows[release]))
-        found[release] = {"cores": cores, "total_cpu_s": total_s[release], "p50_ms": p50, "p99_ms": p99}
+        found[release] = {"cores": cores, "total_cpu_s": opening_s[release] + busy_s, "p50_ms": p50, "p99_ms": p99}
         progress(f"{rate:,} events/s, {release} release: {cores:.3f} cores, p50 {p50:.1f} ms")
     return found
 

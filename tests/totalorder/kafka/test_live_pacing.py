@@ -9,6 +9,8 @@ from fakes.round_trips import BOUND_S, ID, SOURCE, TOPIC, cluster
 from totalorder.errors import SettingsError
 from totalorder.kafka.config import check_settings
 from totalorder.kafka.factory import live_transport_of
+from totalorder.kafka.fetching.limits import FetchLimits
+from totalorder.kafka.fetching.link import Link
 from totalorder.kafka.live import BACKOFF, IdChecks, Pacer
 from totalorder.kafka.transport import Partition, Record
 
@@ -110,3 +112,13 @@ def test_a_topic_is_active_for_a_second_after_its_last_record():
     checks.note_records("a", 0.0)
     checks.note_records("b", 0.5)
     assert [checks.active(now) for now in (0.9, 1.1, 1.6)] == [{"a", "b"}, {"b"}, set()]
+
+
+@pytest.mark.parametrize(("slice_due_pause_s", "expected_s"), [(1, [5, 5, 1, 5]), (None, [5, 5, 5, 5])])
+def test_the_pause_is_short_only_where_a_slice_is_due(slice_due_pause_s, expected_s):
+    link = Link(("broker", 9092), None, FetchLimits(wait_ms=0, pause_s=5, slice_due_pause_s=slice_due_pause_s))
+    pauses_s = []
+    for now, has_slice in [(0, False), (10, True), (20, False), (30, True)]:
+        link.pause(now, has_slice=has_slice)
+        pauses_s.append(link.ready_at - now)
+    assert pauses_s == expected_s

@@ -9,8 +9,8 @@ from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.config import plain_names
 from totalorder.kafka.live import AT_ONCE, BACKOFF, TRUST_S, IdChecks
 
-_PAUSE_MS = 5
-"""The pause after a fetch that brought records. Each millisecond more saves about 5% of CPU time, and adds latency."""
+_PAUSE_S, _SLICE_DUE_PAUSE_S = 0.0055, 0.003
+"""See FetchLimits. The next slice takes at least a sample's interval, so fetching sooner would only cost CPU time."""
 
 
 class BuiltinLiveTransport(BuiltinTransport):
@@ -22,8 +22,9 @@ class BuiltinLiveTransport(BuiltinTransport):
         self._limit = sys.maxsize  # A slice needs its records at once, and dividing a block would copy them.
 
     def _pacing(self, kafka: Mapping[str, str]) -> dict[str, Any]:
-        given = plain_names(kafka)
-        return {"pause_s": int(given.get(BACKOFF, _PAUSE_MS)) / 1000, "staggers": BACKOFF not in given}
+        if (fixed_ms := plain_names(kafka).get(BACKOFF)) is not None:
+            return {"pause_s": int(fixed_ms) / 1000}
+        return {"pause_s": _PAUSE_S, "slice_due_pause_s": _SLICE_DUE_PAUSE_S, "staggers": True}
 
     def _confirm(self, topics: Collection[str]) -> bool:
         """Trusts a recent check, and otherwise checks all active topics together."""

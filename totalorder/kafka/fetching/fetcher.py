@@ -37,6 +37,8 @@ from totalorder.kafka.topic_ids import NamedPartition
 
 _MIN_SHARE_BYTES = 20 << 10
 """A little more than the default batch size of Java's producer."""
+_SLICE_LOG = ".slices"
+"""The end of a slice log's name. It only affects the pace of fetches."""
 _SESSION_CODES = (70, 71, 106)
 """The broker has evicted the session, or disagrees about its epoch or topic ids."""
 
@@ -284,7 +286,7 @@ class Fetcher:
         elif self._behind:
             self._widen_skipped(link, filled, self._response_bytes - len(answer))
         if not self._keep(answer, served) and len(answer) < MANY_BYTES:
-            link.ready_at = max(link.ready_at, now + self.limits.pause_s)
+            link.pause(now, has_slice=any(reply.at.topic.endswith(_SLICE_LOG) for reply in served))
 
     def _is_served(self, link: Link, reply: Reply, now: float) -> bool:
         """Returns whether the reply has batches to decode, and handles it otherwise."""

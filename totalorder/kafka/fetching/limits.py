@@ -15,12 +15,14 @@ _MAX_INT = (1 << 31) - 1
 
 @dataclass(frozen=True, kw_only=True)
 class FetchLimits:
-    """The first six fields are the transport's choice. The others are user settings, by kafka-python's names."""
+    """The first seven fields are the transport's choice. The others are user settings, by kafka-python's names."""
 
     wait_ms: int
     min_bytes: int = 1
     pause_s: float = 0.0
     """The pause after a fetch that brought records, but few."""
+    slice_due_pause_s: float | None = None
+    """The pause instead, if the broker has a slice log and the fetch brought only events, whose slice is then due."""
     staggers: bool = False
     """Whether a far broker gets a second fetch. See `staggering`."""
     checks_names: bool = True

@@ -38,6 +38,7 @@ class Link:
         """A response that has not been handled. Handle it before the next request, whose response overwrites it."""
         self.asked_at = self.ready_at = -math.inf
         """When the last request was sent, and before when no other may be."""
+        self._serves_slices = False
         self.expected_at = math.inf
         """From when the broker counts as silent."""
         self.failures, self.reason = 0, ""
@@ -51,6 +52,12 @@ class Link:
     def is_in_flight(self) -> bool:
         """Whether a request is in flight."""
         return self.wire is not None and self.wire.is_in_flight
+
+    def pause(self, now: float, *, has_slice: bool) -> None:
+        """Delays the next request after a fetch that brought few records."""
+        self._serves_slices |= has_slice
+        pause_s = self._limits.slice_due_pause_s if self._serves_slices and not has_slice else None
+        self.ready_at = max(self.ready_at, now + (self._limits.pause_s if pause_s is None else pause_s))
 
     def prepare(self, now: float) -> float | None:
         """Connects if necessary. Returns None if a request can be sent, and otherwise when to call again."""
