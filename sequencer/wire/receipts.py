@@ -1,8 +1,11 @@
-"""Encodes receipts: the events that one subscriber process delivered to its application, in delivery order.
+"""Encodes receipts: the events that one subscriber process delivered to its application, and what became of them.
 
 A record's value is a zstd frame that contains an Arrow IPC stream with one record batch. The directory of names is JSON
 in the schema metadata, so each record is self-contained. Ascending columns are delta-coded against the previous row.
 `offset` and `n` are coded against the previous row of the same source or topic, so nearly all their deltas are 1.
+
+A new column would need a new version, so the outcomes and the other later facts are keys of the directory. They are
+run-length coded: ordinary events share one entry.
 
 The encoder uses nanoarrow, because pyarrow would add 35 MB to each subscriber (docs/adr/0029). The decoder is in
 `receipts_decoder`.
@@ -10,7 +13,8 @@ The encoder uses nanoarrow, because pyarrow would add 35 MB to each subscriber (
 
 import json
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
 from io import BytesIO
 from typing import Any
 
@@ -38,8 +42,11 @@ from totalorder.sequencer.wire.stamps_codec import WireRecord
 
 Ints = npt.NDArray[np.int64]
 VERSION = 3
+BEFORE_GRANT_VERSION = 4
+"""The same format, for events before a grant. Earlier releases skip these records, which their audits would reject."""
 KIND = "receipts"
 HEADERS = (("kind", KIND.encode()), ("version", str(VERSION).encode()))
+_BEFORE_GRANT_HEADERS = (("kind", KIND.encode()), ("version", str(BEFORE_GRANT_VERSION).encode()))
 METADATA = b"totalorder"
 COLUMNS = {
     "generation": "int64",
@@ -54,24 +61,77 @@ COLUMNS = {
     "delivered_ms": "int64",
 }
 """The columns and their NumPy and Arrow type names."""
+FLAGS = ("compacted", "out_of_order", "inferred", "before_grant")
+"""The directory's keys that have one bit per row."""
+RUNS = ("outcome", "attempts", "error")
+"""The directory's keys that have runs of equal values."""
+MAX_ATTEMPTS = 2**31 - 1
+MAX_ERROR_CHARS = 200
 _FIELDS = {name: na.Schema(na.Type[kind.upper()], nullable=False) for name, kind in COLUMNS.items()}
 _SCHEMA = na.c_schema(na.struct(_FIELDS, nullable=False))
 _LEVEL = 1
 
 
+class Outcome(IntEnum):
+    """What became of a delivery in its process."""
+
+    UNKNOWN = 0
+    """The row is inferred, or comes from a release that reported no outcomes."""
+    ACKNOWLEDGED = 1
+    """The application acknowledged it, or its handler returned. With a store, the transaction was committed."""
+    FILTERED = 2
+    """`where=` dropped it, so the application did not get it."""
+    PARKED = 3
+    """It was written to the dead-letter topic."""
+    FAILED = 4
+    """Its last attempt had failed when the process ended."""
+    UNACKNOWLEDGED = 5
+    """The application got it, and the process ended without an acknowledgement or a failure."""
+    UNSTARTED = 6
+    """A concurrent `run` took it, but ended before its handler started."""
+    SKIPPED = 7
+    """Log compaction had removed it."""
+
+
+OUTCOMES = (None, *(outcome.name.lower() for outcome in Outcome if outcome))
+"""The name of each outcome in the tables."""
+
+
+def _no_flags() -> npt.NDArray[np.bool_]:
+    return np.zeros(0, dtype=np.bool_)
+
+
+def _no_numbers() -> Ints:
+    return np.zeros(0, dtype=np.int64)
+
+
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Receipts:
-    """The deliveries of one process as columns, with one row per delivery, in delivery order.
+    """The deliveries of one process as columns, with one row per delivery, in the order of their stamps.
 
     Row r describes the event at `offset[r]` of `sources[source[r]]`. It has sequence number `n[r]` in topic
-    `topics[topic[r]]` and global sequence number `g[r]`. The process delivered it in `generation[r]` as its delivery
-    number `sequence[r]` (`Event.sequence`, counted from 1), at `delivered_ms[r]` (Unix time on the subscriber's clock).
-    Duplicate receipts, with the same id, nonce and sequence, are identical.
+    `topics[topic[r]]` and global sequence number `g[r]`. It is the process's receipt number `sequence[r]`, counted from
+    1, and was recorded in `generation[r]`. The application got it at `delivered_ms[r]` (Unix time on the subscriber's
+    clock). Duplicate receipts, with the same id, nonce and sequence, are identical.
 
     If `lost[r]` is set, the application received a loss notice instead of the event. If `n[r]` is also 0, offsets from
     `offset[r]` on were lost before they were stamped, and the topic is the Kafka topic. If `compacted[r]` is set too,
-    log compaction had removed the event, and it was skipped without a notice. An empty `compacted` means that none
-    was. Invalid values raise ValueError.
+    log compaction had removed the event, and it was skipped without a notice.
+
+    An optional column may be given empty. It is then filled with zeros, except that `index` becomes `sequence`.
+    Invalid values raise ValueError.
+
+    Attributes:
+        has_outcomes: Whether the subscriber's release reports the columns below. Otherwise they are unknown.
+        index: The place in the application's order, which is unique within the process. It differs from `sequence`
+            after a live event that came out of order or was never stamped, and need not ascend.
+        outcome: An `Outcome`.
+        attempts: The number of the last attempt. It is 1 without `run`, and 0 if the application did not get the event.
+        error: The class of the last failed attempt's error, as an index of `errors`, whose first entry is "" for none.
+        out_of_order: Whether later events had passed this one. It may be `redelivered` as well.
+        inferred: Whether this process only found that a previous one had finished the event. `delivered_ms` is when it
+            did. `redelivered` is then set for earlier releases, whose audits would otherwise see an untagged repeat.
+        before_grant: Whether the event precedes the grant of its topic, as with `initial="earliest"`.
     """
 
     domain: str
@@ -89,7 +149,16 @@ class Receipts:
     redelivered: npt.NDArray[np.bool_]
     lost: npt.NDArray[np.bool_]
     delivered_ms: Ints
-    compacted: npt.NDArray[np.bool_] = field(default_factory=lambda: np.zeros(0, dtype=np.bool_))
+    compacted: npt.NDArray[np.bool_] = field(default_factory=_no_flags)
+    has_outcomes: bool = False
+    index: Ints = field(default_factory=_no_numbers)
+    outcome: Ints = field(default_factory=_no_numbers)
+    attempts: Ints = field(default_factory=_no_numbers)
+    error: Ints = field(default_factory=_no_numbers)
+    errors: tuple[str, ...] = ("",)
+    out_of_order: npt.NDArray[np.bool_] = field(default_factory=_no_flags)
+    inferred: npt.NDArray[np.bool_] = field(default_factory=_no_flags)
+    before_grant: npt.NDArray[np.bool_] = field(default_factory=_no_flags)
 
     def __len__(self) -> int:
         return len(self.sequence)
@@ -103,9 +172,8 @@ class Receipts:
         kafka_topics = {source.topic for source in self.sources}
         if not all(map(_is_source, self.sources)) or not all(map(valid_topic, kafka_topics)):
             raise ValueError("a source is not a valid event partition")
-        if not len(self.compacted):
-            object.__setattr__(self, "compacted", np.zeros(len(self), dtype=np.bool_))
-        if any(getattr(self, name).shape != (len(self),) for name in (*COLUMNS, "compacted")):
+        self._fill_optional()
+        if any(getattr(self, name).shape != (len(self),) for name in _ALL_COLUMNS):
             raise ValueError("the columns differ in length")
         if (self.compacted & ~self.lost).any():
             raise ValueError("an event is both compacted and delivered")
@@ -120,6 +188,32 @@ class Receipts:
         # Compare instead of subtracting, because a difference may overflow.
         if (self.sequence[1:] <= self.sequence[:-1]).any() or (self.generation[1:] < self.generation[:-1]).any():
             raise ValueError("sequence does not increase, or generation decreases")
+        self._check_outcomes()
+
+    def _fill_optional(self) -> None:
+        for name in (*FLAGS, *RUNS):
+            if not len(getattr(self, name)):
+                object.__setattr__(self, name, np.zeros(len(self), dtype=np.bool_ if name in FLAGS else np.int64))
+        if not len(self.index):
+            object.__setattr__(self, "index", self.sequence)
+
+    def _check_outcomes(self) -> None:
+        if self.errors[:1] != ("",) or not all(0 < len(name) <= MAX_ERROR_CHARS for name in self.errors[1:]):
+            raise ValueError("errors contains an invalid name")
+        check_within("outcome", self.outcome, 0, len(Outcome) - 1)
+        check_within("attempts", self.attempts, 0, MAX_ATTEMPTS)
+        check_within("error", self.error, 0, len(self.errors) - 1)
+        if self.index is not self.sequence:
+            check_within("index", self.index, 1, MAX_COUNT)
+            if (self.index[1:] <= self.index[:-1]).any() and len(np.unique(self.index)) < len(self):
+                raise ValueError("two deliveries have the same index")
+
+    def select(self, rows: npt.NDArray[np.bool_]) -> "Receipts":
+        """Returns the rows that a mask selects."""
+        return replace(self, **{name: getattr(self, name)[rows] for name in _ALL_COLUMNS})
+
+
+_ALL_COLUMNS = (*COLUMNS, *FLAGS, *RUNS, "index")
 
 
 def _is_source(source: Source) -> bool:
@@ -129,8 +223,14 @@ def _is_source(source: Source) -> bool:
 
 def encode_receipts(receipts: Receipts, max_part_bytes: int = MAX_PART_BYTES) -> tuple[WireRecord, ...]:
     """Encodes deliveries as zero or more records. A record with a single delivery may exceed `max_part_bytes`."""
+    before = receipts.before_grant
+    if before.any() and not before.all():
+        parts = receipts.select(before), receipts.select(~before)
+        return tuple(record for part in parts for record in encode_receipts(part, max_part_bytes))
+
+    headers = _BEFORE_GRANT_HEADERS if before.any() else HEADERS
     values = _parts(receipts, 0, len(receipts), max_part_bytes)
-    return tuple(WireRecord(value=value, headers=HEADERS) for value in values)
+    return tuple(WireRecord(value=value, headers=headers) for value in values)
 
 
 def _parts(receipts: Receipts, start: int, end: int, max_part_bytes: int) -> Iterator[bytes]:
@@ -171,14 +271,40 @@ def _encode_rows(receipts: Receipts, start: int, end: int) -> bytes | None:
         "topics": [receipts.topics[index] for index in topics.tolist()],
         "sources": [receipts.sources[index] for index in sources.tolist()],
     }
-    if receipts.compacted[rows].any():
-        # A new column would need a new version. A reader that ignores this key takes these events for lost ones.
-        directory["compacted"] = np.packbits(receipts.compacted[rows], bitorder="little").tobytes().hex()
+    for name in FLAGS:
+        if (flags := getattr(receipts, name)[rows]).any():
+            directory[name] = np.packbits(flags, bitorder="little").tobytes().hex()
+    if receipts.has_outcomes:
+        directory |= _outcomes(receipts, rows)
     described = json.dumps(directory, separators=(",", ":")).encode()
     raw = _stream(columns, end - start, described)
     if len(raw) > MAX_RAW_RECEIPTS_BYTES or not affordable(described):
         return None
     return zstandard.compress(raw, _LEVEL)
+
+
+def _outcomes(receipts: Receipts, rows: slice) -> dict[str, object]:
+    """Returns the directory's keys for the outcomes. A key whose values are all 0 is left out, except `outcome`."""
+    found: dict[str, object] = {"outcome": _runs(receipts.outcome[rows])}
+    if (attempts := receipts.attempts[rows]).any():
+        found["attempts"] = _runs(attempts)
+    if (error := receipts.error[rows]).any():
+        used, error = np.unique(np.append(error, 0), return_inverse=True)
+        found["errors"] = [receipts.errors[number] for number in used[1:].tolist()]
+        found["error"] = _runs(error[:-1])
+    if receipts.index is not receipts.sequence and (shift := receipts.index[rows] - receipts.sequence[rows]).any():
+        found["index_shift"] = _runs(shift)
+    return found
+
+
+def _runs(values: Ints) -> list[int]:
+    """Returns the length and the value of each run of equal values, in one flat list."""
+    changes = np.flatnonzero(values[1:] != values[:-1]) + 1
+    if not len(changes):
+        return [len(values), values.item(0)]
+    starts = np.append(0, changes)
+    flat: list[int] = np.column_stack((np.diff(starts, append=len(values)), values[starts])).ravel().tolist()
+    return flat
 
 
 def _stream(columns: Mapping[str, npt.NDArray[Any]], rows: int, directory: bytes) -> bytes:

@@ -10,14 +10,29 @@ import pyarrow as pa
 
 from totalorder.errors import SettingsError, WireError
 from totalorder.sequencer.wire.limits import MAX_RAW_RECEIPTS_BYTES, MAX_RECEIPTS_PER_RECORD
-from totalorder.sequencer.wire.receipts import COLUMNS, KIND, METADATA, VERSION, Ints, Receipts, grouped
+from totalorder.sequencer.wire.receipts import (
+    BEFORE_GRANT_VERSION,
+    COLUMNS,
+    FLAGS,
+    KIND,
+    METADATA,
+    RUNS,
+    VERSION,
+    Ints,
+    Receipts,
+    grouped,
+)
 from totalorder.sequencer.wire.safe_json import parse_json, text
 from totalorder.sequencer.wire.stamps import Source
 
 _WITHOUT_LOST = 2
 """The previous format version, which has no `lost` column and is still supported."""
 _SCHEMA = pa.schema([pa.field(name, kind, nullable=False) for name, kind in COLUMNS.items()])
-_SCHEMAS = {VERSION: _SCHEMA, _WITHOUT_LOST: _SCHEMA.remove(_SCHEMA.get_field_index("lost"))}
+_SCHEMAS = {
+    BEFORE_GRANT_VERSION: _SCHEMA,
+    VERSION: _SCHEMA,
+    _WITHOUT_LOST: _SCHEMA.remove(_SCHEMA.get_field_index("lost")),
+}
 _REMEDY = "Only the domain's subscribers may write to this topic. Find the other writer and revoke its access"
 
 
@@ -29,7 +44,7 @@ def decode_receipts(value: bytes | None, headers: Mapping[str, bytes]) -> Receip
     if schema is None:
         raise WireError(
             f"Unsupported receipts format: the record has version {headers.get('version')!r}, but this release reads "
-            f"{VERSION} and {_WITHOUT_LOST}",
+            f"{VERSION}, {BEFORE_GRANT_VERSION} and {_WITHOUT_LOST}",
             remedy="Upgrade totalorder for this process",
         )
     if value is None:
@@ -102,10 +117,20 @@ _HEADER, _LENGTH, _COMPRESSION = 2, 0, 3
 
 
 def _decode_rows(record: pa.RecordBatch, directory: Any) -> Receipts:
+    if type(directory) is not dict:
+        raise ValueError("the directory is not an object")
     if any(column.null_count for column in record.columns):
         raise ValueError("a value is missing")
     columns = {name: record.column(name).to_numpy(zero_copy_only=False) for name in record.schema.names}
     topic, source = columns["topic"].astype(np.int64), columns["source"].astype(np.int64)
+    sequence, count = np.cumsum(columns["sequence"]), len(topic)
+    optional: dict[str, Any] = {name: _flags(text(directory.get(name, "")), count) for name in FLAGS}
+    optional |= {name: _expanded(directory[name], count) for name in RUNS if name in directory}
+    if "index_shift" in directory:
+        optional["index"] = sequence + _expanded(directory["index_shift"], count)
+    if type(errors := directory.get("errors", [])) is not list:
+        raise ValueError("errors is not a list")
+
     return Receipts(
         domain=text(directory["domain"]),
         id=text(directory["id"]),
@@ -113,7 +138,7 @@ def _decode_rows(record: pa.RecordBatch, directory: Any) -> Receipts:
         topics=tuple(text(name) for name in directory["topics"]),
         sources=tuple(Source(text(name), text(topic_id), part) for name, topic_id, part in directory["sources"]),
         generation=np.cumsum(columns["generation"]),
-        sequence=np.cumsum(columns["sequence"]),
+        sequence=sequence,
         topic=topic,
         source=source,
         offset=_sums(columns["offset"], source),
@@ -122,8 +147,20 @@ def _decode_rows(record: pa.RecordBatch, directory: Any) -> Receipts:
         redelivered=columns["redelivered"],
         lost=columns.get("lost", np.zeros(len(topic), dtype=np.bool_)),
         delivered_ms=np.cumsum(columns["delivered_ms"]),
-        compacted=_flags(text(directory.get("compacted", "")), len(topic)),
+        has_outcomes="outcome" in directory,
+        errors=("", *map(text, errors)),
+        **optional,
     )
+
+
+def _expanded(runs: Any, count: int) -> Ints:
+    """Reverses `receipts._runs`."""
+    if type(runs) is not list or len(runs) % 2 or set(map(type, runs)) != {int}:
+        raise ValueError("runs are not pairs of integers")
+    lengths, values = runs[::2], runs[1::2]
+    if min(lengths) < 1 or sum(lengths) != count:
+        raise ValueError(f"runs do not cover the {count} rows")
+    return np.array(values, np.int64).repeat(lengths)
 
 
 def _flags(bits: str, count: int) -> npt.NDArray[np.bool_]:
