@@ -1,6 +1,6 @@
 """Decides what a sampler appends to the slice log. The job and the standby sampler share these rules."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -69,16 +69,33 @@ class SliceAuthor:
             return False
         return log.layout is None or log.layout.incarnation <= wanted.incarnation
 
-    def key(self, log: SliceLog, least_time_ms: int = 0) -> bytes | None:
-        """Returns a key record if one is due. A new log's time starts at `least_time_ms`."""
+    def key(
+        self,
+        log: SliceLog,
+        least_time_ms: int = 0,
+        *,
+        is_due: bool = False,
+        epochs_of: Callable[[Layout, Ints], Ints | None] = lambda *_: None,
+    ) -> bytes | None:
+        """Returns a key record if one is due. A new log's time starts at `least_time_ms`.
+
+        `epochs_of` returns the leader epochs for the record's layout and end offsets.
+        """
         if self._wanted is not None and self.is_layout_due(log):
             layout, ends = self._wanted[0], log.ends_in(*self._wanted)
-        elif log.layout is not None and self._is_key_old(log):
+        elif log.layout is not None and (self._is_key_old(log) or is_due):
             layout, ends = log.layout, log.ends
         else:
             return None
         time_ms = least_time_ms if log.layout is None else log.time_ms
-        key = KeyRecord(at=log.next_offset, time_ms=time_ms, layout=layout, ends=ends, is_standby=self._is_standby)
+        key = KeyRecord(
+            at=log.next_offset,
+            time_ms=time_ms,
+            layout=layout,
+            ends=ends,
+            epochs=epochs_of(layout, ends),
+            is_standby=self._is_standby,
+        )
         return encode_record(key)
 
     def _is_key_old(self, log: SliceLog) -> bool:

@@ -20,7 +20,7 @@ from totalorder.kafka.log.shared import SharedLog, Stopped
 from totalorder.sequencer.wire.damage import repair_command
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import Layout
-from totalorder.sequencer.wire.stamps import Source
+from totalorder.streaming.source.sampling.log_marks import combined
 from totalorder.streaming.source.sampling.policy import Truncated
 from totalorder.streaming.source.sampling.sampler import IDLE_LOOK_MS, SAMPLE_MS, OffsetSampler
 from totalorder.streaming.source.sampling.slice_writer import SliceWriter
@@ -59,8 +59,6 @@ class StandbySampler:
         self._has_connected = False
         self._watched: Layout | None = None
         self._watch = TruncationWatch(bootstrap_servers, kafka, {})
-        self._left_out: dict[Source, int | None] = {}
-        """The log's end offset of each truncated partition."""
         self.writer: SliceWriter | None = None
         self.sampler: OffsetSampler | None = None
         self.on_connected: list[Callable[[SliceWriter], None]] = []
@@ -119,6 +117,7 @@ class StandbySampler:
         stack.callback(self._close, writer)
         first, end = (int(ask([(self._topic, 0)])[0]) for ask in (metadata.earliest, metadata.ends))
         writer.open(first, end)
+        self._watch.adopt(writer.marks())
         if writer.layout is not None:
             # Find missing permissions now, and not when the job fails: describe the topics, and write once.
             metadata.topics(topic.name for topic, _ in writer.layout.topics)
@@ -131,20 +130,15 @@ class StandbySampler:
         return writer
 
     def _follow_truncations(self, writer: SliceWriter) -> None:
-        truncated = self._watch.truncated
         self._watch.poll(writer.layout.sources if writer.layout else ())
-        ends = writer.ends() if truncated else {}
-        for source in list(truncated):
-            if source not in self._left_out:
-                self._stop_sampling()
-                self._left_out[source] = ends.get(source)
-                remedy = f"to accept the loss of events, run {repair_command(source.topic, source.partition)}"
-                self._log.error(
-                    "partition truncated", **source._asdict(), truncated_at=truncated[source], remedy=remedy
-                )
-            elif ends.get(source) != self._left_out[source]:
-                self._stop_sampling()
-                del truncated[source], self._left_out[source]
+        if not self._watch.truncated:
+            return
+        truncated, repaired = self._watch.review(writer.ends(), writer.marks())
+        if truncated or repaired:
+            self._stop_sampling()
+        for source, offset in truncated.items():
+            remedy = f"to accept the loss of events, run {repair_command(source.topic, source.partition)}"
+            self._log.error("partition truncated", **source._asdict(), truncated_at=offset, remedy=remedy)
 
     def _sample_if_active(self, writer: SliceWriter) -> None:
         layout = writer.layout
@@ -164,7 +158,7 @@ class StandbySampler:
             self.sampler.start()
         if layout is not self._watched:
             self._watched = layout
-            self.sampler.watch(self._watch.intact(layout.sources), marks=self._watch.marks())
+            self.sampler.watch(self._watch.intact(layout.sources), marks=combined(self._watch.marks(), writer.marks()))
         failure: Error | None = self.sampler.failure
         if isinstance(failure, Truncated):
             self._watch.truncated |= failure.first_lost

@@ -19,6 +19,7 @@ from totalorder.kafka.log.shared import SharedLog, Stopped
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver.truncation_guard import TruncationGuard
+from totalorder.streaming.source.sampling.log_marks import combined, unrepaired
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
 from totalorder.streaming.source.sampling.slice_writer import SliceWriter
 
@@ -84,7 +85,7 @@ class InterimSampler:
         self._require_current(layout, record, metadata)
         if not self._is_needed():
             return
-        sampler = self._start_sampler(layout, writer, stack)
+        sampler = self._start_sampler(layout, record, writer, stack)
 
         checked_s = time.monotonic()
         while self._is_needed() and writer.layout is layout:
@@ -112,7 +113,9 @@ class InterimSampler:
         writer.open(first, end)
         return writer
 
-    def _start_sampler(self, layout: Layout, writer: SliceWriter, stack: ExitStack) -> OffsetSampler:
+    def _start_sampler(
+        self, layout: Layout, record: DomainRecord, writer: SliceWriter, stack: ExitStack
+    ) -> OffsetSampler:
         settings = self._settings
         sampler = OffsetSampler(
             settings.bootstrap_servers,
@@ -124,7 +127,7 @@ class InterimSampler:
             quiet=True,
         )
         stack.callback(sampler.stop)
-        sampler.watch(layout.sources, marks=self._guard.marks())
+        sampler.watch(layout.sources, marks=combined(self._guard.marks(), unrepaired(writer.marks(), record.damaged)))
         writer.start()
         sampler.start()
         return sampler

@@ -9,33 +9,14 @@ from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.jobs.reading.ranges import Range
 from totalorder.jobs.reading.reader import DamagedRecords, RangeReader
 from totalorder.kafka.kafka_python.probe import KafkaProbe
-from totalorder.kafka.log.reader import LogReader
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.sequencer.wire.damage import Damage, intact_parts
-from totalorder.sequencer.wire.slices.log import SliceLog, find_key
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.policy import FALL_S, Mark
 from totalorder.streaming.source.sampling.truncation_watch import TruncationWatch
 from totalorder.streaming.source.settings import SourceSettings
 
 _POLL_S, _REPORT_EVERY_S = 0.02, 5.0
-
-
-def sampled_ends(settings: Settings) -> tuple[dict[Source, int], int]:
-    """Returns the slice log's highest end offsets, and the time of the job's last slice in its tail, or 0."""
-    with LogReader.of(settings) as reader:
-        ((at, (first, end)),) = reader.held({settings.own_topics.slices: 1}).items()
-
-        def read(begin: int, stop: int) -> list[tuple[int, bytes | None]]:
-            return [(record.offset, record.value) for record in reader.records({at: (begin, stop)}, trimmed=True)]
-
-        key = find_key(read, first, end)
-        log, job_ms = SliceLog(), 0
-        for record in reader.records({at: (key.at if key else end, end)}):
-            piece = log.add(record.offset, record.value)
-            if piece is not None and not piece.is_standby:
-                job_ms = record.timestamp_ms
-    return dict(zip(log.layout.sources if log.layout else (), log.ends.tolist(), strict=True)), job_ms
 
 
 def high_watermark(settings: Settings, source: Source) -> int:

@@ -36,6 +36,7 @@ from totalorder.streaming.checkpoint.directory import QUERY, RECORD, read_checkp
 from totalorder.streaming.driver import log_reader, preflight, truncation_guard
 from totalorder.streaming.recovery import damage_survey
 from totalorder.streaming.recovery.padding import pad
+from totalorder.streaming.recovery.sampled_log import read_sampled
 from totalorder.streaming.source.sampling.policy import Mark
 from totalorder.text import did_you_mean
 
@@ -78,6 +79,10 @@ class RepairPlan:
     needs_stop: bool
 
 
+def _lowest(*offsets: int | None) -> int | None:
+    return min((offset for offset in offsets if offset is not None), default=None)
+
+
 class Repair:
     """One repair. `plan` only reads, and `apply` carries its result out. `say` reports progress."""
 
@@ -94,11 +99,11 @@ class Repair:
             )
         self._record = record
         self._reached = {**record.starts, **self._checkpoint.next_offsets}
-        self._marks = truncation_guard.read_marks(store)
 
         # The samples come first. Otherwise a partition that has grown in between would look truncated.
-        has_slices = bool(topics.ids([settings.own_topics.slices]))
-        self._sampled = damage_survey.sampled_ends(settings)[0] if has_slices else {}
+        log = read_sampled(settings) if topics.ids([settings.own_topics.slices]) else None
+        self._sampled = log.ends if log else {}
+        self._marks, self._logged = truncation_guard.read_marks(store), log.marks(record) if log else {}
         self._found = topics.facts(record.topic_ids)
         self._facts = log_reader.preflight_facts(settings, self._found, self._checkpoint)
         preflight.check_repairable(settings, self._facts, record)
@@ -163,6 +168,14 @@ class Repair:
         marks |= {source: marks[source]._replace(end=seen[source]) for source in short}
         first_lost = damage_survey.validated(self._settings, marks).truncated
 
+        logged = {
+            source: mark for source in sources if (mark := self._logged.get(source, marks[source])) != marks[source]
+        }
+        for source, offset in damage_survey.validated(self._settings, logged).truncated.items():
+            if source not in first_lost:  # The saved offset may then be one of the new records.
+                marks[source], seen[source] = logged[source], self._highest_sampled(source)
+            first_lost[source] = _lowest(offset, first_lost.get(source))
+
         if given is not None:
             (source,) = sources
             if given > (highest := min(self._end_of(source), seen[source] - 1)):
@@ -174,7 +187,7 @@ class Repair:
             begin = max(given, self._record.starts.get(source, 0))
             accepted = {(each.source, each.begin) for each in (*recorded, *pending) if each.cause == "truncated"}
             if source in first_lost or (source, begin) not in accepted:
-                first_lost[source] = min(offset for offset in (given, first_lost.get(source)) if offset is not None)
+                first_lost[source] = _lowest(given, first_lost.get(source))
 
         found = []
         for source, offset in first_lost.items():
@@ -188,8 +201,10 @@ class Repair:
         return [each for each in found if each not in pending]
 
     def _highest_seen(self, source: Source) -> int:
-        planned = self._checkpoint.planned_offsets.get(source, 0)
-        return max(planned, self._sampled.get(source, 0), self._marks.get(source, _NO_MARK).end)
+        return max(self._highest_sampled(source), self._marks.get(source, _NO_MARK).end)
+
+    def _highest_sampled(self, source: Source) -> int:
+        return max(self._checkpoint.planned_offsets.get(source, 0), self._sampled.get(source, 0))
 
     def _end_of(self, source: Source) -> int:
         return self._found[source.topic].latest[source.partition]
@@ -277,7 +292,7 @@ class Repair:
         )
 
     def _is_job_running(self) -> bool:
-        job_ms = damage_survey.sampled_ends(self._settings)[1] if self._sampled else 0
+        job_ms = read_sampled(self._settings).job_ms if self._sampled else 0
         return 1000 * time.time() - job_ms < max(_SILENCE_MS, 5 * self._settings.heartbeat_ms)
 
     def _missing_offsets(self, damage: Damage) -> int:

@@ -422,7 +422,7 @@ class SourceCoordinator:
             incarnation=self._record.incarnation,
         )
         had = laid_out(begin.ends, shape, np.full(len(self._first), -1))  # No end offset can be lower.
-        self._feed.watch(layout, self._begins(begin), had.tolist(), (begin.times or (0,))[-1])
+        self._feed.watch(layout, self._begins(begin), had.tolist(), (begin.times or (0,))[-1], self._record.damaged)
         self._mailbox.report_sampler_started()
         self._grows_s = time.monotonic() + self._settings.topic_poll_s
 

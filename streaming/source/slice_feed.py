@@ -13,7 +13,7 @@ import structlog
 from totalorder.errors import EventsLost, StateError
 from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
 from totalorder.kafka.log.shared import LogRecord, SharedLog
-from totalorder.sequencer.wire.damage import repair_command
+from totalorder.sequencer.wire.damage import Damage, repair_command
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import find_key
 from totalorder.sequencer.wire.slices.records import Ints, Layout
@@ -21,6 +21,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.domain_record import CONTROL
 from totalorder.streaming.source.pace import Unstamped
 from totalorder.streaming.source.sampling.interval import SampleStatistics
+from totalorder.streaming.source.sampling.log_marks import unrepaired
 from totalorder.streaming.source.sampling.policy import OffsetSample, Truncated
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
 from totalorder.streaming.source.sampling.slice_writer import NEW_LOG, SliceWriter, log_truncated
@@ -77,16 +78,18 @@ class SliceFeed:
         if is_changed and self._metadata.deleted({self.topic: self._topic_id or ""}):
             raise log_truncated(self.topic, is_there=found is not None)
 
-    def watch(self, layout: Layout, begins: Ints, known: Sequence[int], time_ms: int) -> None:
+    def watch(
+        self, layout: Layout, begins: Ints, known: Sequence[int], time_ms: int, damaged: Sequence[Damage] = ()
+    ) -> None:
         """Samples the layout's partitions from now on.
 
         `begins` are the offsets at which the next batch starts, and `time_ms` is the time of the last slice that a
-        batch took. `known` is described in `OffsetSampler.watch`.
+        batch took. `known` is described in `OffsetSampler.watch`. `damaged` has the losses that were accepted.
         """
         if layout == self._layout:
             return
         self.writer.want(layout, begins, time_ms)
-        self._sampler.watch(layout.sources, known)
+        self._sampler.watch(layout.sources, known, unrepaired(self.writer.marks(layout.incarnation), damaged))
         if self._layout is None:
             self.writer.start()
             self._sampler.start()

@@ -20,7 +20,7 @@ from totalorder.kafka.kafka_python import clients
 from totalorder.sequencer.wire.control import Grant, Rejection, Subscribe, encode_request
 from totalorder.streaming.driver import query_runner, truncation_guard
 from totalorder.streaming.driver.interim_sampler import NOT_SAMPLING
-from totalorder.streaming.recovery.damage_survey import sampled_ends
+from totalorder.streaming.recovery.sampled_log import read_sampled
 from totalorder.streaming.runner import Sequencer
 from totalorder.streaming.source.sampling import slice_writer
 from totalorder.streaming.standby import StandbySampler
@@ -43,7 +43,7 @@ def stopped_shop(servers, domain, folder):
 
 
 def sampled(shop, topic):
-    return sum(end for source, end in sampled_ends(shop.settings)[0].items() if source.topic == topic)
+    return sum(end for source, end in read_sampled(shop.settings).ends.items() if source.topic == topic)
 
 
 def publish_sampled(shop, topic):
@@ -67,9 +67,9 @@ def start_without_spark(settings, meanwhile):
 
 
 def test_the_job_samples_as_a_standby_before_spark_is_up(shop):
-    _, job_ms = sampled_ends(shop.settings)
+    job_ms = read_sampled(shop.settings).job_ms
     start_without_spark(shop.settings, lambda _: [publish_sampled(shop, at) for at in (shop.payments, shop.orders)])
-    assert sampled_ends(shop.settings)[1] <= job_ms
+    assert read_sampled(shop.settings).job_ms <= job_ms
 
     with shop.job:
         shop.job.catch_up()

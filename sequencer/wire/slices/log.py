@@ -103,7 +103,7 @@ class SliceLog:
         ends: The highest end offset so far for each place of the layout. It is updated in place.
         time_ms: The time of the newest slice.
         next_offset: The offset after the last record that was added.
-        key_offset: The offset of the newest valid key record, or -1.
+        key_offset: The offset of the newest valid key record, or -1, and `key_epochs` its leader epochs.
         invalid: The number of invalid records, and `last_invalid` the offset and error of the newest one.
     """
 
@@ -112,6 +112,7 @@ class SliceLog:
         self.ends = _NONE
         self.time_ms = self.next_offset = self.invalid = 0
         self.key_offset = -1
+        self.key_epochs: Ints | None = None
         self.last_invalid: tuple[int, WireError] | None = None
 
     def add(self, offset: int, value: bytes | None) -> Slice | None:
@@ -155,7 +156,7 @@ class SliceLog:
 
     def _take_key(self, key: KeyRecord) -> None:
         """Changes the layout. Only new partitions take their offsets from the key, so that no slice has a gap."""
-        self.key_offset = key.at
+        self.key_offset, self.key_epochs = key.at, key.epochs
         if self.layout is None:
             self.layout, self.ends, self.time_ms = key.layout, key.ends.copy(), key.time_ms
         elif key.layout != self.layout:

@@ -43,6 +43,7 @@ _HEAD = struct.Struct("<BBq")
 _LENGTH = struct.Struct("<I")
 _KEY, _STANDBY, _COMPRESSED = 1, 2, 4
 _COMPRESS_FROM = 256
+_MAX_EPOCH = 2**31 - 1
 _MAX_ADVANCES_BYTES = MAX_CUT_SOURCES * ADVANCE.itemsize
 _UNREADABLE = (zstandard.ZstdError, struct.error, ValueError, KeyError, TypeError, OverflowError, RecursionError)
 
@@ -169,12 +170,14 @@ class KeyRecord:
 
     `at` is the offset that the writer expected this record to get. At any other offset, another sampler's record came
     first, so the state may be outdated and the record is void. `ends` has one offset for each place of the layout.
+    `epochs` has a leader epoch in which each partition had that end offset, or -1. It does not affect the slices.
     """
 
     at: int
     time_ms: int
     layout: Layout
     ends: Ints
+    epochs: Ints | None = None
     is_standby: bool = False
 
 
@@ -200,6 +203,8 @@ def _key_body(key: KeyRecord) -> bytes:
         "topic_order": layout.topic_order,
         "topics": [[*topic, partitions] for topic, partitions in layout.topics],
     }
+    if key.epochs is not None:
+        head["epochs"] = key.epochs.tolist()
     text = json.dumps(head, separators=(",", ":")).encode()
     return zstandard.compress(_LENGTH.pack(len(text)) + text + key.ends.astype("<i8").tobytes(), 3)
 
@@ -254,7 +259,15 @@ def _key(body: bytes, time_ms: int, is_standby: bool) -> KeyRecord:
     _check_number(time_ms, 0, MAX_COUNT)
     if ends.min() < 0 or ends.max() > MAX_OFFSET:
         raise ValueError("an end offset is out of range")
-    return KeyRecord(at=head["at"], time_ms=time_ms, layout=_layout(head), ends=ends, is_standby=is_standby)
+    layout, epochs = _layout(head), _epochs(head.get("epochs"), len(ends))
+    return KeyRecord(at=head["at"], time_ms=time_ms, layout=layout, ends=ends, epochs=epochs, is_standby=is_standby)
+
+
+def _epochs(listed: object, count: int) -> Ints | None:
+    """An invalid list counts as none, because readers that do not know the field accept the record."""
+    if not isinstance(listed, list) or len(listed) != count or set(map(type, listed)) != {int}:
+        return None
+    return np.array(listed, np.int64) if min(listed) >= -1 and max(listed) <= _MAX_EPOCH else None
 
 
 def _layout(head: Any) -> Layout:

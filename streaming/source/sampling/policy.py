@@ -41,6 +41,7 @@ class OffsetSample:
         began_s: The monotonic time before the requests were sent.
         ended_s: The monotonic time after the responses arrived.
         silent: The indexes of the partitions without a response, whose end offsets are from an earlier sample.
+        epochs: The leader epoch in which each end offset was confirmed, or -1. The array does not change afterwards.
     """
 
     sources: tuple[Source, ...]
@@ -48,6 +49,7 @@ class OffsetSample:
     began_s: float
     ended_s: float
     silent: frozenset[int]
+    epochs: Ints | None = None
 
 
 class Mark(NamedTuple):
@@ -250,7 +252,14 @@ class Ends:
         if self._next_epochs is not None:
             self._epochs = self._next_epochs
         self._standing = self._taken
-        return OffsetSample(sources=self.sources, ends=self._ends, began_s=self._began_s, ended_s=now_s, silent=silent)
+        return OffsetSample(
+            sources=self.sources,
+            ends=self._ends,
+            began_s=self._began_s,
+            ended_s=now_s,
+            silent=silent,
+            epochs=self._epochs,
+        )
 
     def _note_lacking(self) -> npt.NDArray[np.bool_]:
         lacking = np.ones(len(self.sources), np.bool_)

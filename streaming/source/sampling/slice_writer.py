@@ -4,6 +4,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import islice
 from threading import Condition, Thread
 
@@ -15,7 +16,8 @@ from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.wire.slices.log import SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import Ints, Layout
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.source.sampling.policy import OffsetSample
+from totalorder.streaming.source.sampling.log_marks import LogMarks
+from totalorder.streaming.source.sampling.policy import Mark, OffsetSample
 
 NEW_LOG = "Start the job again, and it starts a new slice log after its last batch"
 
@@ -63,6 +65,9 @@ class SliceWriter:
         self._kafka, self._topic, self._standby_delay_s = log, topic, standby_delay_s
         self._author = SliceAuthor(is_standby=is_interim or standby_delay_s is not None)
         self._log = SliceLog()
+        self._marks = LogMarks(self._log)
+        self._sampled: OffsetSample | None = None
+        """The newest sample, whose leader epochs go into key records. The sampler's thread writes it."""
         self.changed = Condition()
         self._work = Condition()
         self._waiting: deque[Sample] = deque(maxlen=_MAX_WAITING)
@@ -108,7 +113,7 @@ class SliceWriter:
 
     def on_sample(self, sample: OffsetSample) -> None:
         """Queues an offset sample, unless it equals the previous one."""
-        newest = self._newest
+        newest, self._sampled = self._newest, sample
         if newest is None or newest.ends is not sample.ends or newest.sources is not sample.sources:
             with self._work:
                 self._newest = Sample(sample.sources, sample.ends, clock_ms())
@@ -140,6 +145,11 @@ class SliceWriter:
         with self.changed:
             layout = self._log.layout
             return {} if layout is None else dict(zip(layout.sources, self._log.ends.tolist(), strict=True))
+
+    def marks(self, incarnation: int | None = None) -> dict[Source, Mark]:
+        """Returns the log's end offsets with their leader epochs. See `LogMarks.marks`."""
+        with self.changed:
+            return self._marks.marks(incarnation)
 
     def lead(self, layout: Layout | None, begins: Ints) -> Ints | None:
         """Returns how many offsets the log has after `begins` in each place, or None if it has another layout."""
@@ -208,11 +218,13 @@ class SliceWriter:
         records = author.samples(log, samples)
         if not records and is_heartbeat_due:
             records.append(author.heartbeat(now_ms))
+        sampled = self._sampled
+        is_key_due = self._marks.is_key_due(sampled)
         if author.is_layout_due(log):
-            if time.monotonic() < self._layout_s:
+            if time.monotonic() < self._layout_s and not is_key_due:
                 return records
             self._layout_s = time.monotonic() + _LAYOUT_EACH_S
-        key = author.key(log, self._least_time_ms)
+        key = author.key(log, self._least_time_ms, is_due=is_key_due, epochs_of=partial(self._marks.epochs, sampled))
         return records if key is None else [key, *records]
 
     def _append(self, values: Sequence[bytes]) -> None:
@@ -237,7 +249,7 @@ class SliceWriter:
         invalid = self._log.invalid
         for offset, value in records:
             with self.changed:
-                self._log.add(offset, value)
+                self._marks.add(offset, value)
                 self._remember((offset, value))
         with self.changed:
             self.changed.notify_all()
