@@ -15,6 +15,7 @@ from pyarrow.fs import LocalFileSystem, SubTreeFileSystem
 
 from totalorder.sinks import chunking
 from totalorder.sinks.decode import SCHEMAS
+from totalorder.sinks.delta_files import open_log
 from totalorder.sinks.schema import TABLES
 
 SMALL_BYTES = 4_000_000
@@ -23,8 +24,6 @@ _QUERY_BYTES = 1_000_000_000
 """The maximum file size of a table that `query` scans: about 50 million rows."""
 _DUCKDB: dict[str, Any] = {"memory_limit": "256MB", "temp_directory": "", "autoinstall_known_extensions": "false"}
 _BATCH_ROWS = 256
-_UNSAFE = frozenset("%[]^|")
-"""deltalake would read "a%20b" from "a b", and it panics when it writes to a path with one of the others."""
 _UNREADABLE = (DeltaError, pa.ArrowException, OSError, ValueError)
 # Files from older releases have INT96 timestamps, which Arrow reads as nanoseconds by default.
 _PARQUET = ParquetReadOptions(coerce_int96_timestamp_unit="us")
@@ -32,7 +31,7 @@ _PARQUET = ParquetReadOptions(coerce_int96_timestamp_unit="us")
 
 def open_local(root: str, name: str) -> Any | None:
     """Returns a table as an Arrow dataset that skips files by their statistics, or None if only Spark can read it."""
-    table = _table(root, name)
+    table = open_log(root, name)
     try:
         return None if table is None else _dataset(table, root, name)
     except _UNREADABLE:
@@ -43,15 +42,6 @@ def _dataset(table: DeltaTable, root: str, name: str) -> Any:
     # With deltalake's own file system, Arrow's threads would call into Python for every read.
     files = SubTreeFileSystem(os.path.abspath(f"{root}/{name}"), LocalFileSystem())
     return table.to_pyarrow_dataset(filesystem=files, parquet_read_options=_PARQUET)
-
-
-def _table(root: str, name: str) -> DeltaTable | None:
-    if "://" in root or not _UNSAFE.isdisjoint(root + os.path.realpath(root)):
-        return None
-    try:
-        return DeltaTable(f"{root.rstrip('/')}/{name}")
-    except _UNREADABLE:
-        return None
 
 
 def _file_bytes(table: DeltaTable) -> int:
@@ -69,7 +59,7 @@ class TableState(NamedTuple):
 
 def state(root: str, name: str, app_id: str) -> TableState | None:
     """Returns a table's state for the writer `app_id`. None leaves it to Spark."""
-    if (table := _table(root, name)) is None:
+    if (table := open_log(root, name)) is None:
         return None
     try:
         number = table.transaction_version(app_id) or 0
@@ -84,7 +74,7 @@ def query(root: str, sql: str, names: Sequence[str]) -> pa.Table | None:
         with duckdb.connect(config=_DUCKDB) as duck:
             duck.execute("SET enable_progress_bar = false")
             for name in names:
-                if (table := _table(root, name)) is None or _file_bytes(table) > _QUERY_BYTES:
+                if (table := open_log(root, name)) is None or _file_bytes(table) > _QUERY_BYTES:
                     return None
                 dataset = _dataset(table, root, name)
                 # Arrow's scanner would read ahead by hundreds of megabytes.
@@ -117,7 +107,7 @@ def read_near(root: str, name: str, keys: pa.Table, schema: pa.Schema) -> pa.Tab
 
 def read_small(root: str, name: str) -> pa.Table | None:
     """Returns all rows of a table, or None if it is large, remote or unreadable here. Spark then handles it."""
-    table = _table(root, name)
+    table = open_log(root, name)
     if table is None:
         return None
     try:

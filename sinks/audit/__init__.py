@@ -1,30 +1,34 @@
 """Audits: SQL queries over the lineage tables that prove that the order held.
 
-`auditor` loads the queries in sinks/audits/ and runs them on Spark. `cycles` supplies the one function that SQL cannot
-express, and `report` renders the results as an HTML page.
+`definitions` loads the queries in sinks/audits/, and `verdicts` runs them on an `engine`: Spark or DuckDB. `cycles`
+supplies the one function that SQL cannot express, and `report` renders the results as an HTML page.
 """
 
-from totalorder.sinks.audit.auditor import (
-    FEW_ROWS,
-    KNOWN,
-    NOT_JUDGED,
-    SQL_CONF,
-    Audit,
-    Auditor,
-    Result,
-    StepReporter as Said,
-    Verdict,
-    audits,
-    check_is_query,
-    check_root,
-    check_values,
-    choose,
-    parameters_of,
-    parse_audit,
-    read_audit,
-    violated,
-    words_of,
-)
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from totalorder.sinks.audit.auditor import (
+        FEW_ROWS,
+        KNOWN,
+        NOT_JUDGED,
+        SQL_CONF,
+        Audit,
+        Auditor,
+        Result,
+        StepReporter as Said,
+        Verdict,
+        audits,
+        check_is_query,
+        check_root,
+        check_values,
+        choose,
+        parameters_of,
+        parse_audit,
+        read_audit,
+        violated,
+        words_of,
+    )
 
 __all__ = [
     "FEW_ROWS",
@@ -47,3 +51,10 @@ __all__ = [
     "violated",
     "words_of",
 ]
+
+
+def __getattr__(name: str) -> object:
+    """Loads a name on first use, so that the modules that need no Spark do not import it."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.auditor"), "StepReporter" if name == "Said" else name)

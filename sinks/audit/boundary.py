@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from totalorder.sinks.audit.auditor import Auditor
+from totalorder.sinks.audit.verdicts import AuditRunner
 from totalorder.sinks.audit.window import Boundary, baseline_of
 
 _SOURCE = "kafka_topic, topic_id, partition"
@@ -204,7 +204,7 @@ class Crossing:
     g: int
 
 
-def crossings(auditor: Auditor, fresh_g: int) -> list[Crossing]:
+def crossings(auditor: AuditRunner, fresh_g: int) -> list[Crossing]:
     """Returns what the baseline cannot vouch for. Deliveries before `fresh_g` have passed the audits together."""
     if not auditor.window.after.batch:
         return []
@@ -212,7 +212,7 @@ def crossings(auditor: Auditor, fresh_g: int) -> list[Crossing]:
     return [Crossing(what=what, g=g) for what, g in sorted(rows)]
 
 
-def summary(auditor: Auditor, at: Boundary) -> pa.Table:
+def summary(auditor: AuditRunner, at: Boundary) -> pa.Table:
     """Returns the baseline of a boundary in the auditor's window."""
     edge = f"WITH edge AS (SELECT {at.batch} AS batch, {at.g} AS g, {at.cut} AS cut) "
     rows = []
@@ -222,7 +222,7 @@ def summary(auditor: Auditor, at: Boundary) -> pa.Table:
     return baseline_of(rows)
 
 
-def last_boundary(auditor: Auditor, condition: str) -> Boundary | None:
+def last_boundary(auditor: AuditRunner, condition: str) -> Boundary | None:
     """Returns the end of the last batch that satisfies an SQL condition and is in all stamps partitions."""
     _, rows = auditor.query(
         f"SELECT batch, max(g), max(cut) FROM batches WHERE {condition} GROUP BY batch "
@@ -231,13 +231,13 @@ def last_boundary(auditor: Auditor, condition: str) -> Boundary | None:
     return next((Boundary(batch=batch, g=g, cut=cut) for batch, g, cut in rows), None)
 
 
-def settled(auditor: Auditor) -> Boundary | None:
+def settled(auditor: AuditRunner) -> Boundary | None:
     """Returns the last boundary before which no more rows are expected soon. The choice affects only the cost."""
     through_g, _ = auditor.known()
     ((before_pending,),) = auditor.query(_SETTLED)[1]
     return last_boundary(auditor, f"g <= {through_g if before_pending is None else before_pending}")
 
 
-def awaited(auditor: Auditor) -> tuple[str, int] | None:
+def awaited(auditor: AuditRunner) -> tuple[str, int] | None:
     """Returns the subscriber and position of the first event for which a receipt may still come."""
     return next(((subscriber, g) for subscriber, g in auditor.query(_AWAITED)[1]), None)

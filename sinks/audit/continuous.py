@@ -6,10 +6,11 @@ import time
 import structlog
 
 from totalorder.errors import Error, LimitExceeded
-from totalorder.sinks.audit.auditor import Audit, Auditor, Result
 from totalorder.sinks.audit.commits import changes_since
+from totalorder.sinks.audit.definitions import Audit
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.incremental import Outcome, audit_incrementally
+from totalorder.sinks.audit.verdicts import AuditRunner, Result
 from totalorder.sinks.tables import Stopped
 
 _STOP_S = 30.0
@@ -90,7 +91,7 @@ class ContinuousAudit:
         if self._stopping.is_set():
             raise Stopped
 
-    def _run_audit(self, auditor: Auditor, audit: Audit, max_rows: int) -> Result:
+    def _run_audit(self, auditor: AuditRunner, audit: Audit, max_rows: int) -> Result:
         self._check_stop()
         return auditor.ask(audit, max_rows=max_rows)
 

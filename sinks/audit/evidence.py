@@ -16,10 +16,14 @@ from totalorder.errors import Error, SettingsError, StateError
 from totalorder.jobs.storage.commit_lock import LOCK_FILE, CommitLock, FileLock, TicketLock
 from totalorder.jobs.storage.files import HadoopStore, LocalStore, files_of
 from totalorder.sinks.audit import auditor as auditors, boundary
-from totalorder.sinks.audit.auditor import READ_ORDER, Auditor, StepReporter, open_table, words_used
+from totalorder.sinks.audit.definitions import words_used
 from totalorder.sinks.audit.embedded import EmbeddedAuditor
+from totalorder.sinks.audit.engine import StepReporter
 from totalorder.sinks.audit.failures import spark_errors
 from totalorder.sinks.audit.progress import FOLDER, ProgressFiles
+from totalorder.sinks.audit.root import READ_ORDER
+from totalorder.sinks.audit.spark_engine import open_table
+from totalorder.sinks.audit.verdicts import AuditRunner
 from totalorder.sinks.audit.window import Boundary, Window
 from totalorder.sinks.local_reader import open_local
 from totalorder.sinks.schema import TABLES
@@ -99,7 +103,7 @@ class Evidence:
             ) from error
 
     @contextlib.contextmanager
-    def open(self, window: Window, sql: Iterable[str] | None = None) -> Iterator[Auditor]:
+    def open(self, window: Window, sql: Iterable[str] | None = None) -> Iterator[AuditRunner]:
         """Yields an auditor on which these queries, or by default all built-in ones, see the window."""
         sql = None if sql is None else list(sql)
         with self._report_step("Opening the tables …"):
@@ -207,7 +211,7 @@ def _is_reversed(first: Point | None, last: Point | None) -> bool:
     return isinstance(first, datetime) and isinstance(last, datetime) and last < first
 
 
-def _end(auditor: Auditor, last: Point) -> Boundary | None:
+def _end(auditor: AuditRunner, last: Point) -> Boundary | None:
     """Returns the end of the batch at `last`, or None if the tables end earlier."""
     if isinstance(last, int):
         found: Sequence[tuple[int, ...]] = auditor.query(

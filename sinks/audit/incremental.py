@@ -10,10 +10,11 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from totalorder.sinks.audit import boundary, proofs
-from totalorder.sinks.audit.auditor import Audit, Auditor, Result, choose, violated
 from totalorder.sinks.audit.commits import changes_since
+from totalorder.sinks.audit.definitions import Audit, choose
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.progress import Checkpoint, Progress
+from totalorder.sinks.audit.verdicts import AuditRunner, Result, violated
 
 NO_POSITION = 1 << 62
 """A position after all others."""
@@ -53,7 +54,7 @@ def audit_incrementally(
     evidence: Evidence,
     *,
     acknowledge: bool = False,
-    ask: Callable[[Auditor, Audit, int], Result] = lambda auditor, audit, limit: auditor.ask(audit, max_rows=limit),
+    ask: Callable[[AuditRunner, Audit, int], Result] = lambda auditor, audit, limit: auditor.ask(audit, max_rows=limit),
 ) -> Outcome:
     """Checks what has changed since the last run, and records the result. The caller must hold `evidence.locked()`.
 
@@ -115,7 +116,7 @@ def _without_changed(evidence: Evidence, audits: Sequence[str]) -> Progress:
 @contextlib.contextmanager
 def _opened(
     evidence: Evidence, progress: Progress
-) -> Iterator[tuple[Auditor, Checkpoint | None, list[boundary.Crossing]]]:
+) -> Iterator[tuple[AuditRunner, Checkpoint | None, list[boundary.Crossing]]]:
     """Opens the shortest window whose start nothing crosses. Only at the floor can crossings remain."""
     starts = list(progress.checkpoints)
     fresh_g = NO_POSITION if progress.unproven_g is None else progress.unproven_g
@@ -135,7 +136,7 @@ def _all_sql() -> list[str]:
     return [audit.sql for audit in judging()]
 
 
-def _advanced(evidence: Evidence, auditor: Auditor, progress: Progress) -> Progress:
+def _advanced(evidence: Evidence, auditor: AuditRunner, progress: Progress) -> Progress:
     """Returns the progress with a checkpoint in the auditor's window, which has passed."""
     checkpoints = {one.at: one for one in progress.checkpoints}
     at = boundary.settled(auditor)

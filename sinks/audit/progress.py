@@ -7,12 +7,14 @@ import json
 import uuid
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-
-import pyarrow as pa
+from typing import TYPE_CHECKING
 
 from totalorder.errors import StateError
 from totalorder.jobs.storage.files import FileStore
 from totalorder.sinks.audit.window import WHOLE, Boundary, Window, baseline_of
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 FOLDER = "_audit"
 VERSION = 1
@@ -84,7 +86,7 @@ class ProgressFiles:
             if name.startswith(_BASELINE) and name not in named:
                 self._files.remove(f"{FOLDER}/{name}")
 
-    def add(self, at: Boundary, baseline: pa.Table) -> Checkpoint:
+    def add(self, at: Boundary, baseline: "pa.Table") -> Checkpoint:
         """Stores a baseline. It counts once a progress that names it is written."""
         file = f"{_BASELINE}{at.batch}-{uuid.uuid4().hex[:12]}.json"
         rows = [{name: value for name, value in row.items() if value is not None} for row in baseline.to_pylist()]
@@ -99,7 +101,7 @@ class ProgressFiles:
         try:
             if (text := self._files.read(name)) is None:
                 raise FileNotFoundError("it does not exist")
-            return Window(after=after.at, until=until, baseline=baseline_of(json.loads(text)))
+            return Window(after=after.at, until=until, facts=baseline_of(json.loads(text)))
         except (ValueError, TypeError, AttributeError, OSError) as error:
             raise _unreadable(name, error) from error
 

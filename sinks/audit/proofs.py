@@ -8,9 +8,9 @@ from deltalake import write_deltalake
 from deltalake.exceptions import DeltaError
 
 from totalorder.errors import StateError
-from totalorder.sinks.audit.auditor import Result
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.failures import spark_errors
+from totalorder.sinks.audit.verdicts import Result
 from totalorder.sinks.decode import arrow_schema
 from totalorder.sinks.local_reader import open_local
 from totalorder.sinks.schema import PROOFS, PROOFS_NAME

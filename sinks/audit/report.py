@@ -14,7 +14,8 @@ from typing import Any
 from unicodedata import east_asian_width
 
 from totalorder.errors import SettingsError
-from totalorder.sinks.audit.auditor import Auditor, Result, Verdict, choose
+from totalorder.sinks.audit.definitions import choose
+from totalorder.sinks.audit.verdicts import AuditRunner, Result, Verdict
 
 MAX_LANES = 12
 MAX_EVENTS = 48
@@ -91,7 +92,7 @@ class Figures:
 
 
 def write_report(
-    path: Path, auditor: Auditor, results: Sequence[Result], *, tables: str, not_compared: Sequence[str] = ()
+    path: Path, auditor: AuditRunner, results: Sequence[Result], *, tables: str, not_compared: Sequence[str] = ()
 ) -> None:
     """Queries the chart data and writes the report. Raises SettingsError if the file cannot be written."""
     columns, window = auditor.query(_WINDOW.format(events=MAX_EVENTS, lanes=MAX_LANES))

@@ -10,10 +10,10 @@ from datetime import datetime
 
 from totalorder.errors import StateError
 from totalorder.sinks.audit import boundary
-from totalorder.sinks.audit.auditor import violated
 from totalorder.sinks.audit.commits import changes_since
 from totalorder.sinks.audit.evidence import Evidence, before
 from totalorder.sinks.audit.incremental import audit_incrementally
+from totalorder.sinks.audit.verdicts import violated
 from totalorder.sinks.audit.window import LASTING, Boundary, Window
 
 _BOUNDS = "SELECT batch, g, cut, partitions, batch_time, cuts_offset, is_key FROM batches, cuts"
@@ -64,7 +64,7 @@ def raise_floor(evidence: Evidence, time: datetime) -> Floor:
         )
     later = tuple(one for one in progress.checkpoints if one.at > at)
     evidence.progress.write(replace(progress, floor=evidence.progress.add(at, baseline), checkpoints=later))
-    return Floor(window=Window(after=at, baseline=baseline), held_by=held_by)
+    return Floor(window=Window(after=at, facts=baseline), held_by=held_by)
 
 
 def obsolete(floor: Window) -> Iterator[tuple[str, str]]:

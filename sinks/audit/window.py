@@ -6,19 +6,20 @@ window. The view `baseline` supplies the earlier facts that the SQL needs, such 
 
 import operator
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import reduce
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import pyarrow as pa
-import pyarrow.compute as pc
+if TYPE_CHECKING:  # Arrow is imported on first use, because most queries do without it and it loads slowly.
+    import pyarrow as pa
+    import pyarrow.compute as pc
 
 _TEXTS = ("kind", "topic", "kafka_topic", "topic_id", "subscriber", "nonce")
 _NUMBERS = ("offset", "n", "g", "batch", "cut", "generation", "delivery_index", "stretch", "granted_g")
-BASELINE = pa.schema(
-    dict.fromkeys(_TEXTS, pa.string())
-    | dict.fromkeys(_NUMBERS, pa.int64())
-    | {"partition": pa.int32(), "incarnation": pa.int32(), "began_late": pa.bool_()}
+BASELINE_TYPES = (
+    dict.fromkeys(_TEXTS, "STRING")
+    | dict.fromkeys(_NUMBERS, "BIGINT")
+    | {"partition": "INT", "incarnation": "INT", "began_late": "BOOLEAN"}
 )
 """The columns of a baseline. Each kind of row uses a few of them (`boundary.SUMMARIES`)."""
 LASTING = ("granted", "ended", "retired", "skipped")
@@ -36,9 +37,13 @@ class Boundary:
     cut: int = 0
 
 
-def baseline_of(rows: Iterable[Mapping[str, Any]]) -> pa.Table:
+def baseline_of(rows: Iterable[Mapping[str, Any]]) -> "pa.Table":
     """Returns a baseline with these rows. Missing columns are null."""
-    return pa.Table.from_pylist(list(rows), schema=BASELINE)
+    import pyarrow as pa
+
+    types = {"STRING": pa.string(), "BIGINT": pa.int64(), "INT": pa.int32(), "BOOLEAN": pa.bool_()}
+    schema = pa.schema({name: types[kind] for name, kind in BASELINE_TYPES.items()})
+    return pa.Table.from_pylist(list(rows), schema=schema)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -50,21 +55,29 @@ class Window:
 
     after: Boundary = Boundary()
     until: Boundary | None = None
-    baseline: pa.Table = field(default_factory=lambda: baseline_of([]))
+    facts: "pa.Table | None" = None
+    """The baseline, or None for an empty one."""
+
+    @property
+    def baseline(self) -> "pa.Table":
+        """The summary of the rows before the window."""
+        return baseline_of([]) if self.facts is None else self.facts
 
     @classmethod
     def bare(cls, after: Boundary, until: Boundary | None, *, began_late: bool) -> "Window":
         """Returns a window without a summary of earlier rows. Its rows are compared only with each other."""
         start = {"kind": "bare start", "batch": after.batch, "g": after.g, "began_late": began_late}
-        return cls(after=after, until=until, baseline=baseline_of([start]))
+        return cls(after=after, until=until, facts=baseline_of([start]))
 
     def where(self, table: str) -> str | None:
         """Returns the SQL condition for a table's rows in the window, or None for all rows."""
         clauses = (" OR ".join(f"{name} {sign} {value!r}" for name, sign, value in any_) for any_ in self._all(table))
         return " AND ".join(f"({clause})" for clause in clauses) or None
 
-    def filter(self, table: str) -> pc.Expression | None:
+    def filter(self, table: str) -> "pc.Expression | None":
         """Returns the same condition as an Arrow expression."""
+        import pyarrow.compute as pc
+
         clauses = [
             reduce(operator.or_, (_OPERATORS[sign](pc.field(name), value) for name, sign, value in any_))
             for any_ in self._all(table)

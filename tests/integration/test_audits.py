@@ -32,7 +32,7 @@ from totalorder.cli import app
 from totalorder.cli.jobs.audit import show_rows
 from totalorder.errors import SettingsError
 from totalorder.sinks import chunking, local_reader, session
-from totalorder.sinks.audit import auditor as audit, evidence
+from totalorder.sinks.audit import evidence, spark_engine
 from totalorder.sinks.audit.auditor import FEW_ROWS, SQL_CONF, Auditor, Result, audits, parse_audit
 from totalorder.sinks.audit.report import LATENCIES
 from totalorder.sinks.schema import TABLES
@@ -558,7 +558,7 @@ def test_query_opens_only_the_tables_that_it_uses(
         opened.append(name)
         return local_reader.read_small(root, name)
 
-    monkeypatch.setattr(audit, "read_small", spied)
+    monkeypatch.setattr(spark_engine, "read_small", spied)
     assert run("sql", "--tables", delta, "SELECT count(*) FROM Events -- not batches", "--json") == 0
     assert json.loads(capfd.readouterr().out) == {"count(1)": 48}
     assert opened == ["events"]
@@ -598,7 +598,7 @@ def test_small_tables_are_queried_with_one_shuffle_partition(
     own = spark.newSession()
     own.conf.set("spark.sql.shuffle.partitions", "4")
     own.conf.set("spark.sql.adaptive.enabled", "true")
-    monkeypatch.setattr(audit, "_FEW", few)
+    monkeypatch.setattr(spark_engine, "_FEW", few)
     assert Auditor(own, str(written)).known() == (60, 60)
     assert own.conf.get("spark.sql.shuffle.partitions") == partitions
     assert own.conf.get("spark.sql.adaptive.enabled") == planned_anew

@@ -19,8 +19,9 @@ from totalorder.user_input import expand_home, user_path
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from totalorder.sinks.audit.auditor import Audit, Auditor, Result
+    from totalorder.sinks.audit.auditor import Audit, Result
     from totalorder.sinks.audit.evidence import Evidence
+    from totalorder.sinks.audit.verdicts import AuditRunner
 
 Parameters = Annotated[
     list[str] | None,
@@ -128,9 +129,7 @@ def run(
     with lazy_session(tables, conf) as (root, session):
         from totalorder.sinks.audit.evidence import Evidence
 
-        evidence = Evidence(
-            root, session, on_spark=engine == "spark" or bool(sql or values), report_step=notice_if_slow
-        )
+        evidence = Evidence(root, session, on_spark=engine == "spark" or bool(sql), report_step=notice_if_slow)
         if incremental:
             results = _audit_new(evidence, max_rows, acknowledge=acknowledge, as_json=as_json)
         else:
@@ -187,7 +186,7 @@ def _audit_new(evidence: "Evidence", max_rows: int, *, acknowledge: bool, as_jso
 
     screen = _Lines() if as_json else _Board([audit.title for audit in judging()])
 
-    def ask(auditor: "Auditor", audit: "Audit", counted: int) -> "Result":
+    def ask(auditor: "AuditRunner", audit: "Audit", counted: int) -> "Result":
         with screen.running(audit.title):
             result = auditor.ask(audit, max_rows=max(counted, max_rows))
         screen.show(replace(result, rows=result.rows[:max_rows], more=result.more or len(result.rows) > max_rows))

@@ -36,10 +36,10 @@ def run(
     values = parameters(param)
     check_is_query(query, "the query")
     check_values({"the query": parameters_of(query)}, values)
-    with opened(*located(config, tables, spark), [query]) as auditor:
-        auditor.check({"the query": query}, values)
+    with opened(*located(config, tables, spark), [query], on_spark=True) as engine:
+        engine.check(query, values)
         with notice_if_slow("Running the query …"):
-            columns, rows = auditor.query(query, values, max_rows=max_rows + 1)
+            columns, rows = engine.query(query, values, max_rows=max_rows + 1)
     if as_json:
         for row in rows[:max_rows]:
             print(json_line(dict(zip(columns, row, strict=True))))

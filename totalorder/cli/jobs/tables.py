@@ -19,7 +19,7 @@ from totalorder.user_input import expand_home
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-    from totalorder.sinks.audit.auditor import Auditor
+    from totalorder.sinks.audit.engine import Engine
 
 Tables = Annotated[
     str | None, typer.Option("--tables", "-t", metavar="DIR", help="Root of the lineage tables: a directory, or a URI.")
@@ -64,15 +64,34 @@ def failures_exit_2() -> Iterator[None]:
 
 
 @contextmanager
-def opened(tables: str, spark: Mapping[str, str], sql: Sequence[str] | None) -> Iterator["Auditor"]:
-    """Opens the tables that `sql` names, or all if it is None, in a new Spark session."""
+def opened(
+    tables: str, spark: Mapping[str, str], sql: Sequence[str] | None, *, on_spark: bool = False
+) -> Iterator["Engine"]:
+    """Opens what retention has kept of the tables that `sql` names, or of all if it is None.
+
+    DuckDB runs the queries if it can read the tables, unless `on_spark` is set. Otherwise a Spark session is started.
+    """
+    from totalorder.jobs.storage.files import LocalStore
+    from totalorder.sinks.audit.duckdb_engine import open_duckdb
+    from totalorder.sinks.audit.progress import ProgressFiles
+    from totalorder.sinks.audit.root import check_root
+
+    tables = expand_home(tables)
+    check_root(tables)
+    if not on_spark and "://" not in tables:
+        window = ProgressFiles(LocalStore(Path(tables))).retained()
+        if (embedded := open_duckdb(tables, sql=sql, window=window)) is not None:
+            with embedded:
+                yield embedded
+            return
+
     from totalorder.sinks.audit.auditor import Auditor
 
     with lazy_session(tables, spark) as (root, session):
         started = session()
         with notice_if_slow("Opening the tables …"):
             auditor = Auditor(started, root, sql=sql)
-        yield auditor
+        yield auditor.engine
 
 
 @contextmanager

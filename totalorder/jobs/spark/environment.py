@@ -15,8 +15,6 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
-import structlog
-
 from totalorder.errors import EnvironmentProblem
 from totalorder.local.jars import pyspark_version, spark_home
 from totalorder.local.java import OPTIONS
@@ -77,6 +75,8 @@ def leave_out(names: Iterable[str]) -> None:
     differing = [name for name in names if os.environ.get(name) not in (None, own.get(name))]
     foreign = sorted(name for name in differing if os.environ.pop(name, None))
     if foreign:
+        import structlog  # It loads slowly, and every query of the tables imports this module.
+
         structlog.get_logger().warning("ignoring environment variables", variables=", ".join(foreign), spark=home)
 
 

@@ -4,13 +4,14 @@ import contextlib
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
-from pyspark.sql import SparkSession
 
 from totalorder.errors import SettingsError
+
+if TYPE_CHECKING:  # A local store does not need Spark, which loads slowly.
+    from pyspark.sql import SparkSession
 
 _OBJECT_STORES = ("s3", "s3a", "s3n", "gs")
 
@@ -84,7 +85,9 @@ class HadoopStore:
         path: The root's absolute path in that file system.
     """
 
-    def __init__(self, spark: SparkSession, root: str) -> None:
+    def __init__(self, spark: "SparkSession", root: str) -> None:
+        from pyspark.errors import PySparkException
+
         gateway: Any = spark.sparkContext._gateway
         hadoop: Any = gateway.jvm.org.apache.hadoop.fs
         self.root = root.rstrip("/")
@@ -176,7 +179,7 @@ class HadoopStore:
         return self._at(f"{folder}{slash}_{file}.{suffix}")
 
 
-def files_of(root: str, spark: Callable[[], SparkSession]) -> LocalStore | HadoopStore:
+def files_of(root: str, spark: Callable[[], "SparkSession"]) -> LocalStore | HadoopStore:
     """Returns the files under a root. Only a URI needs Spark."""
     return HadoopStore(spark(), root) if "://" in root else LocalStore(Path(root))
 

@@ -1,0 +1,168 @@
+"""Loads audits: SQL queries that return violations in the lineage tables (docs/operations/audits.md).
+
+An audit is a file in `audits/`. It starts with the header comments `-- title:`, `-- proves:`, `-- how:` and `--
+limits:`, followed by Spark SQL over views named after the tables. `-- judges:` sets when returned rows are a violation:
+"always" (the default), "never" (for a report) or "min_subscriptions = 1". `-- subject:` names the table being checked
+if the query also reads others. A file with `-- view: NAME` defines a view for other audits.
+"""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass
+from difflib import get_close_matches
+from functools import cache
+from importlib.resources import files
+from pathlib import Path
+
+from totalorder.errors import SettingsError
+from totalorder.sinks.audit.sql_text import check_is_query, parameters_of, words_of
+from totalorder.sinks.schema import PROOFS_NAME, TABLES
+from totalorder.user_input import decode_text
+
+_HEAD = re.compile(r"-- (\w+): (.*)")
+_JUDGES = ("always", "never", "min_subscriptions = 1")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Audit:
+    """One audit or view, parsed from the file `name`.sql.
+
+    `judges` sets when returned rows are a violation, and `view` is the view's name if the file defines one. `subject`
+    is the table being checked, or empty for all tables that the query reads.
+    """
+
+    name: str
+    title: str
+    proves: str
+    how: str
+    limits: str
+    judges: str
+    subject: str
+    view: str
+    sql: str
+
+    @property
+    def parameters(self) -> tuple[str, ...]:
+        """The names of the required parameters, which the SQL writes as `:name`."""
+        return parameters_of(self.sql)
+
+    def titled(self, values: Mapping[str, str]) -> str:
+        """Returns the title with the parameter values filled in."""
+        title = self.title
+        for name in self.parameters:
+            title = title.replace(f":{name}", values[name])
+        return title
+
+
+@cache
+def audits() -> tuple[Audit, ...]:
+    """Returns all built-in audits and views, sorted by name with reports last. A view uses only earlier views."""
+    folder = files("totalorder.sinks") / "audits"
+    found = [
+        parse_audit(path.name.removesuffix(".sql"), path.read_text(encoding="utf-8"))
+        for path in folder.iterdir()
+        if path.name.endswith(".sql")
+    ]
+    return tuple(sorted(found, key=lambda audit: (audit.judges == "never", audit.name)))
+
+
+def read_audit(path: Path) -> Audit:
+    """Reads a user's audit file, in which the header is optional. Raises SettingsError."""
+    try:
+        audit = parse_audit(path.stem, decode_text(path.read_bytes()))
+    except OSError as error:
+        raise SettingsError(f"Cannot read the audit {path}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise SettingsError(f"Cannot read the audit {path}: it is not UTF-8 text") from None
+    check_is_query(audit.sql, f"the audit {path}")
+    return audit
+
+
+def parse_audit(name: str, text: str) -> Audit:
+    """Splits the header from the SQL. A header line without a key continues the previous line."""
+    head: dict[str, str] = {}
+    key = ""
+    lines = text.splitlines()
+    while lines and lines[0].startswith("--"):
+        line = lines.pop(0)
+        if match := _HEAD.fullmatch(line):
+            key = match[1]
+            head[key] = match[2]
+        elif key:
+            head[key] += " " + line.removeprefix("--").strip()
+    judges = head.get("judges", "always")
+    if judges not in _JUDGES:
+        raise SettingsError(
+            f"Invalid audit header in {name}: -- judges: {judges} is unknown",
+            remedy=f"Use one of: {', '.join(_JUDGES)}",
+        )
+    subject = head.get("subject", "")
+    if subject and subject not in TABLES:
+        raise SettingsError(
+            f"Invalid audit header in {name}: -- subject: {subject} is not a table",
+            remedy=f"Use one of: {', '.join(TABLES)}",
+        )
+    return Audit(
+        name=name,
+        title=head.get("title", name),
+        proves=head.get("proves", ""),
+        how=head.get("how", ""),
+        limits=head.get("limits", ""),
+        judges=judges,
+        subject=subject,
+        view=head.get("view", ""),
+        sql="\n".join(lines).strip().removesuffix(";"),
+    )
+
+
+def choose(names: Sequence[str]) -> list[Audit]:
+    """Returns the named audits or, without names, all that have no parameters. Raises SettingsError."""
+    known = {audit.name: audit for audit in audits() if not audit.view}
+    for name in names:
+        if name not in known:
+            (nearest,) = get_close_matches(name, known, 1, 0.0)
+            raise SettingsError(
+                f"Unknown audit: {name!r}", remedy=f"Did you mean {nearest!r}? The audits are: {', '.join(known)}"
+            )
+    return [known[name] for name in names] or [audit for audit in known.values() if not audit.parameters]
+
+
+def check_values(asked: Mapping[str, Sequence[str]], values: Mapping[str, str]) -> None:
+    """Raises SettingsError if a parameter has no value or a value has no parameter.
+
+    `asked` maps a description of each query to its parameters.
+    """
+    for question, parameters in asked.items():
+        if missing := [name for name in parameters if name not in values]:
+            raise SettingsError(
+                f"Missing parameter: {question} needs a value for {', '.join(missing)}",
+                remedy=f"Set it with --param {missing[0]}=VALUE",
+            )
+    known = {name for parameters in asked.values() for name in parameters}
+    for name in values:
+        if name not in known:
+            needing = [audit.name for audit in audits() if name in audit.parameters]
+            raise SettingsError(
+                f"Unused parameter: --param {name} is given, but no selected query has :{name}",
+                remedy=f"Add --only {needing[0]}, or remove the parameter" if needing else "Remove the parameter",
+            )
+
+
+@cache
+def _view_words() -> dict[str, set[str]]:
+    return {view.view: words_of(view.sql) for view in audits() if view.view}
+
+
+def _with_views(words: Set[str]) -> set[str]:
+    """Adds the words of every view that the words refer to, recursively."""
+    found, views = set(words), _view_words()
+    while new := {word for name in found & views.keys() for word in views[name]} - found:
+        found |= new
+    return found
+
+
+def words_used(sql: Iterable[str] | None) -> set[str]:
+    """Returns the words that the queries use directly or through views. For None, returns all that any could use."""
+    if sql is not None:
+        return _with_views(set().union(*map(words_of, sql)))
+    return {*TABLES, PROOFS_NAME}.union(*(words_of(audit.sql) | {audit.view} for audit in audits()))

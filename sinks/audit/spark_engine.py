@@ -1,0 +1,201 @@
+"""The engine that runs SQL on Spark. It accepts every query and every store, but needs Java and starts slowly."""
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+
+from pyspark.sql import (
+    DataFrame,
+    SparkSession,
+    functions as F,  # noqa: N812
+)
+from pyspark.sql.types import (
+    ArrayType,
+    CalendarIntervalType,
+    DataType,
+    DateType,
+    MapType,
+    StringType,
+    StructField,
+    StructType,
+    TimestampNTZType,
+    TimestampType,
+    VariantType,
+    YearMonthIntervalType,
+)
+from pyspark.sql.udtf import UserDefinedTableFunction
+
+from totalorder.jobs.storage.files import files_of
+from totalorder.sinks.audit.cycles import CycleFinder
+from totalorder.sinks.audit.definitions import audits, words_used
+from totalorder.sinks.audit.engine import Engine, Row, StepReporter
+from totalorder.sinks.audit.failures import spark_errors
+from totalorder.sinks.audit.root import READ_ORDER, check_columns, no_table, table_path
+from totalorder.sinks.audit.sql_text import Value, bound
+from totalorder.sinks.audit.window import Window
+from totalorder.sinks.delta_api import is_table
+from totalorder.sinks.local_reader import read_small
+from totalorder.sinks.schema import PROOFS_NAME, TABLES
+from totalorder.sinks.session import INTERPRETED
+
+SQL_CONF = {"spark.sql.shuffle.partitions": "4"}
+FEW_ROWS = INTERPRETED | {"spark.sql.shuffle.partitions": "1", "spark.sql.adaptive.enabled": "false"}
+"""Spark settings for tiny tables, where adaptive replanning and extra tasks cost more than the rows do."""
+_FEW = 20_000
+"""The maximum total number of rows for which FEW_ROWS applies."""
+_FIND_CYCLE = "find_circle"
+_CAST_TO_STRING = (
+    TimestampType,
+    TimestampNTZType,
+    DateType,
+    YearMonthIntervalType,
+    CalendarIntervalType,
+    VariantType,
+)
+
+
+class SparkEngine(Engine):
+    """An `Engine` in a Spark session, whose temporary views and settings it changes.
+
+    Args:
+        spark: A session with Delta support.
+        root: The directory or URI of the tables, or None if the window's rows already exist as views.
+        window: The part of the tables that the queries see.
+        sql: The queries that will run. By default, all tables and views are opened. Large tables are not read yet.
+
+    Raises:
+        SettingsError: A table is missing.
+    """
+
+    def __init__(
+        self, spark: SparkSession, root: str | None, window: Window, *, sql: Iterable[str] | None = None
+    ) -> None:
+        self._spark, self._window = spark, window
+        self._cached: Sequence[str] = ()
+        """The tables that Spark will cache when it first reads them."""
+        words = words_used(sql)
+        if root is not None:
+            # Hadoop cannot parse the relative path "a:b/events".
+            self._open_tables(root if "://" in root else os.path.abspath(root), words)
+        self._create_views(words)
+
+    def _open_tables(self, root: str, words: Set[str]) -> None:
+        names = [name for name in READ_ORDER if name in words]
+        if not self._read_if_small(root, names):
+            for name in names:
+                open_table(self._spark, root, name, self._window).createOrReplaceTempView(name)
+            if len(names) > 1:  # Cache them, so that all queries see the same rows.
+                self._cached = names
+                for name in names:
+                    self._spark.table(name).cache()
+
+        proofs = table_path(root, PROOFS_NAME)
+        if PROOFS_NAME in words and is_table(self._spark, proofs):
+            self._spark.read.format("delta").load(proofs).createOrReplaceTempView(PROOFS_NAME)
+
+    def _read_if_small(self, root: str, names: Sequence[str]) -> bool:
+        """Loads the tables if all are small, in the given order so that none is older than an earlier one."""
+        total = 0
+        for name in names:
+            rows = read_small(root, name)
+            if rows is None:
+                return False
+            check_columns(root, name, rows.column_names)
+            if (wanted := self._window.filter(name)) is not None:
+                rows = rows.filter(wanted)
+                rows = rows if len(rows) else rows.schema.empty_table()
+            self._spark.createDataFrame(rows).createOrReplaceTempView(name)
+            total += len(rows)
+
+        for key, value in (FEW_ROWS if total <= _FEW else INTERPRETED).items():
+            self._spark.conf.set(key, value)
+        return True
+
+    def _create_views(self, words: Set[str]) -> None:
+        if _FIND_CYCLE in words:
+            self._spark.udtf.register(_FIND_CYCLE, UserDefinedTableFunction(CycleFinder, CycleFinder.RETURNS))
+        if "baseline" in words:
+            self._spark.createDataFrame(self._window.baseline).createOrReplaceTempView("baseline")
+        for audit in audits():
+            if audit.view and audit.view in words:
+                with spark_errors(f"the view {audit.view}"):
+                    self._spark.sql(audit.sql).cache().createOrReplaceTempView(audit.view)
+
+    def stream(
+        self, sql: str, values: Mapping[str, Value] = {}, *, max_rows: int | None = None, where: str = "the query"
+    ) -> tuple[tuple[str, ...], Iterator[Row]]:
+        """Returns the column names and rows. Without a limit, the driver holds one partition at a time."""
+        with spark_errors(where):
+            frame = self._spark.sql(bound(sql, values))
+            columns = tuple(frame.columns)
+
+        def rows() -> Iterator[Row]:
+            with spark_errors(where):
+                if max_rows is None:
+                    yield from map(tuple, _readable(frame).toLocalIterator())
+                else:
+                    yield from map(tuple, _readable(frame.limit(max_rows)).collect())
+
+        return columns, rows()
+
+    def query(
+        self, sql: str, values: Mapping[str, Value] = {}, *, max_rows: int | None = None, where: str = "the query"
+    ) -> tuple[tuple[str, ...], list[Row]]:
+        """Returns the column names and rows, with one Spark job for all partitions."""
+        with spark_errors(where):
+            frame = self._spark.sql(bound(sql, values))
+            limited = frame if max_rows is None else frame.limit(max_rows)
+            return tuple(frame.columns), [tuple(row) for row in _readable(limited).collect()]
+
+    def check(self, sql: str, values: Mapping[str, Value] = {}, *, where: str = "the query") -> None:
+        """Raises SettingsError if Spark cannot analyze a query."""
+        with spark_errors(where):
+            self._spark.sql(bound(sql, values))
+
+    def load(self, report_step: StepReporter) -> None:
+        """Fills the cache with the tables that are not in memory yet."""
+        for at, name in enumerate(self._cached, 1):
+            step = f"Reading table {name}, {at} of {len(self._cached)} …"
+            with report_step(step), spark_errors(f"the table {name}"):
+                self._spark.table(name).count()
+
+    def close(self) -> None:
+        """Removes the views, and frees the rows that are cached for them."""
+        with spark_errors("the views"):
+            for name in (*(audit.view for audit in audits() if audit.view), *TABLES):
+                self._spark.catalog.dropTempView(name)
+
+
+def _readable(frame: DataFrame) -> DataFrame:
+    """Casts types that Python may not represent, such as the year 58881, to strings. Column names may repeat."""
+    plain = frame.toDF(*(f"column{at}" for at in range(len(frame.columns))))
+    kinds = [(field.name, field.dataType, _as_text(field.dataType)) for field in plain.schema]
+    return plain.select(*(F.col(name) if kind == now else F.col(name).cast(now) for name, kind, now in kinds))
+
+
+def _as_text(kind: DataType) -> DataType:
+    if isinstance(kind, ArrayType):
+        return ArrayType(_as_text(kind.elementType), kind.containsNull)
+    if isinstance(kind, MapType):
+        return MapType(_as_text(kind.keyType), _as_text(kind.valueType), kind.valueContainsNull)
+    if isinstance(kind, StructType):
+        fields = [StructField(field.name, _as_text(field.dataType), field.nullable) for field in kind]
+        return StructType(fields)
+    return StringType() if isinstance(kind, _CAST_TO_STRING) else kind
+
+
+def open_table(spark: SparkSession, root: str, name: str, window: Window) -> DataFrame:
+    """Returns a table's rows in the window. Raises SettingsError if it is missing or lacks a column."""
+    path = table_path(root, name)
+    with spark_errors(f"the table {path}"):
+        if not is_table(spark, path):
+            # Delta also says so if it may not read the log. Listing the log then raises the real cause.
+            files_of(root, lambda: spark).names(f"{name}/_delta_log")
+            raise no_table(root, name)
+        frame = spark.read.format("delta").load(path)
+        frame = frame.withColumns(
+            {each.name: F.lit(None).cast(each.type) for each in TABLES[name].to_add(frame.columns)}
+        )
+        check_columns(root, name, frame.columns)
+        if (wanted := window.where(name)) is None:
+            return frame
+        return frame.where(wanted)
