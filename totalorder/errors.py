@@ -13,6 +13,10 @@ RUN_UPGRADE = (
     "To convert the data of an earlier release, stop the domain's jobs and subscribers and run `totalorder upgrade "
     "--domain DOMAIN --checkpoint-dir DIR [--tables DIR]`"
 )
+USE_STANDBY = (
+    "To run replicas of one service, give them all this id and standby=True (--standby): one delivers, and the others "
+    "wait. Use separate ids only for separate applications, because each id receives every event"
+)
 
 
 class Error(Exception):

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 from totalorder.cdc.cursor import Cursor
-from totalorder.errors import AlreadyDone, Fenced, NotCommitted, StateError, StoreUnavailable
+from totalorder.errors import USE_STANDBY, AlreadyDone, Fenced, NotCommitted, StateError, StoreUnavailable
 from totalorder.kafka.scan import records_of
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
@@ -102,7 +102,7 @@ class SqlCursors:
         if row[1] != self._values["nonce"]:
             raise Fenced(
                 f"Another process took over subscriber id {self._id!r}, so this process can no longer commit",
-                remedy="Roll back. Give each process its own id, or run the others with standby=True",
+                remedy=f"Roll back. {USE_STANDBY}",
             )
         return row[0]
 

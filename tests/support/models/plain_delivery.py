@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from builders.deliveries import Deliver
 
-from totalorder.errors import Contradiction, EventsLost, Fenced, LimitExceeded
+from totalorder.errors import USE_STANDBY, Contradiction, EventsLost, Fenced, LimitExceeded
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Retired, Skipped
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import Progress, StampsMark, partitions_of
@@ -369,7 +369,7 @@ class PlainDelivery:
             raise Fenced(
                 f"another process took over subscriber id {self._id!r} with generation {answer.generation}, at g "
                 f"{answer.g}; this process (generation {self._generation}) has stopped",
-                remedy="Give each process its own id, or run one process per id",
+                remedy=USE_STANDBY,
             )
         if self._over:
             if own and isinstance(answer, Ended) and answer.reason == "unsubscribed":

@@ -167,7 +167,8 @@ class Ownership:
         if (newest := max((saved.process for saved in records), default=self.process)) > self.process:
             raise Fenced(
                 f"Subscriber id taken over: another process holds {self._id!r} with generation {newest.generation}",
-                remedy="Give each process its own id, or run one process per id",
+                remedy="Run one process per id, because a federation has no standbys. Use separate ids only for "
+                "separate applications, because each id receives every event",
             )
 
     def _record(self, progress: Progress | None) -> bytes:

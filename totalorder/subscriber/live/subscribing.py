@@ -66,6 +66,7 @@ class LiveSubscription(LiveSession[Session]):
         self.gate.note_activity()
         if (early := self.stamped.early) is not None:
             self.machine.selection.predicted = early.prediction.generation
+            self.machine.late.takeover_offset = early.prediction.offset
             self.machine.delivered(early.position.sources, early.done.g)
             self._deliverer.positions.passed(early.done.g)
             self.gate.from_g = early.done.g

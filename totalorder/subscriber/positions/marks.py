@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any
 
-from totalorder.errors import AlreadyDone, Fenced, StoreUnavailable
+from totalorder.errors import USE_STANDBY, AlreadyDone, Fenced, StoreUnavailable
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.subscriber.event import Event, Lost, event_label
 from totalorder.subscriber.position import Position, stamped_witness
@@ -142,7 +142,7 @@ class Marks:
     def _fenced(self) -> Fenced:
         return Fenced(
             f"another process took over subscriber id {self._values['id']!r}; this process can no longer commit",
-            remedy="Give each process its own id, or run one process per id",
+            remedy=USE_STANDBY,
         )
 
     def set_workers(self, count: int) -> None:

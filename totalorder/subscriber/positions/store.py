@@ -15,7 +15,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, Protocol, Self, cast
 
-from totalorder.errors import AlreadyDone, Fenced, NotCommitted, SettingsError, StateError, StoreUnavailable
+from totalorder.errors import (
+    USE_STANDBY,
+    AlreadyDone,
+    Fenced,
+    NotCommitted,
+    SettingsError,
+    StateError,
+    StoreUnavailable,
+)
 from totalorder.subscriber.live_position import AnyPosition, compare, confirmed_of, parse_position, witness_of
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.blockers import idle_blockers, row_owners
@@ -479,7 +487,7 @@ def check_held(holder: Holder, row: PositionRow | None) -> PositionRow:
         raise Fenced(
             f"another process took over subscriber id {holder.id!r} with generation {row.generation}; this process "
             f"(generation {holder.generation}) can no longer commit",
-            remedy="Roll back. Give each process its own id, or run one process per id",
+            remedy=f"Roll back. {USE_STANDBY}",
         )
     return row
 

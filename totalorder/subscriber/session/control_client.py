@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from contextlib import suppress
 
-from totalorder.errors import BrokerUnavailable, Fenced, Rejected, SubscriptionEnded
+from totalorder.errors import USE_STANDBY, BrokerUnavailable, Fenced, Rejected, SubscriptionEnded
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import (
     Answer,
@@ -144,7 +144,7 @@ class ControlClient:
             elif isinstance(outcome, Grant) or (outcome is not None and outcome.reason == "unsubscribed"):
                 return generation
             # Otherwise compaction left only the expiry of that grant. No process holds it, so try again.
-        raise Rejected(f"Too many takeovers of subscriber id {self._id!r}: {reason}", remedy="Run one process per id")
+        raise Rejected(f"Too many takeovers of subscriber id {self._id!r}: {reason}", remedy=USE_STANDBY)
 
     def submit(self, make: Callable[[int], Request], timeout_s: float) -> None:
         """Send a request without waiting. `is_open` is true until the response arrives.
@@ -220,7 +220,7 @@ class ControlClient:
         """Return the error for a takeover of the id by another process with this generation."""
         return Fenced(
             f"another process took over subscriber id {self._id!r} with generation {generation}",
-            remedy="Give each process its own id, or run one process per id",
+            remedy=USE_STANDBY,
         )
 
     def withdraw(self, timeout_s: float) -> None:

@@ -108,6 +108,31 @@ def test_nothing_is_redelivered_once_the_late_event_is_acknowledged(sim):
     assert drain(sim.subscriber("ab")) == []
 
 
+@pytest.mark.parametrize("is_job_back", [False, True])
+@pytest.mark.parametrize("limit", [{"max_wait_ms": 500}, {"max_buffered_events": 1}])
+def test_a_late_event_that_the_previous_process_handled_is_tagged_redelivered(sim, limit, is_job_back):
+    sim.has_standby = True
+    with sim.live(**limit) as old:
+        sim.running = False
+        for time_ms, (topic, value) in enumerate([("b", "1"), ("a", "2"), ("b", "3")]):
+            sim.write(topic, value, time_ms=time_ms)
+        assert values(drain(old, ack=True)) == ["1", "2", "3"]
+
+    sim.unavailable.add(("a", 0))
+    new = sim.subscriber("ab", live=True, live_transport=sim.transport(), **limit)
+    assert tagged([new.poll(10), new.poll(10)]) == [("1", "redelivered"), ("3", "redelivered")]
+    sim.write("a", "4", time_ms=4)
+    sim.write("b", "5", time_ms=5)
+    assert tagged(drain(new)) == [("5", None)]
+
+    sim.running = is_job_back
+    assert drain(new) == []
+    sim.unavailable.clear()
+    repeat, fresh = tagged(drain(new))
+    assert repeat == ("2", "redelivered")
+    assert fresh == ("4", "out_of_order") or is_job_back  # a stamp's tag follows the reservation, which may cover it
+
+
 def test_a_partition_that_ends_with_a_transaction_marker_catches_up(sim):
     subscriber = sim.live(max_wait_ms=200)
     sim.running = False
@@ -162,6 +187,29 @@ def random_run(seed):
         assert subscriber.metrics().unconfirmed == 0
     assert drain(sim.subscriber("ab")) == []
     return events, sim.stamped_values()
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_every_repeat_is_tagged_through_random_outages_and_restarts(seed):
+    sim, rng, seen, repeats = CutSimulation(), random.Random(seed), set(), 0
+    sim.has_standby = True
+    subscriber = sim.live(max_wait_ms=100)
+    for number in range(120):
+        sim.write(rng.choice("ab"), str(number), partition=rng.randrange(2), time_ms=rng.randrange(50))
+        if rng.random() < 0.2:
+            sim.unavailable ^= {rng.choice([("a", 0), ("b", 0)])}
+        if rng.random() < 0.1:
+            sim.running = rng.random() < 0.3
+        if number % 20 == 19:
+            if rng.random() < 0.5:
+                subscriber.close()
+            subscriber = sim.subscriber("ab", live=True, live_transport=sim.transport(), max_wait_ms=100)
+        for event in subscriber.poll_batch(rng.choice([1, 50]), 0.3):
+            assert event.value not in seen or event.tag == "redelivered", event
+            repeats += event.value in seen
+            seen.add(event.value)
+            subscriber.ack(event)
+    assert repeats
 
 
 def test_untagged_events_keep_the_stamped_order_through_random_outages():

@@ -64,6 +64,16 @@ def test_successor_continues_after_the_acknowledgements_and_fences_its_predecess
     assert [receipt.topic for receipt in receipts_of(sim.kafka, "s")] == list("abab")
 
 
+@pytest.mark.parametrize("is_job_running", [False, True])
+def test_replicas_with_one_id_are_advised_to_use_standby_first(sim, is_job_running):
+    old, _ = serving(sim)
+    sim.running = is_job_running
+    start(sim)
+    with pytest.raises(Fenced) as raised:
+        old.poll(5)
+    assert "standby=True" in raised.value.remedy.split(". ")[0]
+
+
 @pytest.mark.parametrize("has_returned", [False, True])
 def test_close_does_not_wait_for_the_job_and_nothing_is_repeated(sim, has_returned):
     old, _ = serving(sim)

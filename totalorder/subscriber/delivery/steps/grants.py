@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from totalorder.errors import Contradiction, Fenced
+from totalorder.errors import USE_STANDBY, Contradiction, Fenced
 from totalorder.sequencer.wire.control import Ended, Grant, Link, Skipped
 from totalorder.sequencer.wire.position import Progress
 from totalorder.subscriber.delivery.ack_tracker import AckTracker
@@ -82,7 +82,7 @@ class GrantFollower:
             raise Fenced(
                 f"another process took over subscriber id {self._id!r} with generation {answer.generation}, at g "
                 f"{answer.g}; this process (generation {self._sets.generation}) has stopped",
-                remedy="Give each process its own id, or run one process per id",
+                remedy=USE_STANDBY,
             )
         if self._life.is_over:
             if own and isinstance(answer, Ended) and answer.reason == "unsubscribed":

@@ -17,21 +17,32 @@ class LateRanges:
         """The end of the omitted offsets, for each partition that is still behind. No slice waits for these."""
         self.given_up: set[Source] = set()
         """The partitions that the first slice no longer waits for."""
+        self.takeover_offset = -1
+        """The control offset of the request with which this process took over, if it started before its grant."""
         self._ranges: dict[Source, deque[tuple[int, int]]] = {}
+        self._before_takeover: dict[Source, int] = {}
+        """The end of the offsets that were left out of the slices up to that request."""
 
     def __bool__(self) -> bool:
         """Return whether any event may be late."""
         return bool(self._ranges)
 
-    def add(self, source: Source, begin: int, end: int) -> None:
-        """Note that a slice was ordered without this range."""
+    def add(self, source: Source, begin: int, end: int, *, control_offset: int) -> None:
+        """Note that a slice was ordered without this range. The earlier slices end at `control_offset`."""
         self.unfetched[source] = end
+        if control_offset <= self.takeover_offset:
+            self._before_takeover[source] = end
+
         ranges = self._ranges.setdefault(source, deque())
         ranges.append((ranges.pop()[0] if ranges and ranges[-1][1] >= begin else begin, end))
 
     def covers(self, source: Source, offset: int) -> bool:
         """Return whether this offset was left out."""
         return any(begin <= offset < end for begin, end in self._ranges.get(source, ()))
+
+    def may_be_repeat(self, source: Source, offset: int) -> bool:
+        """Return whether a previous process may have delivered this late event before it was replaced."""
+        return offset < self._before_takeover.get(source, 0)
 
     def take(self, floors: Mapping[Source, int]) -> Iterator[tuple[Source, list[RecordBlock]]]:
         """Yield the omitted records that have arrived, except those that the stamps have passed (see `forget`)."""

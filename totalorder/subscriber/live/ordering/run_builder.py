@@ -13,7 +13,7 @@ from totalorder.subscriber.live.ordering.obstacles import Obstacle
 from totalorder.subscriber.live.ordering.queue import SliceQueue
 from totalorder.subscriber.live.ordering.runs import Blocks, Run, ordered_run
 from totalorder.subscriber.live.ordering.selection import Selection
-from totalorder.subscriber.live.ordering.slices import QueuedSlice
+from totalorder.subscriber.live.ordering.slices import CONTROL_NUMBER, QueuedSlice
 
 MAX_ORDERED = 100_000
 """A slice with more offsets than this in the partitions being read is delivered by its stamps, to bound the memory."""
@@ -107,7 +107,7 @@ class RunBuilder:
             return None
         self.ordered_ms = slices[-1].time_ms
         for source, (begin, end) in omitted.items():
-            self.late.add(source, begin, end)
+            self.late.add(source, begin, end, control_offset=self._queue.partitions.passed.item(CONTROL_NUMBER))
         if not may_order:
             return Run()
         run = ordered_run(slices, records, self._selection.selects)

@@ -82,7 +82,8 @@ class Deliverer:
         last_g, is_late = self._machine.queue.g_bound + self._checkpoints.leases, self._machine.is_next_late
         fields, source, offset, crc, key = self._machine.take()
         if is_late:
-            sequence, tag, key = self.ledger.deliver_late(source, offset), tag or "out_of_order", ()
+            sequence, key = self.ledger.deliver_late(source, offset), ()
+            tag = tag or ("redelivered" if self._machine.late.may_be_repeat(source, offset) else "out_of_order")
         else:
             sequence = self.ledger.deliver_live(source, offset, crc)
         self._reached[source] = self._newly_reached[source] = offset + 1
