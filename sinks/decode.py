@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 from totalorder.errors import Contradiction, EventsLost, WireError
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Rejection, Renewed, Repeated, Retired, Skipped
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler, is_key_cut
-from totalorder.sequencer.wire.receipts import Receipts
+from totalorder.sequencer.wire.receipts import OUTCOMES, Outcome, Receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
@@ -61,7 +61,7 @@ _KINDS = {
     Retired: "retired",
     Skipped: "skipped",
 }
-_TAGS = [None, "redelivered", "lost", "lost again", "compacted"]
+_TAGS = [None, "redelivered", "lost", "lost again", "compacted", "out_of_order"]
 _ROW_BYTES = 160
 """The approximate memory of a row of `events` or `deliveries`, excluding names."""
 _ENTRY_BYTES = 16
@@ -304,9 +304,9 @@ class _Codes:
     def code(self, text: str) -> int:
         return self._codes.setdefault(text, len(self._codes))
 
-    def texts(self, codes: Ints) -> pa.Array:
+    def texts(self, codes: Ints, nulls: npt.NDArray[np.bool_] | None = None) -> pa.Array:
         known = pa.array(list(self._codes), pa.string())
-        return pa.DictionaryArray.from_arrays(pa.array(codes, pa.int32()), known).dictionary_decode()
+        return pa.DictionaryArray.from_arrays(pa.array(codes, pa.int32(), mask=nulls), known).dictionary_decode()
 
 
 def event_ranges(events: pa.Table) -> dict[Source, tuple[int, int]]:
@@ -325,8 +325,7 @@ def event_times(times_ms: Ints, missing: npt.NDArray[np.bool_] | bool = False) -
 def with_reads(events: pa.Table, reads: pa.Table) -> pa.Table:
     """Fills in the columns that were read from the event records.
 
-    `reads` has the `RECORD_KEY` columns and any of event_time, read_crc32 and payload. Events without a matching row
-    are unchanged.
+    `reads` has the `RECORD_KEY` columns and any others of `events`. Events without a matching row are unchanged.
     """
     found = matched(events, reads)
     for name in set(reads.column_names) - set(RECORD_KEY):
@@ -339,7 +338,9 @@ def with_reads(events: pa.Table, reads: pa.Table) -> pa.Table:
 def matched(events: pa.Table, reads: pa.Table) -> pa.Table:
     """Returns, for each event in order, the row of `reads` with the same `RECORD_KEY`, or nulls."""
     rows = events.select(list(RECORD_KEY)).append_column("row", pa.array(np.arange(len(events))))
-    return rows.join(reads, list(RECORD_KEY), join_type="left outer").sort_by("row")
+    # Arrow cannot carry lists through a join, so only the row numbers take part.
+    numbered = reads.select(list(RECORD_KEY)).append_column("read", pa.array(np.arange(len(reads))))
+    return reads.take(rows.join(numbered, list(RECORD_KEY), join_type="left outer").sort_by("row").column("read"))
 
 
 def batch_rows(batches: Sequence[LoggedBatch], events: Sequence[int] | None = None) -> pa.Table:
@@ -497,7 +498,9 @@ def receipts_bytes(receipts: Receipts) -> int:
     row = _ROW_BYTES + len(receipts.domain) + len(receipts.id) + len(receipts.nonce)
     topics = np.array([_text_bytes(name) for name in receipts.topics])
     sources = np.array([_name_bytes(source) for source in receipts.sources])
-    return len(receipts) * row + int(topics[receipts.topic].sum() + sources[receipts.source].sum())
+    errors = np.array([_text_bytes(name) for name in receipts.errors])
+    names = topics[receipts.topic].sum() + sources[receipts.source].sum() + errors[receipts.error].sum()
+    return len(receipts) * row + int(names)
 
 
 def delivery_rows(receipts: Sequence[tuple[LogRecord, Receipts]]) -> pa.Table:
@@ -517,12 +520,15 @@ def delivery_rows(receipts: Sequence[tuple[LogRecord, Receipts]]) -> pa.Table:
 
     topic = np.concatenate([np.array([texts.code(name) for name in one.topics], np.int64)[one.topic] for one in given])
     subscriber, nonce = (each(texts.code(getattr(one, name)) for one in given) for name in ("id", "nonce"))
-    tag = joined("redelivered") + 2 * joined("lost").astype(np.int64)
+    # An inferred row is marked as redelivered only for the audits of earlier releases.
+    tag = (joined("redelivered") & ~joined("inferred")) + 2 * joined("lost").astype(np.int64)
     tag[np.flatnonzero(joined("compacted"))] = _TAGS.index("compacted")
+    tag[np.flatnonzero(joined("out_of_order") & (tag == 0))] = _TAGS.index("out_of_order")
+
     columns = {name: pa.array(joined(name)) for name in ("generation", "offset", "n", "g")} | {
         "subscriber": texts.texts(subscriber),
         "nonce": texts.texts(nonce),
-        "delivery_index": pa.array(joined("sequence")),
+        "delivery_index": pa.array(joined("index")),
         "topic": texts.texts(topic),
         "kafka_topic": texts.texts(of_source("kafka_topic")),
         "topic_id": texts.texts(of_source("topic_id")),
@@ -533,7 +539,25 @@ def delivery_rows(receipts: Sequence[tuple[LogRecord, Receipts]]) -> pa.Table:
         "receipts_partition": pa.array(each(record.partition for record, _ in receipts), pa.int32()),
         "receipts_offset": pa.array(each(record.offset for record, _ in receipts)),
     }
-    return _table("deliveries", given[0].domain, sum(sizes), columns)
+    return _table("deliveries", given[0].domain, sum(sizes), columns | _outcomes(given))
+
+
+def _outcomes(receipts: Sequence[Receipts]) -> dict[str, pa.Array]:
+    """Returns the columns that subscribers before 0.7.0 do not report. They are null for those."""
+
+    def joined(name: str) -> Ints:
+        return np.concatenate([getattr(one, name) for one in receipts])
+
+    is_old = np.repeat([not one.has_outcomes for one in receipts], [len(one) for one in receipts])
+    flags = {name: pa.array(joined(name), mask=is_old) for name in ("inferred", "out_of_order", "before_grant")}
+
+    names, outcome = _Codes(), joined("outcome")
+    error = np.concatenate([np.array([names.code(name) for name in one.errors])[one.error] for one in receipts])
+    return flags | {
+        "outcome": pa.array(OUTCOMES).take(pa.array(outcome)),
+        "attempts": pa.array(joined("attempts"), pa.int32(), mask=outcome == Outcome.UNKNOWN),
+        "error": names.texts(error, nulls=joined("error") == 0),
+    }
 
 
 # --- rows -------------------------------------------------------------------------------------------------------------

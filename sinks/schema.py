@@ -10,7 +10,7 @@ from types import MappingProxyType
 
 from totalorder.errors import StateError
 
-VERSION = 3
+VERSION = 4
 """The schema version of the tables. It rises when a table or a column is added, removed or changed."""
 VERSION_PROPERTY, DOMAIN_PROPERTY = "totalorder.schema_version", "totalorder.domain"
 RETENTION = "totalorder-retention"
@@ -95,6 +95,8 @@ NEXT_OFFSETS = "ARRAY<STRUCT<kafka_topic:STRING,topic_id:STRING,partition:INT,ne
 """The type of a batch's end offsets."""
 LOST = "ARRAY<STRUCT<partition:INT,begin_offset:BIGINT,end_offset:BIGINT>>"
 """The type of a Kafka topic's lost offset ranges."""
+HEADERS = "ARRAY<STRUCT<key:STRING,value:BINARY>>"
+"""The type of a record's headers, as in Spark's Kafka source."""
 _INCARNATION = (
     "Incarnation of the sequencer that wrote it. It increases when a sequencer takes over without its "
     "predecessor's checkpoint."
@@ -109,7 +111,8 @@ TABLES: Mapping[str, Table] = MappingProxyType(
             comment="One row for each stamped event, with its location in Kafka and its stamp.",
             key=("g",),
             layout=("topic", "g"),
-            arrival=("event_time", "stamped_time", "read_crc32", "payload", "stamps_offset"),
+            arrival=("event_time", "stamped_time", "read_crc32", "payload", "stamps_offset", "key", "headers"),
+            added=("key", "headers"),
             marks=("batch", "kafka_topic", "topic_id", "partition", "offset"),
             columns=_columns(
                 ("topic", "STRING", "The event's pub/sub topic."),
@@ -151,6 +154,12 @@ TABLES: Mapping[str, Table] = MappingProxyType(
                 ("payload", "BINARY?", "The event's value, if the `payload` setting is on."),
                 ("stamps_partition", "INT", "Partition of the stamps topic that holds the stamp."),
                 ("stamps_offset", "BIGINT", "Offset of the first part of the stamps record."),
+                ("key", "BINARY?", "The event's key, if the `keys` setting is on."),
+                (
+                    "headers",
+                    f"{HEADERS}?",
+                    "The event's headers in order, if the `headers` setting is on. Empty if the event has none.",
+                ),
             ),
         ),
         "batches": Table(
@@ -287,6 +296,7 @@ TABLES: Mapping[str, Table] = MappingProxyType(
             key=("subscriber", "nonce", "delivery_index"),
             layout=("subscriber", "g"),
             arrival=("receipt_time", "receipts_partition", "receipts_offset"),
+            added=("outcome", "attempts", "error", "inferred", "out_of_order", "before_grant"),
             columns=_columns(
                 ("subscriber", "STRING", "The subscriber's id."),
                 (
@@ -295,7 +305,7 @@ TABLES: Mapping[str, Table] = MappingProxyType(
                     "Generation at delivery. Sort by (generation, delivery_index) for delivery order.",
                 ),
                 ("nonce", "STRING", "The process that delivered the event."),
-                ("delivery_index", "BIGINT", "Number of the delivery within the process, counted from 1."),
+                ("delivery_index", "BIGINT", "Place in the order of the process, counted from 1. It can have gaps."),
                 ("topic", "STRING", "The event's pub/sub topic. For a loss before stamping, the Kafka topic."),
                 ("kafka_topic", "STRING", "The Kafka topic that holds the event."),
                 ("topic_id", "STRING", _TOPIC_ID),
@@ -317,13 +327,50 @@ TABLES: Mapping[str, Table] = MappingProxyType(
                         '"redelivered" if the event may have been delivered before a crash. "lost" if the '
                         'application got a loss notice because Kafka had deleted the event, and "lost again" if '
                         'that notice may be a repeat. "compacted" if the event was skipped, without a delivery or a '
-                        "notice, because log compaction had removed it. Otherwise null."
+                        "notice, because log compaction had removed it. "
+                        '"out_of_order" if later events had passed it and no other tag applies. Otherwise null.'
                     ),
                 ),
-                ("delivered_time", "TIMESTAMP", "Delivery time, from the subscriber's clock."),
+                (
+                    "delivered_time",
+                    "TIMESTAMP",
+                    (
+                        "When the application got the event, from the subscriber's clock. Not so in an inferred row. "
+                        "Where `inferred` is null, it can be the later time at which a live subscriber read the stamp."
+                    ),
+                ),
                 ("receipt_time", "TIMESTAMP", "Broker timestamp of the receipt."),
                 ("receipts_partition", "INT", "Partition of the receipts topic that holds the receipt."),
                 ("receipts_offset", "BIGINT", "Offset of the receipt in that partition."),
+                (
+                    "outcome",
+                    "STRING?",
+                    (
+                        '"acknowledged" or "parked". If the process ended before that: "failed", "unacknowledged", or '
+                        '"unstarted" if the handler had not started. The application did not get an event that is '
+                        '"filtered" (by `where`) or "skipped" (compacted). Null if unknown.'
+                    ),
+                ),
+                ("attempts", "INT?", "Times that this process gave it to the application. Null if unknown."),
+                ("error", "STRING?", "Class of the last exception that the handler raised for the event."),
+                (
+                    "inferred",
+                    "BOOLEAN?",
+                    (
+                        "Whether this process only found that an earlier one had finished the event. This column and the "
+                        "next two are null if the subscriber or the lineage job was older than 0.7.0."
+                    ),
+                ),
+                (
+                    "out_of_order",
+                    "BOOLEAN?",
+                    "Whether the subscriber let later events pass, as `max_wait_ms` allows. It may have any tag.",
+                ),
+                (
+                    "before_grant",
+                    "BOOLEAN?",
+                    'Whether the event precedes the grant of its topic, as with `initial="earliest"`.',
+                ),
             ),
         ),
     }

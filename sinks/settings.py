@@ -25,6 +25,10 @@ class LineageSettings(BaseSettings):
     bootstrap_servers: str = "localhost:9092"
     payload: bool = False
     """Whether to store the event values in the `events` table."""
+    keys: bool = False
+    """Whether to store the event keys in the `events` table. `totalorder trace --key` needs them."""
+    headers: bool = False
+    """Whether to store the event headers in the `events` table. `totalorder trace --header` needs them."""
     interval_s: float = Field(default=5.0, ge=0, le=86_400)
     """Seconds between micro-batches. Each one adds a file to every table for which it has rows."""
     batch_records: int = Field(default=2_000, ge=1)
@@ -55,6 +59,12 @@ class LineageSettings(BaseSettings):
     """Properties for every Kafka client, with the Java client's names, such as `security.protocol`."""
     spark: dict[str, str] = {}
     """Spark properties, such as `spark.driver.memory`."""
+
+    @property
+    def contents(self) -> tuple[str, ...]:
+        """The optional columns of `events` that the job fills."""
+        chosen = {"payload": self.payload, "key": self.keys, "headers": self.headers}
+        return tuple(name for name, is_on in chosen.items() if is_on)
 
     @property
     def is_local(self) -> bool:

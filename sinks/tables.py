@@ -133,11 +133,13 @@ class LineageTables:
 
     def _add_columns(self, name: str, table: Table, found: list[str]) -> None:
         """Adds the columns that an earlier release lacked. The version rises first, so it is never too low."""
-        for column in table.to_add(found):
-            alter, comment = f"ALTER TABLE {in_sql(self.path(name))}", column.comment.replace("'", "\\'")
-            with self.turn():
-                self._spark.sql(f"{alter} SET TBLPROPERTIES ('{VERSION_PROPERTY}' = '{VERSION}')")
-                self._spark.sql(f"{alter} ADD COLUMN {column.name} {column.type} COMMENT '{comment}'")
+        if not (missing := table.to_add(found)):
+            return
+        alter = f"ALTER TABLE {in_sql(self.path(name))}"
+        columns = ", ".join(f"`{one.name}` {one.type} COMMENT {delta_api.literal(one.comment)}" for one in missing)
+        with self.turn():
+            self._spark.sql(f"{alter} SET TBLPROPERTIES ('{VERSION_PROPERTY}' = '{VERSION}')")
+            self._spark.sql(f"{alter} ADD COLUMNS ({columns})")
 
     def _require_own(self, name: str, table: Table, properties: Mapping[str, str]) -> list[str]:
         """Returns the names of the table's columns. Raises StateError if this job may not write to it."""

@@ -359,10 +359,10 @@ class LineageWriter:
         )
 
     def _is_repeated(self, receipts: Receipts) -> bool:
-        process, last = (receipts.id, receipts.nonce), int(receipts.sequence[-1])
+        process, last = (receipts.id, receipts.nonce), int(receipts.index.max())
         known = self._deliveries.get(process, 0)
         self._deliveries[process] = max(known, last)
-        return bool(receipts.sequence[0] <= known)
+        return bool(receipts.index.min() <= known)
 
 
 def _peeked(items: Iterator[T], size: Callable[[T], int]) -> tuple[Iterator[T], bool]:

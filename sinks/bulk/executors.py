@@ -13,7 +13,7 @@ import structlog
 from pyspark.sql import SparkSession
 
 from totalorder.errors import Contradiction
-from totalorder.jobs.reading import task as reading
+from totalorder.jobs.reading import pool
 from totalorder.jobs.reading.ranges import Range, ReadPlan, SliceEnd
 from totalorder.jobs.spark.session import quietly
 from totalorder.sinks.bulk import plan, rows
@@ -53,7 +53,8 @@ class Executors:
         )
         unread = context.accumulator(0)
         tasks = plan.events_tasks(plans, context.defaultParallelism)
-        is_written = self._append("events", tasks, partial(_events, of_job.domain, reader, unread))
+        expand = partial(_events, of_job.domain, self._settings.contents, reader, unread)
+        is_written = self._append("events", tasks, expand)
         return int(unread.value) if is_written else None
 
     def append_deliveries(self, plans: Sequence[ReceiptsPlan]) -> bool:
@@ -88,13 +89,15 @@ class Executors:
         return True
 
 
-def _events(domain: str, reader: ReadPlan, unread: Any, task: EventsTask) -> Iterator[pa.Table]:
+def _events(
+    domain: str, contents: Sequence[str], reader: ReadPlan, unread: Any, task: EventsTask
+) -> Iterator[pa.Table]:
     ranges = tuple(
         Range(topic=topic, topic_id=topic_id, partition=partition, begin=first, end=end, slices=(SliceEnd(0, end),))
         for (topic, topic_id, partition), (first, end) in task.ranges.items()
     )
-    records = reading.read(replace(reader, ranges=ranges))
-    for table in rows.event_rows(domain, task, records):
+    blocks = ((ranges[at].source, block) for at, block in pool.of(reader).read(replace(reader, ranges=ranges)))
+    for table in rows.event_rows(domain, task, blocks, contents):
         if pc.any(replaced(table)).as_py():  # The driver takes over, and logs the offsets.
             raise Contradiction("Events do not match their stamps")
         unread.add(table.column("read_crc32").null_count)

@@ -16,6 +16,8 @@ BULK_BYTES = 16_000_000
 """The memory of rows from which the executors build them: about 70,000. Fewer are quicker on the driver."""
 TASK_BYTES = 128_000_000
 """The memory of the rows of a full task. A task builds them in chunks, and writes them to one file."""
+CONTENTS_BYTES = 256_000_000
+"""The maximum size of the keys and headers that a task holds: about 450 bytes for each event of a full task."""
 _HELD_BYTES = 1_000
 """The approximate memory of a plan, excluding its records and sources."""
 _SOURCE_BYTES = 300
@@ -64,7 +66,7 @@ class BatchPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class ReceiptsPlan:
-    """A valid receipts record, with the first and last delivery index of its process."""
+    """A valid receipts record, with the lowest and highest delivery index of its process."""
 
     record: LogRecord
     process: tuple[str, str]
@@ -80,8 +82,8 @@ class ReceiptsPlan:
         return cls(
             record=record,
             process=(receipts.id, receipts.nonce),
-            first=int(receipts.sequence[0]),
-            last=int(receipts.sequence[-1]),
+            first=int(receipts.index.min()),
+            last=int(receipts.index.max()),
             deliveries=len(receipts),
             row_bytes=decode.receipts_bytes(receipts),
             needs_driver=decode.has_federation_notice(receipts),

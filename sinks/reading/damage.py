@@ -15,6 +15,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks.decode import event_ranges
+from totalorder.sinks.reading.contents import CONTENTS
 from totalorder.sinks.reading.history import Log
 
 _CAUSES = {"truncated": "Partition was truncated", "corrupt": "Corrupt record batch"}
@@ -76,7 +77,7 @@ def replaced(events: pa.Table) -> pa.ChunkedArray:
 
 
 def without_replaced(events: pa.Table) -> pa.Table:
-    """Logs replaced records, and drops their times and values. Their checksums stay, for the audit `content`."""
+    """Logs replaced records, and drops their times and contents. Their checksums stay, for the audit `content`."""
     is_replaced = replaced(events)
     if not pc.any(is_replaced).as_py():
         return events
@@ -87,7 +88,7 @@ def without_replaced(events: pa.Table) -> pa.Table:
             at=str(Damage(source, first, end, "truncated")),
             remedy=f"If the partition was truncated, {_repair(source)}",
         )
-    for field in map(events.schema.field, ("event_time", "payload")):
+    for field in map(events.schema.field, ("event_time", *CONTENTS)):
         kept = pc.if_else(is_replaced, pa.scalar(None, field.type), events.column(field.name))
         events = events.set_column(events.schema.get_field_index(field.name), field, kept)
     return events

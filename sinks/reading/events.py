@@ -1,4 +1,4 @@
-"""Reads the stamped events from Kafka to get their timestamps, checksums and, if configured, their values."""
+"""Reads the stamped events from Kafka to get their timestamps, checksums and, if configured, their contents."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
@@ -8,11 +8,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from totalorder.jobs.topics.facts import TopicFacts
-from totalorder.kafka.block import VALUE_SIZE
+from totalorder.kafka.block import RecordBlock
 from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks import chunking
 from totalorder.sinks.decode import RECORD_KEY, SCHEMAS, event_ranges, event_times, matched, with_reads
+from totalorder.sinks.reading import contents
 from totalorder.sinks.reading.damage import AcceptedDamage, unrepaired, without_replaced
 from totalorder.sinks.reading.source import read_blocks
 from totalorder.sinks.settings import LineageSettings
@@ -20,9 +21,6 @@ from totalorder.sinks.settings import LineageSettings
 _HEAD_BYTES = 200
 """The approximate memory of an event's location, timestamp and checksum."""
 _NAMED_KEY = ("kafka_topic", "partition", "offset")
-_READ = pa.schema(
-    [*map(SCHEMAS["events"].field, (*_NAMED_KEY, "event_time", "read_crc32", "payload")), ("bytes", pa.int64())]
-)
 Ranges = dict[Source, tuple[int, int]]
 
 
@@ -37,9 +35,11 @@ class EventLog:
     ) -> None:
         """`facts` fetches the broker's metadata for those of the given topics that exist."""
         self._settings, self._facts, self._damage = settings, facts, damage
+        names = (*_NAMED_KEY, "event_time", "read_crc32", *settings.contents)
+        self._schema = pa.schema([*map(SCHEMAS["events"].field, names), ("bytes", pa.int64())])
 
     def filled(self, events: pa.Table) -> Iterator[pa.Table]:
-        """Yields the rows in order and in memory-sized chunks, with timestamp, checksum and value filled in.
+        """Yields the rows in order and in memory-sized chunks, with timestamp, checksum and contents filled in.
 
         The columns stay null for records that Kafka has deleted, even if their topic was recreated with the same name,
         and for accepted damage. Raises EventsLost for other damage.
@@ -55,9 +55,8 @@ class EventLog:
             part = events.slice(start, end - start)
             record_keys = part.select(list(RECORD_KEY)).filter(pa.array(sizes[start:end] > 0))
             for ranges in self._in_parts(event_ranges(record_keys)) if len(record_keys) else ():
-                part = with_reads(
-                    part, self._read(ranges, int(sizes.max()), record_keys).select([*RECORD_KEY, "payload"])
-                )
+                read = self._read(ranges, int(sizes.max()), record_keys)
+                part = with_reads(part, read.select([*RECORD_KEY, *self._settings.contents]))
             yield without_replaced(part)
 
     def has_all(self, ranges: Mapping[Source, tuple[int, int]]) -> bool:
@@ -65,26 +64,29 @@ class EventLog:
         return list(self._readable(ranges)) == list(ranges.items())
 
     def _read(self, ranges: Ranges, max_bytes: int, only: pa.Table | None = None) -> pa.Table:
-        """Returns the `_READ` columns and topic_id of the records in the ranges, or of those that `only` lists.
+        """Returns a row for each record in the ranges, or for those that `only` lists.
 
-        A value larger than `max_bytes` is left out, and the column `bytes` gives its size. No two ranges may belong to
-        different topics with the same name.
+        Contents larger than `max_bytes` are left out, and the column `bytes` gives their size. No two ranges may belong
+        to different topics with the same name.
         """
-        parts = [_READ.empty_table()]
+        parts = [self._schema.empty_table()]
         for (topic, _, partition), found in read_blocks(self._settings, ranges):
             block = found
             if only is not None:
                 wanted = only.filter((pc.field("kafka_topic") == topic) & (pc.field("partition") == partition))
                 block = found[np.isin(found.offsets, wanted.column("offset").to_numpy())]
-            count, sizes = len(block), block.table[:, VALUE_SIZE]
-            payloads, large = pa.nulls(count), np.zeros(count, np.int64)
-            if self._settings.payload:
-                payloads = [None if len(value or b"") > max_bytes else value for value in block.values()]
-                large = np.where(sizes > max_bytes, sizes, 0)
-            location = pa.repeat(topic, count), pa.repeat(partition, count), block.offsets.copy()
-            columns = [*location, event_times(block.timestamps), block.crcs.copy(), payloads, large]
-            parts.append(pa.table(columns, schema=_READ))
+            parts.append(self._rows(topic, partition, block, max_bytes))
         return _of_topics(pa.concat_tables(parts).combine_chunks(), self._still_same(ranges))
+
+    def _rows(self, topic: str, partition: int, block: RecordBlock, max_bytes: int) -> pa.Table:
+        sizes = contents.sizes(block, self._settings.contents)
+        fits = sizes <= max_bytes
+        places = pa.array(np.cumsum(fits) - 1, mask=~fits)
+        kept = [column.take(places) for column in contents.columns(block[fits], self._settings.contents).values()]
+
+        location = pa.repeat(topic, len(block)), pa.repeat(partition, len(block)), block.offsets.copy()
+        columns = [*location, event_times(block.timestamps), block.crcs.copy(), *kept, np.where(fits, 0, sizes)]
+        return pa.table(columns, schema=self._schema)
 
     def _still_same(self, ranges: Ranges) -> dict[str, str]:
         """Returns the ids of the topics that still exist."""
@@ -104,7 +106,7 @@ class EventLog:
 
 
 def _sizes(events: pa.Table, large: list[pa.Table]) -> npt.NDArray[np.int64]:
-    """Returns the size of each row's value, or 0 if the value is already loaded or not wanted."""
+    """Returns the size of each row's contents, or 0 if they are already loaded or not wanted."""
     if not any(map(len, large)):
         return np.zeros(len(events), np.int64)
     sizes = matched(events, pa.concat_tables(large)).column("bytes")

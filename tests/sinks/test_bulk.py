@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-import numpy as np
 import pyarrow as pa
 import pytest
 from builders.lineage_log import (
@@ -18,7 +17,8 @@ from builders.lineage_log import (
     world_made_anew,
 )
 
-from totalorder.jobs.reading.chunk import Chunk
+from totalorder.kafka.block import TIMESTAMP, RecordBlock
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
 from totalorder.sinks.bulk import plan, rows
 from totalorder.sinks.bulk.plan import BatchPlan, EventsTask, ReceiptsPlan
@@ -58,15 +58,13 @@ class Tasks:
             self._tables.append(name, pa.concat_tables(parts))
             self.rows[name] += sum(map(len, parts))
 
-    def _records(self, task: EventsTask) -> Iterator[Chunk]:
+    def _records(self, task: EventsTask) -> Iterator[tuple[Source, RecordBlock]]:
         for source, ends in reversed(list(task.ranges.items())):
             found = reads(self._world, {source: ends})
             offset, crc = (found.column(name).to_numpy() for name in ("offset", "read_crc32"))
-            none = np.zeros(len(found), np.int64)
-            yield Chunk(
-                cut=0, topic_order=(), sources=(source,), names=(), source=none, offset=offset, timestamp_ms=offset,
-                crc=crc, slice=none, topic=none, control={},
-            )  # fmt: skip
+            block = RecordBlock.without_contents(offset, crc)
+            block.table[:, TIMESTAMP] = offset
+            yield source, block
 
 
 def same_as_on_the_driver(world: DomainWorld, *, size: int = 1000, can_run: bool = True) -> Tasks:
@@ -138,6 +136,8 @@ def test_a_timestamp_beyond_the_column_is_null() -> None:
     tasks = Tasks(world, tables)
     run_once(world, tables, bulk=tasks)
     task = tasks.tasks[0]
-    far = [replace(one, timestamp_ms=one.offset - 1_700_000_000_000_000_000) for one in tasks._records(task)]
+    far = list(tasks._records(task))
+    for _, block in far:
+        block.table[:, TIMESTAMP] -= 1_700_000_000_000_000_000
     (found,) = rows.event_rows("d", task, far)
     assert (found.column("event_time").null_count, found.column("read_crc32").null_count) == (len(found), 0)

@@ -69,7 +69,7 @@ def prove(demo: "Link") -> None:
     from totalorder.sinks.tables import LineageTables
 
     names = ("domain", "bootstrap_servers", "tables")
-    settings = load_lineage_settings(None, {name: demo.spec[name] for name in names})
+    settings = load_lineage_settings(None, {name: demo.spec[name] for name in names} | {"keys": True})
     configure_logging("console")
     spark = start_delta_session("totalorder demo", SPARK | SQL_CONF | QUICK, root=settings.root)
     try:

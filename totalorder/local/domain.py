@@ -158,7 +158,7 @@ class LocalDomain:
         if self._relay_port:
             self._start("Starting the relay", "relay", f"--listen={HOST}:{self._relay_port}", "--live", "--drain-s=0")
         if self._lineage:
-            self._start("Starting the lineage job on Spark", "lineage", f"--tables={self.tables}")
+            self._start("Starting the lineage job on Spark", "lineage", f"--tables={self.tables}", "--keys")
 
     def _start(self, step: str, command: str, *flags: str) -> None:
         self._progress(step)

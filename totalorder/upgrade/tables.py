@@ -20,7 +20,7 @@ from totalorder.config import Settings
 from totalorder.errors import StateError
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.sequencer.wire.stamps_codec import decode_part
-from totalorder.sinks.delta_api import in_sql, is_table
+from totalorder.sinks.delta_api import in_sql, is_table, literal
 from totalorder.sinks.schema import DOMAIN_PROPERTY, TABLES, VERSION, VERSION_PROPERTY, check_version
 from totalorder.sinks.tables import LineageTables, absent
 from totalorder.upgrade.checkpoint import Checkpoint
@@ -81,6 +81,7 @@ class TablesUpgrade:
 
     def _replace(self, name: str, old: DataFrame, converted: DataFrame) -> None:
         table = TABLES[name]
+        converted = converted.withColumns({column.name: F.lit(None) for column in table.to_add(converted.columns)})
         rows = converted.select(
             *(
                 F.col(column.name).cast(column.type).alias(column.name, metadata={"comment": column.comment})
@@ -95,21 +96,14 @@ class TablesUpgrade:
             for key, value in self._properties[name].items()
             if key != "clusteringColumns" and not key.startswith(("delta.feature.", "delta.min"))
         }
-        properties = ", ".join(
-            f"{_literal(key)} = {_literal(value)}" for key, value in (kept | table.properties).items()
-        )
+        properties = ", ".join(f"{literal(key)} = {literal(value)}" for key, value in (kept | table.properties).items())
         # Delta accepts clustering only in SQL or on an empty table.
         rows.createOrReplaceTempView(_VIEW)
         with self._tables.turn():
             self._spark.sql(
                 f"REPLACE TABLE {in_sql(self._tables.path(name))} USING delta CLUSTER BY ({', '.join(table.layout)}) "  # noqa: S608
-                f"COMMENT {_literal(table.comment)} TBLPROPERTIES ({properties}) AS SELECT * FROM {_VIEW}"
+                f"COMMENT {literal(table.comment)} TBLPROPERTIES ({properties}) AS SELECT * FROM {_VIEW}"
             )
-
-
-def _literal(text: str) -> str:
-    escaped = text.replace("\\", "\\\\").replace("'", "\\'")
-    return f"'{escaped}'"
 
 
 class _Rows:

@@ -228,6 +228,8 @@ def _events(batch: StampedBatch) -> Iterator[TableRow]:
             "payload": None,
             "stamps_partition": batch.partition,
             "stamps_offset": batch.batch,
+            "key": None,
+            "headers": None,
         }
 
 
@@ -339,4 +341,10 @@ def _delivery(name: str, generation: int, nonce: str, index: int, event: TableRo
         "receipt_time": delivered + timedelta(milliseconds=20),
         "receipts_partition": 0,
         "receipts_offset": index // 10,
+        "outcome": "acknowledged",
+        "attempts": 1,
+        "error": None,
+        "inferred": False,
+        "out_of_order": False,
+        "before_grant": False,
     }

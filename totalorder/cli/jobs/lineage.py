@@ -29,6 +29,12 @@ def run(
     payload: Annotated[
         bool | None, typer.Option("--payload/--no-payload", help="Also store the events' values.  [default: no]")
     ] = None,
+    keys: Annotated[
+        bool | None, typer.Option("--keys/--no-keys", help="Also store the events' keys.  [default: no]")
+    ] = None,
+    headers: Annotated[
+        bool | None, typer.Option("--headers/--no-headers", help="Also store the events' headers.  [default: no]")
+    ] = None,
     until_caught_up: Annotated[
         bool, typer.Option("--until-caught-up", help="Exit after writing everything that is in Kafka now.")
     ] = False,
