@@ -85,9 +85,11 @@ services:
       kafka-2: {condition: service_healthy}
       kafka-3: {condition: service_healthy}
 
+  # It keeps live delivery going while the sequencer is down, so it must start without it.
   sampler:
     <<: *totalorder
-    command: [sample, --metrics-port=9464, --metrics-host=0.0.0.0]
+    command: [sample, --wait, --metrics-port=9464, --metrics-host=0.0.0.0]
+    depends_on: {}
 
   lineage:
     <<: *totalorder
@@ -103,6 +105,9 @@ services:
     <<: *totalorder
     command: [relay, --listen=0.0.0.0:8470, --public, --live, --metrics-port=9464, --metrics-host=0.0.0.0]
     ports: ["127.0.0.1:8470:8470"]
+    # A live relay serves while the sequencer is unhealthy. It fails and restarts until the domain exists.
+    depends_on:
+      sequencer: {condition: service_started}
 
   # It reports on the domain from Kafka alone, so it must not wait for the sequencer.
   status:

@@ -75,6 +75,11 @@ def test_compose_publishes_ports_on_loopback_only():
     assert all(port.startswith("127.0.0.1:") for port in ports)
 
 
+def test_compose_starts_live_delivery_while_the_job_is_unhealthy():
+    assert (SERVICES["sampler"]["depends_on"], parsed(SERVICES["sampler"]["command"])["wait"]) == ({}, True)
+    assert SERVICES["relay"]["depends_on"] == {"sequencer": {"condition": "service_started"}}
+
+
 def test_the_image_has_the_extras_of_its_commands_and_logins():
     (extras,) = re.findall(r"for e in \((.*?)\)", (ROOT / "docker" / "job.Dockerfile").read_text())
     assert set(re.findall(r"\w+", extras)) >= {"jobs", "spark", "relay", "filter", "msk", "cdc", "registry"}
@@ -101,6 +106,12 @@ def rendered(tmp_path, values=VALUES):
     named = [(each["metadata"]["name"].removeprefix("shop-"), each) for each in objects]
     pods = {name: each["spec"]["template"]["spec"] for name, each in named if "template" in each.get("spec", ())}
     return pods, {name: each["data"]["settings.toml"] for name, each in named if each["kind"] == "ConfigMap"}
+
+
+def objects_of(tmp_path, values, kind):
+    """Returns the specs of the chart's objects of one kind, by name."""
+    objects = yaml.safe_load_all(helm(tmp_path, values, "template", "shop").stdout)
+    return {each["metadata"]["name"]: each["spec"] for each in objects if each["kind"] == kind}
 
 
 @pytest.mark.long
@@ -177,6 +188,51 @@ def test_the_chart_runs_each_export_with_standbys(tmp_path):
     mounts = {mount["mountPath"] for mount in pods["export-billing"]["containers"][0]["volumeMounts"]}
     assert {str(Path(flags["billing"][name]).parent) for name in ("to_kafka_config", "control_key_file")} <= mounts
     assert "Set exports.x.to" in helm(tmp_path, VALUES | {"exports": {"x": {"topics": ["a"]}}}, "template").stderr
+
+
+@pytest.mark.slow
+def test_the_chart_keeps_samplers_off_the_sequencers_node(tmp_path):
+    def rules(sampler):
+        return rendered(tmp_path, VALUES | {"sampler": sampler})[0]["sampler"]["affinity"]["podAntiAffinity"]
+
+    selector = objects_of(tmp_path, VALUES, "StatefulSet")["shop-sequencer"]["selector"]
+    term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}
+    preferred = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": term}]}
+    assert rules({}) == rules({"antiAffinity": None}) == preferred
+    assert rules({"antiAffinity": "required"}) == {"requiredDuringSchedulingIgnoredDuringExecution": [term]}
+    assert "preferred or required" in helm(tmp_path, VALUES | {"sampler": {"antiAffinity": "x"}}, "template").stderr
+
+
+@pytest.mark.slow
+def test_the_charts_repair_stops_the_sequencer_and_takes_its_volumes(tmp_path):
+    def replicas(values):
+        return {name: spec["replicas"] for name, spec in objects_of(tmp_path, values, "StatefulSet").items()}
+
+    for unused in ({}, {"repair": None}):
+        assert objects_of(tmp_path, VALUES | unused, "Job") == {}
+        assert replicas(VALUES | unused) == {"shop-sequencer": 1, "shop-lineage": 1}
+
+    names, sequencer = set(), rendered(tmp_path)[0]["sequencer"]
+    claim = {"name": "data", "persistentVolumeClaim": {"claimName": "data-shop-sequencer-0"}}
+    command = typer.main.get_command(build_app()).commands["topics"].commands["repair"]
+    for accept in (False, True):
+        values = VALUES | {"repair": {"enabled": True, "accept": accept, "args": ["orders", "--partition=0"]}}
+        values["sequencer"] = VALUES["sequencer"] | {"args": ["--verbose"]}
+        assert helm(tmp_path, values, "lint", "--strict").returncode == 0
+        assert replicas(values) == {"shop-sequencer": 0, "shop-lineage": 1}
+        ((name, job),) = objects_of(tmp_path, values, "Job").items()
+        names.add(name)
+
+        pod = job["template"]["spec"]
+        (container,) = pod["containers"]
+        flags = command.make_context("repair", container["args"][2:]).params
+        assert (flags["topic"], flags["partition"], flags["check"]) == ("orders", 0, not accept)
+        for flag in ("config", "domain", "bootstrap_servers", "kafka_config", "control_key_file"):
+            assert flags[flag] == parsed(sequencer["containers"][0]["args"])[flag]
+        assert sorted(pod["volumes"], key=str) == sorted([*sequencer["volumes"], claim], key=str)
+        assert container["volumeMounts"] == sequencer["containers"][0]["volumeMounts"]
+        assert (pod["restartPolicy"], "livenessProbe" in container) == ("Never", False)
+    assert len(names) == 2
 
 
 @pytest.mark.long

@@ -68,6 +68,15 @@ sequencer:
     requests: {cpu: "1", memory: 3Gi}
     limits: {cpu: "2", memory: 3Gi}
 
+# Stops the sequencer, and runs `totalorder topics repair` with its settings, Secrets and volume.
+repair:
+  enabled: false
+  # Without this, the command only prints its plan. An accepted loss cannot be undone.
+  accept: false
+  # For example [orders, --partition=0]. Without a topic, it repairs all truncations.
+  # The sequencer's `args` are not passed on, so repeat those that it needs, such as --checkpoint-dir.
+  args: []
+
 # The exporter behind most alerts. It reads only from Kafka.
 status:
   enabled: true
@@ -80,6 +89,8 @@ status:
 sampler:
   enabled: true
   replicas: 1
+  # How strictly samplers stay off the sequencer's node: preferred or required. The latter needs a second node.
+  antiAffinity: preferred
   args: []
   resources:
     requests: {cpu: 200m, memory: 256Mi}

@@ -26,10 +26,26 @@ labels:
 {{- end }}
 {{- end }}
 
-{{/* The pod of a component, whose command starts with "args". An export or a replica passes its values as "component". */}}
+{{/* This one takes the chart's context too. A sampler on the sequencer's node would fail together with it. */}}
+{{- define "totalorder.awayFromSequencer" -}}
+{{- $labels := include "totalorder.selector" (dict "root" . "name" "sequencer") | fromYaml }}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $labels) }}
+{{- $rule := .Values.sampler.antiAffinity | default "preferred" }}
+{{- if eq $rule "required" -}}
+requiredDuringSchedulingIgnoredDuringExecution: {{ toJson (list $term) }}
+{{- else if eq $rule "preferred" -}}
+preferredDuringSchedulingIgnoredDuringExecution: {{ toJson (list (dict "weight" 100 "podAffinityTerm" $term)) }}
+{{- else }}
+{{- fail "Set sampler.antiAffinity to preferred or required." }}
+{{- end }}
+{{- end }}
+
+{{/* The pod of a component, whose command starts with "args". An export or a replica passes its values as "component".
+A repair passes the name of the job whose settings and volume it uses as "job". */}}
 {{- define "totalorder.pod" -}}
 {{- $values := .root.Values }}
-{{- $component := .component | default (index $values .name) }}
+{{- $component := .component | default (index $values (.job | default .name)) }}
+{{- $job := include "totalorder.name" (dict "root" .root "name" (.job | default .name)) }}
 {{- $kafkaSecret := $component.kafkaSecret | default $values.kafkaSecret }}
 {{- $preStopSeconds := ternary (dig "preStopSeconds" 10 $component | int) 0 (eq .name "relay") }}
 {{- $isJob := hasKey $component "storage" -}}
@@ -54,6 +70,14 @@ spec:
   imagePullSecrets: {{ toJson $values.image.pullSecrets }}
   nodeSelector: {{ toJson $values.nodeSelector }}
   tolerations: {{ toJson $values.tolerations }}
+  {{- if eq .name "sampler" }}
+  affinity:
+    podAntiAffinity:
+      {{- include "totalorder.awayFromSequencer" .root | nindent 6 }}
+  {{- end }}
+  {{- if .job }}
+  restartPolicy: Never
+  {{- end }}
   containers:
     - name: {{ .name }}
       image: "{{ $values.image.repository }}:{{ $values.image.tag | default .root.Chart.AppVersion }}"
@@ -64,12 +88,15 @@ spec:
         {{- end }}
         - {{ print "--domain=" $values.domain | quote }}
         - {{ print "--bootstrap-servers=" $values.bootstrapServers | quote }}
+        {{- if not .job }}
         - --metrics-port={{ $values.metricsPort }}
         - --metrics-host=0.0.0.0
+        {{- end }}
         {{- if $kafkaSecret }}
         - --kafka-config=/etc/totalorder/kafka/client.properties
         {{- end }}
-        {{- range $component.args }}
+        {{- /* A repair does not accept all of the job's flags. */}}
+        {{- range ternary list $component.args (hasKey . "job") }}
         - {{ quote . }}
         {{- end }}
       {{- range $key := list "env" "envFrom" }}
@@ -83,6 +110,7 @@ spec:
           exec:
             command: [sleep, {{ quote $preStopSeconds }}]
       {{- end }}
+      {{- if not .job }}
       ports:
         - {name: metrics, containerPort: {{ $values.metricsPort }}}
         {{- if eq .name "relay" }}
@@ -101,6 +129,7 @@ spec:
         httpGet: {path: {{ ternary "/healthz" "/readyz" (hasKey . "component") }}, port: metrics}
         periodSeconds: 5
         timeoutSeconds: 5
+      {{- end }}
       resources:
         {{- toYaml $component.resources | nindent 8 }}
       securityContext:
@@ -127,7 +156,12 @@ spec:
     {{- if $isJob }}
     - name: settings
       configMap:
-        name: {{ include "totalorder.name" . }}
+        name: {{ $job }}
+    {{- end }}
+    {{- if .job }}
+    - name: data
+      persistentVolumeClaim:
+        claimName: data-{{ $job }}-0
     {{- end }}
     {{- range $volume, $secret := dict "kafka" $kafkaSecret "keys" $component.keysSecret "to-kafka" $component.toKafkaSecret }}
     {{- if $secret }}

@@ -44,7 +44,7 @@ metadata:
   {{- include "totalorder.metadata" $context | nindent 2 }}
 spec:
   serviceName: {{ include "totalorder.name" $context }}
-  replicas: 1
+  replicas: {{ and (eq $name "sequencer") (not (empty ($.Values.repair | default dict).enabled)) | ternary 0 1 }}
   {{- with $.Values.podManagementPolicy | default $policy }}
   podManagementPolicy: {{ . }}
   {{- end }}
