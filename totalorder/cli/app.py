@@ -55,6 +55,7 @@ COMMANDS = (
     "admin.sites",
     "admin.inspect",
     "jobs.audit",
+    "jobs.trace",
     "jobs.sql",
     "admin.control_key",
     "bench",

@@ -27,7 +27,7 @@ COMMAND_GROUPS = {
         "Run a domain": "check sequence sample status inspect",
         "Connect other systems": "export cdc relay edge sites",
         "Maintain a domain": "topics subscriptions control-key trim recover reshard upgrade",
-        "Audit and measure": "lineage audit sql bench",
+        "Audit and measure": "lineage trace audit sql bench",
     },
     "bench": {
         "The sequencer": "job kernel shards partitions growth bytes order start peers",

@@ -1,0 +1,166 @@
+"""The contents of a trace, and the rules for a subscriber that has not finished an event. Times are in Unix ms."""
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+_UNFINISHED = ("failed", "unacknowledged", "unstarted")
+"""The outcomes after which the event is still pending, so that the id's next process gets it."""
+
+State = Literal["finished", "waiting", "skipped", "unsubscribed", "unknown"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Delivery:
+    """A row of `deliveries`. `process` is its nonce. Subscribers before 0.7.0 leave the last four fields None."""
+
+    subscriber: str
+    process: str
+    time_ms: int
+    tag: str | None
+    outcome: str | None
+    attempts: int | None
+    error: str | None
+    inferred: bool | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Change:
+    """A grant, or the end of a subscription. An end has no topics, and a `reason`."""
+
+    subscriber: str
+    g: int
+    topics: frozenset[str]
+    reason: str | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Progress:
+    """The highest position that a subscriber has finished in each topic, and the time of its last receipt."""
+
+    finished_g: Mapping[str, int]
+    receipt_ms: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class SubscriberTrace:
+    """What became of one event at one subscriber.
+
+    Attributes:
+        state: "finished" if a delivery completed it. Otherwise "skipped" if the subscriber has finished a later event,
+            "unsubscribed" if it left first, "unknown" if it has never sent a receipt, and else "waiting".
+    """
+
+    subscriber: str
+    state: State
+    deliveries: tuple[Delivery, ...]
+    last_receipt_ms: int | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class EventTrace:
+    """One event. `ordered_ms` is the time of its slice, from which live subscribers can deliver it."""
+
+    g: int
+    topic: str
+    kafka_topic: str
+    partition: int
+    offset: int
+    key: bytes | None
+    published_ms: int | None
+    ordered_ms: int | None
+    stamped_ms: int
+    subscribers: tuple[SubscriberTrace, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Coverage:
+    """What the tables contain, and thus what a trace can miss.
+
+    Attributes:
+        first_ms: When their first event was stamped.
+        stamped_ms: The time until which they have all stamps.
+        receipt_ms: The time of their newest receipt.
+        events: The number of their events.
+        unsearched: The number of events that have a null in each optional column of the search.
+    """
+
+    first_ms: int | None
+    stamped_ms: int | None
+    receipt_ms: int | None
+    events: int
+    unsearched: Mapping[str, int]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trace:
+    """The last of `matches` events, in the total order. `is_lost` means that the location was never stamped."""
+
+    matches: int
+    events: tuple[EventTrace, ...]
+    coverage: Coverage
+    is_lost: bool = False
+
+
+class Subscribers:
+    """The subscriptions and progress of all subscribers.
+
+    Args:
+        changes: All grants and ends, in the total order.
+        progress: The progress of each subscriber that has sent receipts.
+        has_one_order: False with `min_subscriptions = 2`, where only the order within a topic is common to all.
+    """
+
+    def __init__(self, changes: Iterable[Change], progress: Mapping[str, Progress], *, has_one_order: bool) -> None:
+        self._progress = progress
+        self._has_one_order = has_one_order
+        self._changes: dict[str, list[Change]] = defaultdict(list)
+        for change in changes:
+            self._changes[change.subscriber].append(change)
+
+    def of(self, event: EventTrace, deliveries: Sequence[Delivery]) -> tuple[SubscriberTrace, ...]:
+        """Returns the state of each subscriber that reported the event or was subscribed to it, sorted by id."""
+        names = {delivery.subscriber for delivery in deliveries}
+        names |= {name for name in self._changes if self._was_subscribed(name, event)}
+
+        traces = []
+        for name in sorted(names):
+            own = tuple(delivery for delivery in deliveries if delivery.subscriber == name)
+            progress = self._progress.get(name)
+            traces.append(
+                SubscriberTrace(
+                    subscriber=name,
+                    state=self._state(name, event, own),
+                    deliveries=own,
+                    last_receipt_ms=progress.receipt_ms if progress else None,
+                )
+            )
+        return tuple(traces)
+
+    def _changes_before(self, name: str, g: int) -> int:
+        return bisect_left(self._changes.get(name, ()), g, key=lambda change: change.g)
+
+    def _was_subscribed(self, name: str, event: EventTrace) -> bool:
+        earlier = self._changes_before(name, event.g)
+        return earlier > 0 and event.topic in self._changes[name][earlier - 1].topics
+
+    def _state(self, name: str, event: EventTrace, deliveries: Sequence[Delivery]) -> State:
+        if any(delivery.outcome not in _UNFINISHED for delivery in deliveries):
+            return "finished"
+        if name not in self._progress:
+            return "unknown"
+
+        later = self._changes.get(name, [])[self._changes_before(name, event.g) :]
+        if any(change.reason == "unsubscribed" for change in later):
+            return "unsubscribed"
+
+        # Concurrent handlers finish later events while this one has failed, and the next process still gets it.
+        if not deliveries and self._finished_g(name, event.topic) > event.g:
+            return "skipped"
+        return "waiting"
+
+    def _finished_g(self, name: str, topic: str) -> int:
+        finished_g = self._progress[name].finished_g
+        return max(finished_g.values(), default=0) if self._has_one_order else finished_g.get(topic, 0)

@@ -1,0 +1,156 @@
+"""Formats a trace as lines for people, and as an object for programs."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict
+from datetime import datetime, timedelta
+from typing import Any
+
+from totalorder.cli.options import printable
+from totalorder.cli.subscribe import bytes_field
+from totalorder.sinks.trace.timeline import Coverage, Delivery, EventTrace, SubscriberTrace, Trace
+
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
+_TIME_WIDTH, _DELAY_WIDTH = 23, 10
+_SHOWN_KEY_BYTES = 100
+_OUTCOMES = {
+    None: "delivered, outcome unknown",
+    "filtered": "filtered out",
+    "unacknowledged": "delivered, but not acknowledged before its process closed",
+    "unstarted": "not started before its process closed",
+    "skipped": "skipped, because compaction had removed it",
+}
+_STATES = {
+    "waiting": "waiting",
+    "skipped": "not reported, although later events were",
+    "unsubscribed": "unsubscribed before it finished the event",
+    "unknown": "subscribed, but has sent no receipts",
+}
+
+
+def lines(trace: Trace, *, now_ms: int) -> Iterator[str]:
+    """Yields the events in the total order, and then what the tables cover."""
+    for event in trace.events:
+        yield from _event_lines(event)
+        yield ""
+
+    if trace.is_lost:
+        yield "That offset was lost before it was stamped: Kafka had deleted it, or its topic was retired."
+    elif not trace.matches:
+        yield "No event in the tables matches."
+    elif trace.matches > len(trace.events):
+        yield f"These are the last {len(trace.events):,} of {trace.matches:,} events. Use --limit to see more."
+    yield from _coverage_lines(trace.coverage, now_ms)
+
+
+def _event_lines(event: EventTrace) -> Iterator[str]:
+    title = f"{_text(event.kafka_topic)}, partition {event.partition}, offset {event.offset}"
+    if event.topic != event.kafka_topic:
+        title += f", topic {_text(event.topic)}"
+    if event.key is not None:
+        title += f", key {_key_text(event.key)}"
+    yield title
+
+    steps = [
+        (event.published_ms, "published"),
+        (event.ordered_ms, "ordered"),
+        (event.stamped_ms, f"stamped: g {event.g}"),
+    ]
+    timed = [(time_ms, text) for time_ms, text in steps if time_ms is not None]
+    untimed = []
+    for subscriber in event.subscribers:
+        name = _text(subscriber.subscriber)
+        for delivery in subscriber.deliveries:
+            if delivery.inferred:
+                untimed.append(f"{name}: finished, as inferred by a later process")
+            else:
+                timed.append((delivery.time_ms, f"{name}: {_delivery_text(delivery)}"))
+        if subscriber.state != "finished":
+            untimed.append(f"{name}: {_state_text(subscriber)}")
+
+    for time_ms, text in sorted(timed, key=lambda step: step[0]):
+        is_start = event.published_ms is None or text == "published"
+        delay = "" if is_start else _delay(time_ms - (event.published_ms or 0))
+        yield f"  {_time(time_ms):{_TIME_WIDTH}} {delay:>{_DELAY_WIDTH}}  {text}"
+    for text in untimed:
+        yield f"  {'':{_TIME_WIDTH}} {'':{_DELAY_WIDTH}}  {text}"
+
+
+def _delivery_text(delivery: Delivery) -> str:
+    text = _OUTCOMES.get(delivery.outcome) or _text(delivery.outcome or "")
+    if delivery.tag in ("lost", "lost again"):
+        text = "got a loss notice instead"
+    if delivery.attempts and (delivery.attempts > 1 or delivery.error):
+        text += f" after {delivery.attempts:,} attempt{'s' if delivery.attempts > 1 else ''}"
+    if delivery.error:
+        text += f" ({_text(delivery.error)})"
+    if delivery.tag not in (None, "lost", "compacted"):
+        text += f", tagged {_text(delivery.tag or '')}"
+    return text
+
+
+def _state_text(subscriber: SubscriberTrace) -> str:
+    text = _STATES[subscriber.state]
+    if subscriber.state == "waiting" and subscriber.last_receipt_ms is not None:
+        text += f"; its last receipt is from {_time(subscriber.last_receipt_ms)}"
+    return text
+
+
+def _coverage_lines(coverage: Coverage, now_ms: int) -> Iterator[str]:
+    if coverage.first_ms is None or coverage.stamped_ms is None:
+        yield "The tables have no complete batch with events yet. Run `totalorder lineage` to fill them."
+        return
+
+    yield f"The tables have stamps from {_time(coverage.first_ms)} to {_aged(coverage.stamped_ms, now_ms)}."
+    receipts = "no receipts" if coverage.receipt_ms is None else f"receipts to {_aged(coverage.receipt_ms, now_ms)}"
+    yield f"They have {receipts}. Times are in UTC."
+    for column, events in coverage.unsearched.items():
+        if events:
+            yield f"{events:,} of their {coverage.events:,} events have no recorded {column}, and cannot match."
+
+
+def _text(text: str) -> str:
+    return printable(text.encode(errors="backslashreplace"))
+
+
+def _key_text(key: bytes) -> str:
+    """Returns a key as text, or as the digits that --key-hex takes."""
+    shown, more = key[:_SHOWN_KEY_BYTES], "…" if len(key) > _SHOWN_KEY_BYTES else ""
+    with suppress(UnicodeDecodeError):
+        if key.decode().isprintable():
+            return shown.decode(errors="ignore") + more
+    return f"0x{shown.hex()}{more}"
+
+
+def _time(time_ms: int) -> str:
+    try:
+        return (_EPOCH + timedelta(milliseconds=time_ms)).isoformat(" ", "milliseconds")
+    except OverflowError:  # A producer can set any timestamp.
+        return f"{time_ms} ms"
+
+
+def _aged(time_ms: int, now_ms: int) -> str:
+    age = f"{_duration(abs(now_ms - time_ms))} {'ago' if now_ms >= time_ms else 'ahead of this clock'}"
+    return f"{_time(time_ms)}, {age}"
+
+
+def _delay(delay_ms: int) -> str:
+    return f"{'-' if delay_ms < 0 else '+'}{_duration(abs(delay_ms))}"
+
+
+def _duration(duration_ms: int) -> str:
+    for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)):
+        if duration_ms >= unit_ms:
+            return f"{duration_ms / unit_ms:,.1f} {unit}"
+    return f"{duration_ms} ms"
+
+
+def as_object(trace: Trace) -> dict[str, Any]:
+    """Returns the fields of a trace. A key that is not UTF-8 appears as `key_base64`, as in `subscribe --json`."""
+    fields = asdict(trace)
+    for event in fields["events"]:
+        event.update(bytes_field("key", event.pop("key")))
+        for subscriber in event["subscribers"]:
+            for delivery in subscriber["deliveries"]:
+                del delivery["subscriber"]
+    return fields
