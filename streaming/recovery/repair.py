@@ -35,7 +35,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.directory import QUERY, RECORD, read_checkpoint
 from totalorder.streaming.driver import log_reader, preflight, truncation_guard
 from totalorder.streaming.recovery import damage_survey
-from totalorder.streaming.recovery.padding import pad
+from totalorder.streaming.recovery.padding import obstacle, pad
 from totalorder.streaming.recovery.sampled_log import read_sampled
 from totalorder.streaming.source.sampling.policy import Mark
 from totalorder.text import did_you_mean
@@ -69,12 +69,14 @@ class RepairPlan:
     Attributes:
         damaged: The ranges that the job has not recorded yet, including those of an earlier repair.
         padding: The number of transaction markers that each partition needs.
+        obstacles: The errors that the padding would stop with at present.
         discards_batch: Whether a planned batch must be planned again.
         needs_stop: Whether the repair changes the checkpoint.
     """
 
     damaged: tuple[Damage, ...]
     padding: Mapping[Source, int]
+    obstacles: tuple[Error, ...]
     discards_batch: bool
     needs_stop: bool
 
@@ -88,7 +90,7 @@ class Repair:
 
     def __init__(self, settings: Settings, store: FileStore, topics: TopicAdmin, say: Callable[[str], None]) -> None:
         """Raises an Error unless the checkpoint owns the domain and agrees with the domain's own topics."""
-        self._settings, self._store, self._say = settings, store, say
+        self._settings, self._store, self._topics, self._say = settings, store, topics, say
         self._signatures = read_signatures(settings.control_key_file, settings.domain)
         self._checkpoint = read_checkpoint(store, settings.checkpoint_dir)
         record = self._checkpoint.record
@@ -131,9 +133,11 @@ class Repair:
         missing = {
             each.source: each.end - damage_survey.high_watermark(self._settings, each.source) for each in truncated
         }
+        padding = {source: count for source, count in missing.items() if count > 0}
         return RepairPlan(
             damaged=damaged,
-            padding={source: count for source, count in missing.items() if count > 0},
+            padding=padding,
+            obstacles=tuple(error for source in padding if (error := obstacle(self._topics, source))),
             discards_batch=self._must_replan(new),
             needs_stop=any(map(self._is_ahead, damaged)),
         )
@@ -251,6 +255,9 @@ class Repair:
         if not plan.needs_stop:
             return self._report(plan.damaged, waits=self._is_job_running())
 
+        if plan.obstacles:
+            raise plan.obstacles[0]
+
         with self._lock():
             self._require_stopped()
             if plan.discards_batch:
@@ -299,6 +306,8 @@ class Repair:
         topic, _, partition = damage.source
         missing = damage.end - damage_survey.high_watermark(self._settings, damage.source)
         if missing > 0:
+            if error := obstacle(self._topics, damage.source):
+                raise error
             self._say(f"Writing transaction markers to {topic}[{partition}]: {missing:,} left")
         return missing
 

@@ -5,24 +5,30 @@ import shutil
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from types import SimpleNamespace
 
 import pytest
 from harness.damaged_shop import Shop
-from harness.log_damage import flip_bit, truncate
+from harness.log_damage import flip_bit, marker_types, truncate
 from harness.spark_process import uncommit
 from harness.stepped_job import SteppedJob
 from kafka import TopicPartition
 from waiting import wait_until
 
 from totalorder.errors import Error
+from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.kafka.kafka_python import clients
+from totalorder.kafka.kafka_python.admin import set_topic_configs
 from totalorder.local.broker import LocalBroker
+from totalorder.local.cluster import LocalCluster
 from totalorder.monitoring.damage import lost_histories
 from totalorder.streaming.checkpoint.directory import read_checkpoint
 from totalorder.streaming.driver import truncation_guard
+from totalorder.streaming.driver.interim_sampler import InterimSampler
 from totalorder.streaming.recovery import repair
 from totalorder.streaming.runner import Sequencer
+from totalorder.streaming.source.sampling.log_marks import LogMarks
 from totalorder.streaming.standby import StandbySampler
 from totalorder.subscriber import Subscriber
 
@@ -36,9 +42,9 @@ def _quick(monkeypatch):
     monkeypatch.setattr("totalorder.streaming.source.sampling.policy.FALL_S", 0.5)
 
 
-def started(broker, domain, folder, orders=0, **settings):
+def started(broker, domain, folder, orders=0, topic=None, **settings):
     """Returns a domain and its job, which has stamped the orders and stopped."""
-    shop = Shop(broker.bootstrap_servers, domain, folder, **settings)
+    shop = Shop(broker.bootstrap_servers, domain, folder, orders=topic, **settings)
     with SteppedJob(shop.settings) as job:
         shop.publish(shop.orders, orders)
         job.catch_up()
@@ -59,6 +65,28 @@ def while_running(job, call):
         return result.result()
 
 
+@contextmanager
+def standing_by(shop):
+    standby = StandbySampler(shop.settings.domain, shop.servers, {})
+    thread = threading.Thread(target=standby.run)
+    thread.start()
+    try:
+        yield standby
+    finally:
+        standby.request_stop()
+        thread.join(60)
+
+
+def until_sampled(standby, ends):
+    """Waits until the slice log has these end offsets, by topic."""
+
+    def sampled():
+        writer = standby.writer
+        return {at.topic: end for at, end in writer.ends().items()}.items() if writer else set()
+
+    wait_until(lambda: sampled() >= ends.items(), "a sample", bound_s=120)
+
+
 def files(job):
     return {path: path.read_bytes() for path in job.folder.rglob("*") if path.is_file()}
 
@@ -70,11 +98,13 @@ def files(job):
 def truncated(tmp_path_factory):
     """Domains whose orders went back from 10 records to 5. They share one restart of the broker."""
     with LocalBroker() as broker:
-        names = ("new2", "new8", "killed", "unmarked")
-        domains = {name: started(broker, name, tmp_path_factory.mktemp(name), 10) for name in names}
+        names = ("new2", "new8", "killed", "unmarked", "standby", "unsaved")
+        replicated = {"num_partitions": 1, "configs": {"min.insync.replicas": "2"}}
+        domains = {name: started(broker, name, tmp_path_factory.mktemp(name), 10, replicated) for name in names}
         broker.stop()
         for shop, _ in domains.values():
             truncate(broker, shop.orders, 5)
+            shop.broker = broker
         broker.start()
         yield domains
 
@@ -95,9 +125,11 @@ def test_a_truncation_costs_only_the_reused_offsets(truncated, new, after):
     checked = shop.repair(shop.orders, "--partition", "0", "--check")
     assert f"{shop.orders}[0], offsets 5 to 10" in checked
     assert checked.startswith("The repair must write to your topic: 4 ") == (new == 2)
+    assert ("kafka-python 2.0.2 and other clients" in checked) == (new == 2)
     assert files(job) == before
 
     assert shop.repair().splitlines()[0] == checked.splitlines()[0]
+    assert marker_types(shop.broker, shop.orders) == ["commit"] * (4 if new == 2 else 0)
     shop.publish(shop.orders, 1, b"new")
     run(job)
     assert shop.order() == f"{TEN} 5-10 {after}"
@@ -116,6 +148,15 @@ def test_a_repair_can_be_interrupted_at_each_step_and_survives_a_recovery(trunca
         raise Error("interrupted")
 
     shop, job = truncated["killed"]
+    before = files(job)
+    with monkeypatch.context() as patch:
+        patch.setattr(TopicAdmin, "replicas", lambda *_: (1, 3))
+        for arguments, code in ((["--check"], 0), ([], 1)):
+            output = shop.repair(*arguments, code=code)
+            assert f"{shop.orders}[0] has 1, and needs 2" in output
+            assert "return each one as a record" in output
+    assert (files(job), marker_types(shop.broker, shop.orders)) == (before, [])
+
     for owner, step in ((repair, "pad"), (repair.Repair, "_report"), (truncation_guard, "write_marks")):
         with monkeypatch.context() as patch:
             patch.setattr(owner, step, fail)
@@ -124,13 +165,15 @@ def test_a_repair_can_be_interrupted_at_each_step_and_survives_a_recovery(trunca
             run(job)
     shop.repair()
     assert "offsets 5 to 10" in shop.repair()
+    assert marker_types(shop.broker, shop.orders) == ["commit"] * 6
 
     recovered = SteppedJob(shop.recover(check=False))
     for store in (job.store, recovered.store):
         assert [each[1:] for each in read_checkpoint(store, "").record.damaged] == [(5, 11, "truncated")]
 
 
-def test_without_leader_epochs_the_operator_gives_the_offset(truncated):
+def test_without_leader_epochs_the_operator_gives_the_offset(truncated, monkeypatch):
+    monkeypatch.setattr(LogMarks, "marks", lambda *_: {})  # as in a slice log of release 0.6.0
     shop, job = truncated["unmarked"]
     job.store.remove(truncation_guard.FILE)
     assert "lost at least offsets 5 to 9" in shop.losses_in_status()[0]
@@ -147,39 +190,87 @@ def test_without_leader_epochs_the_operator_gives_the_offset(truncated):
     assert shop.order() == f"{TEN} 5-10 o11"
 
 
+def test_standbys_that_start_before_the_repair_do_not_enlarge_the_loss(truncated):
+    shop, job = truncated["standby"]
+    shop.publish(shop.orders, 8, b"new")
+    for payments in (1, 2):
+        with standing_by(shop) as standby:
+            shop.publish(shop.payments, 1)
+            until_sampled(standby, {shop.payments: payments})
+        assert "offsets 5 to 10." in shop.repair("--check")
+
+    shop.repair()
+    with standing_by(shop) as standby:
+        wait_until(lambda: standby._watch.truncated, "the standby has noticed", bound_s=120)
+        run(job)
+        shop.publish(shop.orders, 1)
+        until_sampled(standby, {shop.orders: 14})
+    assert shop.order() == f"{TEN} 5-10 p0 p1 o11 o12"
+
+
+def test_a_job_whose_saved_offsets_miss_the_truncation_samples_no_new_record(truncated):
+    shop, job = truncated["unsaved"]
+    job.store.remove(truncation_guard.FILE)
+    shop.publish(shop.orders, 8, b"new")
+    with closing(truncation_guard.TruncationGuard(shop.settings, job.store)) as guard:
+        guard.start(job.record, threading.Event())
+        with closing(InterimSampler(shop.settings, guard, lambda: False)) as interim:
+            interim.start(job.record)
+            wait_until(lambda: not interim.is_running, "the driver stops sampling", bound_s=60)
+    with pytest.raises(Error, match="lost offsets 5 to 9"):
+        run(job)
+
+    assert "offsets 5 to 10." in shop.repair()
+    run(job)
+    assert shop.order() == f"{TEN} 5-10 o11 o12"
+
+
+@pytest.mark.long
+def test_a_repair_writes_nothing_until_enough_replicas_are_in_sync(tmp_path):
+    def in_sync():
+        with closing(TopicAdmin(shop.settings)) as topics:
+            return topics.replicas(shop.orders, 0)[0]
+
+    with LocalCluster() as cluster:
+        topic = {"assignments": {0: [1, 2]}, "configs": {"min.insync.replicas": "2"}}
+        shop, job = started(cluster, "shop", tmp_path, 10, topic)
+        cluster.wait_until_in_sync()
+        cluster.node(2).stop()
+        wait_until(lambda: in_sync() == 1, "the replica has left", bound_s=120)
+
+        # All ten offsets have stamps, so the range ends after the partition, and needs one marker.
+        named = shop.orders, "--partition", "0", "--truncated-at", "5", "--broker-timeout-s", "20"
+        before = files(job)
+        assert "has 1, and needs 2. Wait until" in shop.repair(*named, code=1)
+        assert files(job) == before
+
+        with clients.admin(shop.servers) as admin:
+            set_topic_configs(admin, [shop.orders], {"min.insync.replicas": "1"}, check=False)
+        wait_until(lambda: "Too few" not in shop.repair(*named, "--check"), "the config has changed", bound_s=120)
+        shop.repair(*named)
+        assert marker_types(cluster.node(1), shop.orders) == ["commit"]
+
+
 @pytest.mark.long
 def test_a_standby_leaves_out_a_truncated_partition_and_its_unstamped_start_is_kept(tmp_path):
-    def until_sampled(orders, payments):
-        def ends():
-            writer = standby.writer
-            return {at.topic: end for at, end in writer.ends().items()}.items() if writer else set()
-
-        wait_until(lambda: ends() >= {(shop.orders, orders), (shop.payments, payments)}, "a sample", bound_s=120)
-
     with LocalBroker() as broker:
         shop, job = started(broker, "shop", tmp_path, 2)
-        standby = StandbySampler("shop", shop.servers, {})
-        thread = threading.Thread(target=standby.run)
-        thread.start()
-        try:
+        with standing_by(shop) as standby:
             shop.publish(shop.orders, 8)
-            until_sampled(10, 0)
+            until_sampled(standby, {shop.orders: 10, shop.payments: 0})
             wait_until(lambda: any(mark.end == 10 for mark in standby._watch.marks().values()), "the watch's sample")
             truncate(broker, shop.orders, 5)
-            wait_until(lambda: standby._left_out, "the standby has noticed", bound_s=120)
+            wait_until(lambda: standby._watch.truncated, "the standby has noticed", bound_s=120)
             assert "offsets 5 to 9" in shop.repair("--check")
             shop.publish(shop.orders, 8, b"new")
             shop.publish(shop.payments, 1)
-            until_sampled(10, 1)
+            until_sampled(standby, {shop.orders: 10, shop.payments: 1})
 
-            shop.repair(shop.orders, "--partition", "0", "--truncated-at", "5")
+            shop.repair()
             run(job)
             assert shop.order() == "o0 o1 o2 o3 o4 5-9 p0 o10 o11 o12"
             shop.publish(shop.orders, 1)
-            until_sampled(14, 1)
-        finally:
-            standby.request_stop()
-            thread.join(60)
+            until_sampled(standby, {shop.orders: 14, shop.payments: 1})
 
 
 # --- corruption -------------------------------------------------------------------------------------------------------

@@ -4,6 +4,8 @@ import struct
 from pathlib import Path
 from typing import NamedTuple
 
+from kafka.record import MemoryRecords
+
 
 class StoredBatch(NamedTuple):
     segment: Path
@@ -21,6 +23,16 @@ def stored_batches(broker, topic, partition=0):
             base, size, last = struct.unpack_from(">qi11xi", data, at)
             found.append(StoredBatch(segment, at, at + 12 + size, range(base, base + last + 1)))
             at += 12 + size
+    return found
+
+
+def marker_types(broker, topic, partition=0):
+    """Lists the partition's transaction markers on disk, as "commit" or "abort"."""
+    found = []
+    for stored in stored_batches(broker, topic, partition):
+        batch = MemoryRecords(stored.segment.read_bytes()[stored.begin : stored.end]).next_batch()
+        if batch.is_control_batch:
+            found += ["commit" if record.key[-1] else "abort" for record in batch]
     return found
 
 

@@ -20,10 +20,15 @@ _HELP = """Accept the loss of truncated or corrupt records, so that the domain c
 Give the job's usual settings, and run with --check first. The loss cannot be undone, so first try to make an intact
 replica the leader. Subscribers of the topic get a Lost for the damaged offsets, and other topics lose nothing.
 
-A truncated partition that is still shorter than before is filled up with transaction markers, which no consumer
-receives. The job must be stopped, unless the only damage is corrupt records that it has stamped. It is safe to kill
-this command and to repeat it.
+A truncated partition that is still shorter than before is filled up with transaction markers. Most consumers skip
+them, but kafka-python 2.0.2 and other clients without support for transactions return each one as a record. The job
+must be stopped, unless the only damage is corrupt records that it has stamped. It is safe to kill this command and to
+repeat it.
 """
+_MARKERS_WARNING = (
+    "Warning: most consumers skip markers, but kafka-python 2.0.2 and other clients without support for transactions "
+    "return each one as a record. If the topic has such a consumer, first publish that many records that it ignores."
+)
 _NAME_IT = "To search for corrupt records, name a topic."
 
 
@@ -87,6 +92,8 @@ def run(
             say(f"Found no new {'damage' if topic else 'truncation'}. Nothing was changed.")
             say("If a record differs from its stamp, give its partition and --truncated-at." if topic else _NAME_IT)
         elif check:
+            for error in plan.obstacles:
+                say(f"{error.what}. {error.remedy}.")
             stop = "stop the job and " if plan.needs_stop else ""
             say(f"Nothing was changed. To accept the loss, {stop}run this without --check.")
         elif repair.apply(plan):
@@ -110,10 +117,10 @@ def _described(plan: "RepairPlan") -> list[str]:
         "corrupt": "These records are never delivered",
     }
     writes = [
-        f"The repair must write to your topic: {count:,} transaction markers to {source.topic}[{source.partition}]. "
-        "No consumer receives them."
+        f"The repair must write to your topic: {count:,} transaction markers to {source.topic}[{source.partition}]."
         for source, count in plan.padding.items()
     ]
+    writes += [_MARKERS_WARNING] if writes else []
     return writes + [f"{each.cause.capitalize()}: {each}. {effects[each.cause]}." for each in plan.damaged]
 
 
@@ -124,5 +131,6 @@ def _as_json(plan: "RepairPlan") -> dict[str, Any]:
             for each in plan.damaged
         ],
         "markers": sum(plan.padding.values()),
+        "obstacles": [error.what for error in plan.obstacles],
         "needs_stop": plan.needs_stop,
     }

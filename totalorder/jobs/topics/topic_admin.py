@@ -119,6 +119,12 @@ class TopicAdmin:
         found = self._configs(sorted(names), [_POLICY])
         return {name: configs[_POLICY] for name, configs in found.items() if configs}
 
+    def replicas(self, name: str, partition: int) -> tuple[int, int]:
+        """Returns how many replicas of a partition are in sync, and how many it has. Both are 0 if it is deleted."""
+        partitions = self._described([name]).get(name, {}).get("partitions", ())
+        found = [each for each in partitions if each["partition_index"] == partition]
+        return (len(found[0]["isr_nodes"]), len(found[0]["replica_nodes"])) if found else (0, 0)
+
     def facts(self, names: Iterable[str]) -> dict[str, TopicFacts]:
         """Describes those of the topics that exist.
 
