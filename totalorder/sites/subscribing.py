@@ -1,6 +1,5 @@
 """The source of `Subscriber(federation=...)`."""
 
-from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -36,9 +35,6 @@ _MAX_ID_CHARS = 80
 class FederationSubscriptionSource(FederationSource, SubscriptionSource):
     """Delivers the events of several sites to a subscriber id, in the federation's order."""
 
-    _held: deque[SitePart] | None = None
-    """With concurrent handlers, the deliveries whose receipts wait for their acknowledgement."""
-
     def __init__(self, options: Options, guard: CallGuard) -> None:
         super().__init__(options)
         chosen, store, self._guard = self._topics_of(options.topics), options.positions, guard
@@ -61,7 +57,10 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
             raise
         self.marks = None if self.subscription.stored is None else self.subscription.stored.marks
         process = self.subscription.ownership.process, self.subscription.restart
-        self._receipts = SiteReceipts(self._federation, self.links, options.id, *process) if options.receipts else None
+        self._receipts: SiteReceipts | None = None
+        if options.receipts:
+            self._receipts = SiteReceipts(self._federation, self.links, options.id, *process, self._acknowledged)
+            self.journal = self._receipts.journal
         self._in_force = self.stream.merge.schedule[0].topics
         """The topics that `on_change` was last given."""
         self._report_grant()
@@ -93,24 +92,15 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
 
     def _note(self, part: SitePart) -> None:
         self.subscription.last_delivered = self._delivered
-        if self._held is not None:
-            self._held.append(part)
-        elif self._receipts is not None:
+        if self._receipts is not None:
             self._receipts.note(part)
 
-    def _release_receipts(self, through: int) -> None:
-        while self._held and (part := self._held[0]).first <= through:
-            count = through - part.first + 1
-            self._held.popleft()
-            if count < len(part.items):
-                self._held.appendleft(part._replace(items=part.items[count:], first=through + 1))
-            if self._receipts is not None:
-                self._receipts.note(part._replace(items=part.items[:count]))
+    def _acknowledged(self) -> int:
+        """Return the number of the last delivery that is acknowledged and, with a store, committed."""
+        return self.subscription.acknowledged if self.subscription.stored is None else self.committed_sequence()
 
     def set_concurrent(self, *, is_concurrent: bool) -> None:
         """See SubscriptionSource."""
-        self._release_receipts(self._delivered)
-        self._held = deque() if is_concurrent else None
         self.subscription.set_concurrent(is_concurrent=is_concurrent)
 
     def rest(self, timeout_s: float) -> None:
@@ -137,8 +127,9 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
 
     def write_position(self, connection: Any, item: Delivered) -> None:
         """See SubscriptionSource."""
-        self._release_receipts(item.sequence)
         self.subscription.acknowledge(item.sequence, last_delivery(item), connection)
+        if connection is not None and self.journal is not None:
+            self.journal.written = max(self.journal.written, item.sequence)
 
     def committed_sequence(self) -> int:
         """See SubscriptionSource."""
@@ -216,6 +207,8 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
     def unsubscribe(self, *, drain: bool) -> None:
         """See SubscriptionSource."""
         if not drain:
+            if self._receipts is not None:
+                self._receipts.end()
             self.subscription.abandon()
             self._in_force = {}
         elif self.subscription.topics:

@@ -275,6 +275,14 @@ def columns_of(batch: EventBatch[Any]) -> list[EventColumns]:
     return batch._columns
 
 
+def sequences_of(batch: EventBatch[Any]) -> Iterator[int]:
+    """Return the delivery numbers of a batch's items. A stamped batch does not build its events for this."""
+    if isinstance(batch, RowBatch):
+        return (item.sequence for item in batch)
+    runs = (range(part.first, part.first + len(part)) for part in batch._parts)
+    return chain((lost.sequence for lost in batch.lost), *runs)
+
+
 def bytes_of(events: EventBatch[Any] | Event) -> int:
     """Return about how many bytes the keys, values and headers of a batch or an event have."""
     if isinstance(events, Event):

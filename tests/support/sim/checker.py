@@ -375,9 +375,7 @@ class Checker:
         receipted = {(receipt.source, receipt.offset) for receipt in receipts}
         for process in slot.processes:
             mine = self._check_compacted(by_process.pop(process.nonce, []), process)
-            own_places = {(receipt.source, receipt.offset) for receipt in mine}
-            exempt = self._ungranted[slot.id].unreceipted - own_places
-            deliveries = [event for event in process.events if place(event) not in exempt]
+            deliveries = process.events
             if slot.stores or process.is_live:
                 # A process writes receipts for, but does not deliver, events that were finished before it started or
                 # were delivered and then discarded.
@@ -400,7 +398,6 @@ class Checker:
             assert generations == sorted(generations), f"{process.nonce}: generations decrease"
             is_sure = process.receipts and not slot.stores  # with a store, receipts follow the commit
             done = max((count for _, count in process.durable), default=0) if is_sure else 0
-            done = sum(place(event) not in exempt for event in process.events[:done])
             if done > len(mine) and self._is_replaced(process):
                 # It saved these with their receipts after its successor had read its position, so they came again.
                 carried = carried_sequences(self.sim.kafka, self.sim.positions_of(slot.id), process.nonce)
@@ -411,7 +408,7 @@ class Checker:
             if process.receipts and not slot.stores:
                 assert done <= len(mine), f"{process.nonce}: {len(mine)} receipts, and {done} deliveries were saved"
         assert not by_process, f"receipts of unknown processes: {by_process}"
-        self._check_receipted(slot, receipted | self._ungranted[slot.id].unreceipted)
+        self._check_receipted(slot, receipted)
 
     def _is_replaced(self, process: Process) -> bool:
         """Whether another process of the id sent its request before this one's last save."""
@@ -423,9 +420,7 @@ class Checker:
         assert process.receipts or not receipts, f"{process.nonce}: receipts although they are disabled"
         if any(receipt.compacted for receipt in receipts):
             numbers = [receipt.sequence for receipt in receipts]
-            assert numbers[-1] - len(numbers) <= len(self._ungranted[process.id].unreceipted), (
-                f"{process.nonce}: receipts have the numbers {numbers}"
-            )
+            assert numbers[-1] == len(numbers), f"{process.nonce}: receipts have the numbers {numbers}"
         for receipt in (receipt for receipt in receipts if receipt.compacted):
             true = self.truth.by_place[receipt.source, receipt.offset]
             assert true.place in self._removed, f"{process.nonce} skipped {true}, which was not compacted"

@@ -113,11 +113,11 @@ def restate(checker):
                 for process in slot.processes
                 for event in process.events[: max((count for _, count in process.acking), default=0)]
             }
-            kept, early = {}, checker._ungranted[slot.id].unreceipted
+            kept = {}
             for process in (process for process in slot.processes if process.is_live):
                 granted_g = min((response.g for response in chain if response.nonce == process.nonce), default=0)
                 _check_order(checker.sim, checker.truth, [process.events])
-                kept[process.nonce] = _restate(checker.sim, checker.truth, process, due, granted_g, slot.stores, early)
+                kept[process.nonce] = _restate(checker.sim, checker.truth, process, due, granted_g, slot.stores)
             if slot.stores:
                 _restate_effects(checker.sim, slot, kept, vanished)
 
@@ -190,7 +190,7 @@ def _check_tags(slot, truth):
                     untagged.add(_place(event))
 
 
-def _restate(sim, truth, process, due, granted_g, stores, early):
+def _restate(sim, truth, process, due, granted_g, stores):
     events = process.events
     assert all(isinstance(event, LiveEvent | Lost) for event in events)
     found = _stamped(sim, truth, events)
@@ -208,13 +208,9 @@ def _restate(sim, truth, process, due, granted_g, stores, early):
     done = [one for one in own if found and one.g < found[0][1].g]  # finished by earlier processes
     receipts, deliveries = iter(one for one in own[len(done) :] if not one.compacted), []
     sequence = max((one.sequence for one in done), default=0)
-    early = early - {(one.source, one.offset) for one in own}  # these use delivery numbers and have no receipts
-    if early and (later := own[len(done) :]):
-        sequence = later[0].sequence - 1 - sum(event.g < later[0].g for _, event in found)
-    has_skipped = compacted or not early.isdisjoint(sim.cleaner.removed)
     for index, event in found:
-        was, receipt = process.deliveries[index], None if _place(event) in early else next(receipts, None)
-        sequence = receipt.sequence if receipt and has_skipped else sequence + 1
+        was, receipt = process.deliveries[index], next(receipts, None)
+        sequence = receipt.sequence if receipt and compacted else sequence + 1
         deliveries.append(Delivery(was.at, _as_receipt(sim, event, sequence, receipt), was.trimmed))
 
     def covered(count):

@@ -10,7 +10,7 @@ class Ungranted:
 
     def __init__(self, sim, truth, slot, is_vague):
         self.patterns = {one for each in slot.processes for one in (*each.patterns.values(), *each.choosing) if one}
-        self.optional, self.unreceipted, self._items = set(), set(), []
+        self.optional, self._items = set(), []
         if not self.patterns or sim.domain.min_subscriptions != 1:
             return
         links = [link for link in truth.chain(slot.id) if link.detail != "expired"]
@@ -31,8 +31,6 @@ class Ungranted:
 
     def _add(self, item, *, is_certain):
         self._items.append((item, is_certain))
-        if not item.lost_to:
-            self.unreceipted.add(item.place)
         if not is_certain:
             self.optional.add(item.place)
 

@@ -7,6 +7,7 @@ from sim.kafka import SimKafka
 
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import stamps_partition
+from totalorder.sequencer.wire.receipts import OUTCOMES
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost
@@ -26,7 +27,14 @@ class Receipt(NamedTuple):
     redelivered: bool
     lost: bool
     delivered_ms: int
-    compacted: bool = False
+    compacted: bool
+    index: int
+    outcome: str | None
+    attempts: int
+    error: str
+    out_of_order: bool
+    inferred: bool
+    before_grant: bool
 
     def is_of(self, event: Event | Lost) -> bool:
         """Whether this is the receipt for the event or loss notice."""
@@ -66,6 +74,13 @@ def receipts_of(kafka: SimKafka, id: str) -> list[Receipt]:  # noqa: A002
                 bool(receipts.lost[row]),
                 int(receipts.delivered_ms[row]),
                 bool(receipts.compacted[row]),
+                int(receipts.index[row]),
+                OUTCOMES[receipts.outcome[row]],
+                int(receipts.attempts[row]),
+                receipts.errors[receipts.error[row]],
+                bool(receipts.out_of_order[row]),
+                bool(receipts.inferred[row]),
+                bool(receipts.before_grant[row]),
             )
             assert found.setdefault((receipt.nonce, receipt.sequence), receipt) == receipt, "duplicate receipts differ"
     return [found[at] for at in sorted(found)]

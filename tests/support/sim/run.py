@@ -10,6 +10,7 @@ from types import FrameType
 from sim.checker import Checker
 from sim.lineage import check_lineage
 from sim.live import restate
+from sim.outcomes import check_outcomes
 from sim.process import passed_over
 from sim.readers import check_readers
 from sim.receipts import receipts_of
@@ -70,6 +71,7 @@ def run(case: Case) -> Outcome:
         with _limited(LIMIT_S), walks, Simulation(case.seed, without=case.without) as sim:
             sim.run(case.steps)
             sim.heal()
+            check_outcomes(sim)
             checker = Checker(sim)
             restate(checker)
             delivered = checker.check()

@@ -36,7 +36,7 @@ from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.slices import log as slice_log
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.fetch import damage
-from totalorder.subscriber.positions import receipts
+from totalorder.subscriber.receipts import log as receipts
 from totalorder.subscriber.session import session, startup
 
 FAULTS = {

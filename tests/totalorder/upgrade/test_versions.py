@@ -32,7 +32,7 @@ RELEASED = {
         "streaming/checkpoint/domain_record.py": 5,
         "streaming/checkpoint/offset_log.py": 2,
         "subscriber/api/dead_letter.py": 1,
-        "subscriber/positions/carried_receipts.py": 1,
+        "subscriber/receipts/carried.py": 1,
         "subscriber/positions/sql_version.py": 1,
         "subscriber/standby/election.py": 1,
         "upgrade/journal.py": 1,

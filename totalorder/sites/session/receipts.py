@@ -3,19 +3,23 @@
 The delivery index counts across all sites, so the sites' lineage tables together give the order of the deliveries. The
 receipts name the subscriber `<id>@<federation>`. Their nonce starts with "sites:", or with "sites-late:" if the events
 were tagged out_of_order. An explicit start can go back in the order, so the audits must see another subscriber from
-then on: the name gets a colon and the generation. The receipt of a live event waits for its stamp, and is dropped if
-the site's stream ends before that.
+then on: the name gets a colon and the generation. A receipt waits for its event's acknowledgement, or for the end of
+the process. That of a live event also waits for its stamp, and is dropped if the site's stream ends before that.
+Events that a filter drops have no delivery numbers here, and no receipts.
 """
 
 import time
+from collections import deque
+from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from itertools import takewhile
 from typing import NamedTuple
 
 import numpy as np
 
-from totalorder.errors import BrokerUnavailable
-from totalorder.sequencer.wire.receipts import Receipts, encode_receipts
+from totalorder.errors import BrokerUnavailable, Error
+from totalorder.sequencer.wire.receipts import Outcome, Receipts, encode_receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.sites.core.saved import Process
@@ -25,10 +29,13 @@ from totalorder.sites.federation import Federation
 from totalorder.sites.session.directory import WAIT_S
 from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.event import Lost
+from totalorder.subscriber.receipts.journal import DeliveryJournal
 
 _SEND_S = 1.0
 _MAX_RECEIPTS = 200_000
 """With this many unsent receipts for one site, the subscriber stops. Half of them may be waiting for stamps."""
+_MAX_HELD = 100_000
+"""If this many deliveries are unacknowledged, the older ones are reported with an unknown outcome."""
 _LAST_S = 10.0
 """How long the last receipts wait for their stamps."""
 
@@ -44,28 +51,54 @@ class _Receipt(NamedTuple):
     g: int
     redelivered: bool
     lost: bool
-    delivered_ms: int
 
     @property
     def is_complete(self) -> bool:
         return self.stamp is None or self.stamp.is_settled
 
 
+class _Result(NamedTuple):
+    """What became of a delivery."""
+
+    error: str
+    delivered_ms: int
+    outcome: int
+    attempts: int
+    inferred: bool
+
+
+_Row = tuple[_Receipt, _Result]
+
+
 class SiteReceipts:
-    """Sends receipts in the background. A failed send is repeated."""
+    """Sends receipts in the background. A failed send is repeated.
+
+    `acknowledged` returns the number of the last acknowledged delivery.
+    """
 
     def __init__(
-        self, federation: Federation, links: KafkaLinks, subscriber: str, process: Process, restart: int
+        self,
+        federation: Federation,
+        links: KafkaLinks,
+        subscriber: str,
+        process: Process,
+        restart: int,
+        acknowledged: Callable[[], int],
     ) -> None:
+        self.journal, self._acknowledged = DeliveryJournal(time.time), acknowledged
+        self._held: deque[tuple[str, _Receipt]] = deque()
+        """The deliveries whose outcomes are not final, each with its site."""
         self._federation, self._links, self._process = federation, links, process
         self._name = f"{subscriber}@{federation.name}" + (f":{restart}" if restart else "")
-        self._waiting: dict[str, list[_Receipt]] = {}
+        self._waiting: dict[str, list[_Row]] = {}
         self._sending: dict[str, tuple[Future[None], int]] = {}
         self._send_at = 0.0
+        self._last_acknowledged = 0
 
     def note(self, part: SitePart) -> None:
         """Record the delivery of some events or a loss."""
         site, first, found = part.delivery.site, part.items[0], part.items[0].payload
+        self.journal.note_taken(part.first)
         if first.g is None and first.stamp is None:
             return
         is_late, is_lost = part.delivery.is_late, isinstance(found, Lost)
@@ -74,26 +107,45 @@ class SiteReceipts:
             records = [(source, found.first_offset if is_lost else found.offset, n)]
         else:
             records = found.records
-        waiting, shared = (
-            self._waiting.setdefault(site, []),
-            (part.is_redelivered, is_lost, time.time_ns() // 1_000_000),
-        )
         for sequence, item in enumerate(part.items, part.first):
             source, offset, n = records[item.row or 0]
-            topic = item.topic or source.topic
-            waiting.append(_Receipt(topic, source, is_late, item.stamp, sequence, offset, n, item.g or 0, *shared))
-        if len(waiting) >= _MAX_RECEIPTS:
-            raise BrokerUnavailable(
-                f"Receipts cannot be sent: site {site!r} has not accepted the last {_MAX_RECEIPTS:,}",
-                remedy="Check its brokers, or set receipts=False",
+            numbers = sequence, offset, n, item.g or 0
+            receipt = _Receipt(
+                item.topic or source.topic, source, is_late, item.stamp, *numbers, part.is_redelivered, is_lost
             )
-        if len(waiting) % (_MAX_RECEIPTS // 10) < len(part.items):
+            self._held.append((site, receipt))
+        if len(self._held) % (_MAX_RECEIPTS // 10) < len(part.items):
             self._send_at = 0.0
+
+    def _release(self, last: int, acknowledged: int, *, is_final: bool) -> None:
+        """Give the deliveries through `last` their outcomes, and queue them for their sites."""
+        held = [self._held.popleft() for _ in list(takewhile(lambda one: one[1].sequence <= last, self._held))]
+        if not held:
+            return
+        numbers = np.array([receipt.sequence for _, receipt in held])
+        report = self.journal.report(numbers, acknowledged)
+        self.journal.forget(numbers.item(-1))
+        if not is_final:
+            report.outcome[numbers > acknowledged] = Outcome.UNKNOWN
+
+        errors = [report.errors[error] for error in report.error.tolist()]
+        columns = (getattr(report, name).tolist() for name in _Result._fields[1:])
+        for (site, receipt), result in zip(held, map(_Result, errors, *columns), strict=True):
+            self._waiting.setdefault(site, []).append((receipt, result))
+
+    def end(self) -> None:
+        """Release every delivery with the outcome that it has now. No more will be acknowledged."""
+        acknowledged = self._last_acknowledged
+        with suppress(Error):  # the outcomes of the last transactions then stay unknown
+            acknowledged = self._acknowledged()
+        self._release(max(acknowledged, self.journal.end()), acknowledged, is_final=True)
+        self._held.clear()
 
     def finish(self, *, waits: bool) -> None:
         """Start sending the last receipts. With `waits`, first wait a while for the stamps of live events."""
-        deadline = self._links.now() + _LAST_S * waits
-        while self._links.now() < deadline and not all(own[-1].is_complete for own in self._waiting.values() if own):
+        self.end()
+        deadline, lasts = self._links.now() + _LAST_S * waits, [own[-1][0] for own in self._waiting.values() if own]
+        while self._links.now() < deadline and not all(receipt.is_complete for receipt in lasts):
             self._links.wait(WAIT_S)
         self.send(is_last=True)
 
@@ -102,45 +154,65 @@ class SiteReceipts:
         if self._links.now() < self._send_at and not is_last:
             return
         self._send_at = self._links.now() + _SEND_S
+        if self._held:
+            self._last_acknowledged = self._acknowledged()
+            oldest_kept = self._held[-1][1].sequence - _MAX_HELD
+            self._release(max(self._last_acknowledged, oldest_kept), self._last_acknowledged, is_final=False)
+
         for site, waiting in self._waiting.items():
             if site in self._sending and self._sending[site][0].done():
                 result, count = self._sending.pop(site)
                 if not isinstance(result.exception(), BrokerUnavailable):
                     result.result()
                     del waiting[:count]
-            if (is_last or site not in self._sending) and (due := list(takewhile(lambda r: r.is_complete, waiting))):
+            if len(waiting) >= _MAX_RECEIPTS and not is_last:
+                raise BrokerUnavailable(
+                    f"Receipts cannot be sent: site {site!r} has not accepted the last {_MAX_RECEIPTS:,}",
+                    remedy="Check its brokers, or set receipts=False",
+                )
+            if (is_last or site not in self._sending) and (due := list(takewhile(lambda r: r[0].is_complete, waiting))):
                 self._sending[site] = self._start(site, due), len(due)
 
-    def _start(self, site: str, receipts: list[_Receipt]) -> "Future[None]":
-        return self._links.call(site, lambda client: client.send_receipts(self._name, self._encode(site, receipts)))
+    def _start(self, site: str, rows: list[_Row]) -> "Future[None]":
+        return self._links.call(site, lambda client: client.send_receipts(self._name, self._encode(site, rows)))
 
-    def _encode(self, site: str, receipts: list[_Receipt]) -> list[WireRecord]:
+    def _encode(self, site: str, rows: list[_Row]) -> list[WireRecord]:
+        stamped = ((one._replace(n=one.stamp.n, g=one.stamp.g) if one.stamp else one, result) for one, result in rows)
+        rows = [(one, result) for one, result in stamped if one.g or not one.stamp]
         records: list[WireRecord] = []
-        stamped = (row._replace(n=row.stamp.n, g=row.stamp.g) if row.stamp else row for row in receipts)
-        receipts = [row for row in stamped if row.g or not row.stamp]
-        for is_late, prefix in ((False, "sites"), (True, "sites-late")):
-            if not (rows := [receipt for receipt in receipts if receipt.is_late == is_late]):
-                continue
-            topics = {topic: at for at, topic in enumerate(dict.fromkeys(row.topic for row in rows))}
-            sources = {source: at for at, source in enumerate(dict.fromkeys(row.source for row in rows))}
-            sequence, offset, n, g, redelivered, lost, delivered_ms = np.array([row[4:] for row in rows], np.int64).T
-            records += encode_receipts(
-                Receipts(
-                    domain=self._federation.site(site).domain,
-                    id=self._name,
-                    nonce=f"{prefix}:{self._process.nonce}",
-                    topics=tuple(topics),
-                    sources=tuple(sources),
-                    generation=np.full(len(rows), self._process.generation, np.int64),
-                    sequence=sequence,
-                    topic=np.array([topics[row.topic] for row in rows], np.int64),
-                    source=np.array([sources[row.source] for row in rows], np.int64),
-                    offset=offset,
-                    n=n,
-                    g=g,
-                    redelivered=redelivered.astype(bool),
-                    lost=lost.astype(bool),
-                    delivered_ms=delivered_ms,
-                )
-            )
+        for is_late in (False, True):
+            if alike := [row for row in rows if row[0].is_late == is_late]:
+                records += encode_receipts(self._receipts(site, alike, is_late=is_late))
         return records
+
+    def _receipts(self, site: str, rows: list[_Row], *, is_late: bool) -> Receipts:
+        receipts, results = zip(*rows, strict=True)
+        topics = {topic: at for at, topic in enumerate(dict.fromkeys(one.topic for one in receipts))}
+        sources = {source: at for at, source in enumerate(dict.fromkeys(one.source for one in receipts))}
+        errors = {error: at for at, error in enumerate(dict.fromkeys(["", *(one.error for one in results)]))}
+        sequence, offset, n, g, redelivered, lost = np.array([one[4:] for one in receipts], np.int64).T
+        delivered_ms, outcome, attempts, inferred = np.array([one[1:] for one in results], np.int64).T
+        return Receipts(
+            domain=self._federation.site(site).domain,
+            id=self._name,
+            nonce=f"{'sites-late' if is_late else 'sites'}:{self._process.nonce}",
+            topics=tuple(topics),
+            sources=tuple(sources),
+            generation=np.full(len(rows), self._process.generation, np.int64),
+            sequence=sequence,
+            topic=np.array([topics[one.topic] for one in receipts], np.int64),
+            source=np.array([sources[one.source] for one in receipts], np.int64),
+            offset=offset,
+            n=n,
+            g=g,
+            redelivered=(redelivered | inferred).astype(bool),
+            lost=lost.astype(bool),
+            delivered_ms=delivered_ms,
+            has_outcomes=True,
+            outcome=outcome,
+            attempts=attempts,
+            error=np.array([errors[one.error] for one in results], np.int64),
+            errors=tuple(errors),
+            out_of_order=np.full(len(rows), is_late),
+            inferred=inferred.astype(bool),
+        )

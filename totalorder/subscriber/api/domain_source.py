@@ -8,8 +8,9 @@ from totalorder.kafka.factory import live_transport_of, transport_of
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.api.source import StreamSource
-from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.batch import EventBatch, sequences_of
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.options import Options
@@ -48,6 +49,10 @@ class DomainSource(StreamSource):
     def _is_ready(self) -> bool:
         """Do the work that is due, and return whether an item may be taken."""
 
+    def _next_number(self) -> int:
+        """Return the number of the next delivery, if the journal needs it."""
+        return 0
+
     def _after_filter(self) -> None:
         """Handle the events that the filter may have dropped."""
 
@@ -59,11 +64,20 @@ class DomainSource(StreamSource):
         """See StreamSource."""
         if not self._is_ready():
             return None
-        if self.selection is None:
-            return self._delivery.deliver_next()
+        first = self._next_number()
+        try:
+            return self._delivery.deliver_next() if self.selection is None else self._next_passing(self.selection)
+        finally:
+            self._note_taken(first)
+
+    def _next_passing(self, selection: Selection) -> Event | Lost | None:
         try:
             for _ in range(self._delivery.available):
-                if (event := self._delivery.deliver_next()) is None or self.selection.passes(event):
+                if (event := self._delivery.deliver_next()) is None:
+                    break
+                if selection.passes(event):
+                    if self.journal is not None:
+                        self.journal.note_passed(event.sequence)
                     return event
             return None
         finally:
@@ -74,9 +88,23 @@ class DomainSource(StreamSource):
         if not self._is_ready():
             return None
         if self.selection is None:
-            return self._delivery.deliver_batch(max_events)
+            return self._deliver_batch(max_events)
         while True:
-            selected = self.selection.of_batch(batch := self._delivery.deliver_batch(max_events))
+            selected = self.selection.of_batch(batch := self._deliver_batch(max_events))
+            if self.journal is not None:
+                for number in sequences_of(selected):
+                    self.journal.note_passed(number)
             self._after_filter()
             if selected or not batch or not self._delivery.available:
                 return selected
+
+    def _deliver_batch(self, max_events: int) -> EventBatch[Any]:
+        first = self._next_number()
+        try:
+            return self._delivery.deliver_batch(max_events)
+        finally:
+            self._note_taken(first)
+
+    def _note_taken(self, first: int) -> None:
+        if self.journal is not None:
+            self.journal.note_taken(first)

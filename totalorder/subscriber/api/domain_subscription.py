@@ -84,6 +84,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         transport = self.transport = self._connect()
         self._delivery = self.session = Session(transport, options)
         self.news, self.on_tick = self.session.reporter.news, self.session.reporter.on_tick
+        self.journal = None if self.session.receipts is None else self.session.receipts.journal
         self.marks = None if self.session.stored is None else self.session.stored.marks
         self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=options.id, wall_clock=options.wall_clock)
         try:
@@ -138,8 +139,13 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         except BrokerUnavailable:  # retried later; poll enforces the outage timeout
             return False
 
+    def _next_number(self) -> int:
+        return self._delivery.last_delivered + 1
+
     def _after_filter(self) -> None:
         """Advance the position past filtered events, unless a returned event before them is unacknowledged."""
+        if self.journal is not None:
+            self.journal.note_filtered(self._delivery.last_delivered)
         if self.selection and self.session.stored is None and self._acknowledged >= self.selection.returned:
             self._delivery.acknowledge_filtered()
 
@@ -196,6 +202,8 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         """See SubscriptionSource."""
         assert self.session.stored is not None
         self.session.stored.write(connection, item.sequence, item.position)
+        if self.journal is not None:
+            self.journal.written = max(self.journal.written, item.sequence)
 
     def committed_sequence(self) -> int:
         """See SubscriptionSource."""

@@ -20,6 +20,7 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.positions.marks import Marks
 
 if TYPE_CHECKING:  # A Reader would load a Subscriber's whole session.
+    from totalorder.subscriber.receipts.journal import DeliveryJournal
     from totalorder.subscriber.sync.subscribing import SubscriptionTracker
 
 Delivered = Event | Lost | EventBatch[Any]
@@ -32,6 +33,8 @@ class StreamSource(ABC):
     """Whether `take_at_once` can return an event."""
     marked_filter: Any = None
     """While this is a MarkedEventFilter, call its `take`, `take_batch` and `write_position` instead of the source's."""
+    journal: "DeliveryJournal | None" = None
+    """Where a subscription that sends receipts records what becomes of each event."""
     is_stopped = is_draining = False
     """`stop` sets these, from any thread. A draining source sets `is_stopped` when it has drained."""
 
@@ -192,7 +195,7 @@ class SubscriptionSource(StreamSource):
 
     @abstractmethod
     def set_concurrent(self, *, is_concurrent: bool) -> None:
-        """With concurrent handlers, saves are periodic, and a receipt is sent only once its event is acknowledged."""
+        """With concurrent handlers, saves are periodic."""
 
     @property
     def tracker(self) -> "SubscriptionTracker":

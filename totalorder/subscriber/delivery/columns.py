@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -76,3 +76,11 @@ class EventColumns:
             by_field = np.array(self.sources, object).T.take(self.source, axis=1).tolist()
         payloads = records.keys(), records.values(), records.headers()
         return [self.topics(), *by_field, records.offsets.tolist(), *payloads, records.timestamps.tolist()]
+
+
+class EventPlaces(NamedTuple):
+    """Where some events' records are: record r is at `offset[r]` of `sources[source[r]]`."""
+
+    source: Ints
+    offset: Ints
+    sources: Sequence[Source]

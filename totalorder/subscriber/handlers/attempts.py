@@ -90,7 +90,7 @@ class Attempts:
         if host.store is not None:
             _require_connection_argument(handler)
         self._host, self._handler, self._plan, self._recorder = host, handler, plan, recorder
-        self._store, self._is_async = host.store, host.is_async
+        self._store, self._is_async, self._journal = host.store, host.is_async, host.source.journal
         self._unrelated = sys.exception()
         self._histories: dict[int, _History] = {}
         self._unparked: set[int] = set()
@@ -127,6 +127,8 @@ class Attempts:
     def _after(self, failure: _Failure, event: Item, attempt: int, history: _History) -> float | None:
         """Return the delay before the next attempt, or None to park the event. Raises if neither is allowed."""
         kind, error = failure.kind, failure.error
+        if self._journal is not None:
+            self._journal.note_failure(event.sequence, attempt, error)
         history.has_handler_raised |= failure.in_handler
         history.may_be_committed |= RULES[kind].reads_store
         what = f"{kind.value} on {event_label(event)} at attempt {attempt}"
@@ -141,6 +143,8 @@ class Attempts:
     # --- the handler --------------------------------------------------------------------------------------------------
 
     async def _call(self, attempt: int, event: Item, *connection: object) -> _Failure | None:
+        if attempt > 1 and self._journal is not None:
+            self._journal.note_retry(event.sequence, attempt)
         try:
             with handler_span(event, id=self._host.id, attempt=attempt):
                 given = self._handler(event, *connection)
@@ -273,6 +277,8 @@ class Attempts:
         error, attempts = history.parks
         where = self._host.park(event, error, attempts)
         history.has_dead_letter = True
+        if self._journal is not None:
+            self._journal.note_parked(event.sequence)
         LOG.warning("parked %s as %s after attempt %d: %s", event_label(event), where, attempts, describe_error(error))
 
 

@@ -34,6 +34,7 @@ class ConcurrentLoop:
         self, host: Host, handler: Callable[..., object], plan: FailurePolicy, concurrency: int, keys: KeysOf | None
     ) -> None:
         self._host = host
+        self._journal = host.source.journal
         self._count = _worker_count(host, concurrency)
         self._keys = KeyReader(keys)
         self._feeder = Feeder(host, plan.retry)
@@ -67,7 +68,7 @@ class ConcurrentLoop:
 
         while True:
             is_held = self._has_one_writer and self._feeder.must_save
-            status = self._workers.update(is_held=is_held)
+            status = self._update(is_held=is_held)
             if host.guard.failure is not None or host.closed_error() is not None:
                 await self._wind_down(status)
                 return
@@ -78,6 +79,12 @@ class ConcurrentLoop:
                 await self._step(status, room=0, timeout_s=0.0, is_held=is_held)
                 return
             await self._advance(status, is_held=is_held)
+
+    def _update(self, *, is_held: bool) -> Status:
+        status = self._workers.update(is_held=is_held)
+        if status.finished and self._journal is not None:
+            self._journal.note_prefix(status.finished)
+        return status
 
     def _is_over(self, status: Status) -> bool:
         if self._workers.is_halted():
@@ -117,6 +124,8 @@ class ConcurrentLoop:
     def _add(self, events: list[Item]) -> None:
         if not events:
             return
+        if self._journal is not None:
+            self._journal.open_window(events[0].sequence)
         entries = self._keys.entries(events)
         if len(entries) < len(events):
             self._feeder.pending = events[len(entries)]  # its keys are invalid
@@ -126,11 +135,15 @@ class ConcurrentLoop:
         """Wait for the running handlers of a subscriber that is closed or has failed."""
         if status.events and (closed := self._host.closed_error()) is not None:
             self._workers.fail(closed)
-        while not self._workers.update(is_held=True).is_idle:
+        while not self._update(is_held=True).is_idle:
             await self._workers.wait(_BUSY_S)
 
     async def _close(self, error: BaseException | None) -> None:
-        status = self._workers.update(is_held=True)
+        status = self._update(is_held=True)
+        if self._journal is not None:
+            for job in list(self._workers.scheduler.window):
+                if job.is_finished:
+                    self._journal.note_finished_early(job.item.sequence)
         try:
             if self._host.closed_error() is None:
                 await self._host.call(partial(self._feeder.close, status))

@@ -84,6 +84,8 @@ class Feeder:
                     self._save(None)
                 if self.is_empty:
                     source.set_concurrent(is_concurrent=False)
+                    if source.journal is not None:
+                        source.journal.close_window()
                 if source.marks is not None and status.is_idle:
                     with suppress(StoreUnavailable):  # the next process deletes their rows too
                         source.marks.set_workers(0)

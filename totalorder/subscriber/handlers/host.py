@@ -14,6 +14,7 @@ from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.monitoring.monitor import News
 from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.store import StoreConnections
+from totalorder.subscriber.receipts.journal import DeliveryJournal
 
 T = TypeVar("T")
 Item = Event | Lost
@@ -32,6 +33,7 @@ class Source(Protocol):
 
     clock: Callable[[], float]
     news: deque[News]
+    journal: DeliveryJournal | None
     marks: Marks | None
     marked: int
     marked_filter: Any

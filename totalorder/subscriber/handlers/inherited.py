@@ -71,6 +71,8 @@ class MarkedEventFilter:
             if DONE + name in found:
                 self._skipped = event
                 self._source.marked += 1
+                if self._source.journal is not None:
+                    self._source.journal.note_inferred(event.sequence)
                 return False
             if event.tag is None and self._compared > _REACH:
                 self._unseen.clear()

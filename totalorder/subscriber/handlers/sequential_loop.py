@@ -34,6 +34,8 @@ class SequentialLoop:
                     acknowledging = host.acknowledge(event)
                     if host.is_async:
                         await acknowledging
+                elif host.source.journal is not None:
+                    host.source.journal.handled = event.sequence
                 self._current = None
         finally:
             if self._current is not None:

@@ -49,7 +49,7 @@ class Workers(ABC):
 
     def __init__(self, host: Host, attempt: Attempt, count: int) -> None:
         self._host, self._guard, self._source = host, host.guard, host.source
-        self._attempt, self._count = attempt, count
+        self._attempt, self._count, self._journal = attempt, count, host.source.journal
         self.scheduler = Scheduler[Item]()
         self.error: BaseException | None = None
         """The first error. No handler starts after it."""
@@ -91,6 +91,8 @@ class Workers(ABC):
 
     async def _run(self, job: Job[Item], worker: int) -> float | None:
         try:
+            if job.attempts == 1 and self._journal is not None:
+                self._journal.note_start(job.item.sequence)
             return await self._attempt(job.item, job.attempts, worker)
         except BaseException as error:
             self.fail(error)

@@ -3,16 +3,21 @@
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
 
 from totalorder.errors import LimitExceeded
 from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.ack_tracker import MAX_UNACKNOWLEDGED
-from totalorder.subscriber.delivery.columns import EventColumns
-from totalorder.subscriber.delivery.effects import Deliveries
+from totalorder.subscriber.delivery.columns import EventColumns, EventPlaces
+from totalorder.subscriber.delivery.effects import Deliveries, Tag
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.unconfirmed import Unconfirmed
+
+if TYPE_CHECKING:  # A Reader would load the encoder of receipts.
+    from totalorder.subscriber.receipts.log import ReceiptLog
 
 Confirmed = tuple[Sequence[int], int, Sequence[int] | Ints, Sequence[int] | Ints]
 """Deliveries with stamps: their ascending numbers, the first one's number in the stamped session, their g and n."""
@@ -37,10 +42,14 @@ class Ledger:
     """Numbers the application's deliveries, and tracks which of them are confirmed and acknowledged.
 
     The stamped session has its own numbers. The two differ once an event was delivered live but never stamped. Without
-    `has_acks`, a delivery is forgotten when it is confirmed.
+    `has_acks`, a delivery is forgotten when it is confirmed. Each stamped item must be recorded here right after the
+    stamped session has noted it in `receipts`, which then learn what the application got.
     """
 
-    def __init__(self, *, has_acks: bool, max_unconfirmed: int | None) -> None:
+    def __init__(self, *, has_acks: bool, max_unconfirmed: int | None, receipts: "ReceiptLog | None" = None) -> None:
+        self._receipts = receipts
+        if receipts is not None:
+            receipts.live = self
         self.last_delivered = 0
         """The number of the last delivery to the application."""
         self.delivered_live = 0
@@ -91,27 +100,44 @@ class Ledger:
         self.delivered_live += len(events)
         return first, self.unconfirmed.extend(first, events)
 
-    def deliver_stamped(self, item: Event | Lost) -> int:
+    def note_tag(self, first: int, tag: Tag | None) -> None:
+        """Record the tag of the live deliveries from this one on."""
+        if self._receipts is not None:
+            self._receipts.journal.note_tag(first, is_redelivered=tag == "redelivered")
+
+    def deliver_stamped(self, item: Event | Lost, *, is_late: bool) -> int:
         """Record that an item of the stamped session goes to the application, and return its number."""
         self._keep(self._next(), item)
+        self._restate(self.last_delivered, None, is_late=is_late or (isinstance(item, Lost) and bool(self.unconfirmed)))
         return self.last_delivered
 
     def deliver_block(self, block: Deliveries) -> int:
         """Do the same for at most `room` events, and return the first one's number."""
         self._keep_block(numbers := self._next_numbers(len(block)), block)
+        self._restate(numbers[0], None)
         return numbers[0]
 
     def confirm(self, item: Event | Lost) -> None:
         """Confirm the oldest unconfirmed delivery with its stamp."""
-        self._keep(self.unconfirmed.take(1)[0], item)
+        self._keep(self._take_unconfirmed(1)[0], item)
 
     def confirm_block(self, block: Deliveries) -> None:
         """Confirm the oldest unconfirmed deliveries with their stamps."""
-        self._keep_block(self.unconfirmed.take(len(block)), block)
+        self._keep_block(self._take_unconfirmed(len(block)), block)
 
     def confirm_late(self, at: tuple[Source, int], item: Event | Lost) -> None:
         """Confirm a late delivery with its stamp."""
-        self._keep(self.late.pop(at), item)
+        self._keep(sequence := self.late.pop(at), item)
+        self._restate(sequence, EventPlaces(np.zeros(1, np.int64), np.array([at[1]]), [at[0]]), is_late=True)
+
+    def _take_unconfirmed(self, count: int) -> range:
+        if self._receipts is not None:
+            self._restate(self.unconfirmed.head.sequence, self.unconfirmed.places(count))
+        return self.unconfirmed.take(count)
+
+    def _restate(self, first: int, delivered_live: EventPlaces | None, *, is_late: bool = False) -> None:
+        if self._receipts is not None:
+            self._receipts.restate(first, records=delivered_live, is_out_of_order=is_late)
 
     def acknowledge(self, sequence: int) -> None:
         """Acknowledge everything up to the application's delivery number `sequence`."""

@@ -44,6 +44,8 @@ _STAMPS_WAIT_S = 0.05
 _MAX_POLLS = 50
 _AT_ONCE_S = 0.02
 """For this long after a delivery, the next ones need no check for periodic work."""
+_TIMED_S = 0.001
+"""The resolution of the times in receipts."""
 _REACH = 8_192
 """How many records back the log is searched for the stamps' place. Otherwise the next batch shows that place."""
 _STALLED_S = 2.0
@@ -76,7 +78,9 @@ class LiveSession(Observer, ABC, Generic[S]):
             limits_bytes=options.max_buffered_events is None,
             reads=options.reads,
         )
-        self.ledger = Ledger(has_acks=bool(options.id), max_unconfirmed=options.max_unconfirmed)
+        self.ledger = Ledger(
+            has_acks=bool(options.id), max_unconfirmed=options.max_unconfirmed, receipts=stamped.receipts
+        )
         """It lacks the prepared events that were just taken. `_deliverer.ledger` has them."""
         self._checkpoints = CheckpointQueue()
         self._live_feed = LiveFeed(transport, options, self.machine)
@@ -104,7 +108,9 @@ class LiveSession(Observer, ABC, Generic[S]):
         self.held = False
         """Whether delivery is paused."""
         self._schedule = StampSchedule(self.machine)
-        self._at_once_until = -math.inf
+        self._at_once_until = self._timed_until = -math.inf
+        """Until when `at_once` may deliver events, and until when it may do so without noting the time."""
+        self._journal = None if stamped.receipts is None else stamped.receipts.journal
         self._is_replaying = False
         self._frontier_g, self._stalled_at = -1, math.inf
         self._searched_g = -1
@@ -233,7 +239,8 @@ class LiveSession(Observer, ABC, Generic[S]):
     def pump(self, timeout_s: float) -> int:
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
         self._check_named()
-        now, self._at_once_until = self._clock(), -math.inf
+        now = self._clock()
+        self._at_once_until = self._timed_until = -math.inf
         if not self._live_feed.is_open:
             self._confirm()
             self._open()
@@ -370,7 +377,7 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def at_once(self) -> Event | None:
         """Fast path: return the next event if that needs no I/O and no periodic work. See Session.at_once."""
-        if self.held or self._clock() >= self._at_once_until:
+        if self.held or (self._clock() >= self._timed_until and not self._note_time()):
             return None
         if (event := self._prepared.take()) is None:
             deliverer = self._prepared.deliverer
@@ -378,6 +385,15 @@ class LiveSession(Observer, ABC, Generic[S]):
                 event = deliverer.deliver_live()
         self._newest = event
         return event
+
+    def _note_time(self) -> bool:
+        """Note the time of the next deliveries. Returns False instead if periodic work must come first."""
+        if (now := self._clock()) >= self._at_once_until:
+            return False
+        self._timed_until = min(now + _TIMED_S, self._at_once_until)
+        if self._journal is not None:
+            self._journal.note_taken(self.last_delivered + 1)
+        return True
 
     def deliver_batch(self, max_events: int) -> EventBatch[Any]:
         """See Deliverer."""

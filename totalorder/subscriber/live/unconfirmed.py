@@ -9,7 +9,7 @@ import numpy as np
 from totalorder.kafka.block import CRC, OFFSET, Ints
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.delivery.columns import EventColumns
+from totalorder.subscriber.delivery.columns import EventColumns, EventPlaces
 from totalorder.subscriber.live_position import fold, fold_all, without_prefix
 
 MAX_UNCONFIRMED = 20_000_000
@@ -114,6 +114,11 @@ class Unconfirmed:
         is_equal = (ours["offset"] == theirs.offsets) & (ours["crc"] == theirs.crcs)
         is_equal &= ours["source"] == events.look_up(self._numbers)
         return len(events) if is_equal.all() else int(is_equal.argmin())
+
+    def places(self, count: int) -> EventPlaces:
+        """Return the records of the oldest deliveries."""
+        rows = np.frombuffer(self._rows[: count * _ROW.itemsize], _ROW)
+        return EventPlaces(rows["source"].astype(np.int64), rows["offset"].copy(), self._sources)
 
     def take(self, count: int) -> range:
         """Remove the oldest deliveries, and return their numbers, which must be consecutive."""

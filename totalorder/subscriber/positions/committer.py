@@ -16,8 +16,8 @@ from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.event import position_of
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.kafka_log import KafkaPositionLog
-from totalorder.subscriber.positions.receipts import ReceiptLog
 from totalorder.subscriber.positions.store_sync import StoreSync
+from totalorder.subscriber.receipts.log import ReceiptLog
 
 
 class PreviousProgress(NamedTuple):
@@ -114,10 +114,9 @@ class PositionCommitter:
         self._write_position(self._positions.saved, through, timeout_s)
 
     def save_last(self, delivered_g: int) -> None:
-        """Save for the last time, shrinking the reservation to the events that were actually delivered."""
+        """Save for the last time, after the last receipts. Shrink the reservation to the delivered events."""
         position = self._done()
         if position is not None and (self._has_changed(position) or delivered_g < self._positions.reserved_g):
-            self._receipt_log.send()  # held receipts become due when `_done` learns of the store's commits
             self._write_position(position, delivered_g, None)
 
     def _has_changed(self, position: Progress) -> bool:

@@ -38,9 +38,9 @@ from totalorder.subscriber.live_position import LivePosition
 from totalorder.subscriber.monitoring.slow_saves import SlowSaves
 from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.positions.receipts import ReceiptLog
 from totalorder.subscriber.positions.store_sync import StoreSync
 from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.receipts.log import ReceiptLog
 from totalorder.subscriber.session.deadline import TIMED_SEND_S, WAIT_S, RequestDeadline
 from totalorder.subscriber.session.drain import DrainTracker
 from totalorder.subscriber.session.ownership import OwnershipCheck
@@ -94,7 +94,14 @@ class Session(StampedSession[DeliveryMachine]):
         self.held = False
         """Whether delivery is paused. Event partitions are not read, and buffered events are kept."""
         self._machine = DeliveryMachine(**process)
-        self._receipt_log = ReceiptLog(transport, **process, clock=self._clock, wall_clock=self._wall_clock)
+        self._receipt_log = ReceiptLog(
+            transport,
+            **process,
+            clock=self._clock,
+            wall_clock=self._wall_clock,
+            acknowledged=lambda: self._machine.acknowledged_sequence,
+        )
+        self.receipts = self._receipt_log if options.receipts else None
         self._draining: DrainTracker | None = None
         self._gap_recovery: StampGapRecovery | None = None
         self.subscription = SubscriptionManager(transport, options, self.reporter, self._await)
@@ -195,6 +202,7 @@ class Session(StampedSession[DeliveryMachine]):
         self.subscription.ending = True
         if not drain:
             self._committer.give_up()
+            self._receipt_log.end()
             self._machine.drop()
             self._compacted.clear()
             self.reporter.drop()
@@ -442,7 +450,6 @@ class Session(StampedSession[DeliveryMachine]):
     def set_concurrent(self, *, is_concurrent: bool) -> None:
         """See SubscriptionSource."""
         self._is_concurrent = is_concurrent
-        self._receipt_log.hold((lambda: self._machine.acknowledged_sequence) if is_concurrent else None)
 
     def committed_sequence(self) -> int:
         """See SubscriptionSource."""
@@ -592,7 +599,7 @@ class Session(StampedSession[DeliveryMachine]):
         done, size = self._committer.done_of(effect), 1 if isinstance(effect, DeliverLost) else len(effect)
         if done:
             # A previous process delivered these and may have been killed before it sent their receipts.
-            self._receipt_log.note(effect, 0, done, self.subscription.generation)
+            self._receipt_log.note_inferred(effect, done, self.subscription.generation)
             self.last_delivered = (effect.sequence if isinstance(effect, DeliverLost) else effect.first) + done - 1
             self.already_done += done
             if self.early is not None and isinstance(effect, Deliveries):
@@ -671,6 +678,10 @@ class Session(StampedSession[DeliveryMachine]):
         Events up to `unconfirmed_g` may have been delivered live without being confirmed.
         """
         try:
+            with suppress(Error):  # the outcomes then stay unknown, and `save_last` raises if it matters
+                if save and self.stored is not None and self.subscription.generation:
+                    self.committed_sequence()
+            self._receipt_log.end()
             self._receipt_log.send()
             if save and self.subscription.generation:
                 self._committer.save_last(max(self.delivered_g, unconfirmed_g))

@@ -3,7 +3,7 @@
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from totalorder.errors import Contradiction, Error, EventsLost, HistoryLost, Rejected, WireError
 from totalorder.kafka.compacted import unread_yet
@@ -30,6 +30,9 @@ from totalorder.subscriber.reading.machine import ReaderMachine
 from totalorder.subscriber.session.observer import Observer
 from totalorder.subscriber.witness import Witness, Witnesses
 
+if TYPE_CHECKING:  # A Reader would load the encoder of receipts.
+    from totalorder.subscriber.receipts.log import ReceiptLog
+
 M = TypeVar("M", DeliveryMachine, ReaderMachine)
 _EXPLAIN_S = 10.0
 
@@ -40,6 +43,8 @@ class StampedSession(FetchListener, Generic[M]):
     _machine: M
     _origin: Position
     _tails: LogTails | None = None
+    receipts: "ReceiptLog | None" = None
+    """Set in a subscription that sends receipts."""
 
     def __init__(self, transport: Transport, options: Options, *, loss_remedy: str) -> None:
         self._transport, self._options = transport, options

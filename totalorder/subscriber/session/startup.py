@@ -20,12 +20,12 @@ from totalorder.subscriber.fetch.tails import LogTails
 from totalorder.subscriber.live_position import AnyPosition, LivePosition
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position, witnessed
-from totalorder.subscriber.positions.carried_receipts import carried_in
 from totalorder.subscriber.positions.committer import PositionCommitter, PreviousProgress
 from totalorder.subscriber.positions.kafka_log import KafkaPositionLog
-from totalorder.subscriber.positions.receipts import ReceiptLog
 from totalorder.subscriber.positions.store_sync import StoreSync, without_store
 from totalorder.subscriber.reading.topic_filter import NO_TOPIC, TopicFilter
+from totalorder.subscriber.receipts.carried import carried_in
+from totalorder.subscriber.receipts.log import ReceiptLog
 from totalorder.subscriber.session.deadline import WARN_S, RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
 from totalorder.subscriber.session.inheritance import InheritanceCheck
@@ -358,7 +358,7 @@ class Takeover:
         """Return the progress from which events between `point` and the grant are delivered too, using stored stamps.
 
         Returns None if `point` is the current end of the order. Responses that arrive during the search are added to
-        the history. Events before the grant get no receipts, because the id was not subscribed to them.
+        the history.
         """
         if grant.min_subscriptions != 1:
             raise SettingsError(

@@ -9,7 +9,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.batch import EventBatch, bytes_of
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.columns import EventColumns
-from totalorder.subscriber.delivery.effects import Deliveries
+from totalorder.subscriber.delivery.effects import Deliveries, Tag
 from totalorder.subscriber.event import Event, Lost, event_label
 from totalorder.subscriber.live.confirmation import Confirmation
 from totalorder.subscriber.live.events import LateLost, LiveEvent, LivePart, live_batch
@@ -56,6 +56,8 @@ class Deliverer:
         self._reached: dict[Source, int] = {}
         """For each partition, the offset after the last event that was delivered live."""
         self._newly_reached: dict[Source, int] = {}
+        self._tag: Tag | None = None
+        """The tag of the last live delivery."""
 
     @property
     def available(self) -> int:
@@ -86,6 +88,8 @@ class Deliverer:
             tag = tag or ("redelivered" if self._machine.late.may_be_repeat(source, offset) else "out_of_order")
         else:
             sequence = self.ledger.deliver_live(source, offset, crc)
+        if tag != self._tag:
+            self._note_tag(sequence, tag)
         self._reached[source] = self._newly_reached[source] = offset + 1
         self._state.signal(Signal.LIVE_DELIVERY)
         where = (
@@ -94,6 +98,10 @@ class Deliverer:
             else None
         )
         return tuple.__new__(LiveEvent, (*fields, None, None, where, tag, sequence, self._ready.origin))
+
+    def _note_tag(self, first: int, tag: Tag | None) -> None:
+        self._tag = tag
+        self.ledger.note_tag(first, tag)
 
     def _lacks_slice(self) -> bool:
         return self.has_positions and self._finder.lacks_slice()
@@ -115,7 +123,7 @@ class Deliverer:
             self._finder.find()
         if (item := self.stamped.deliver_next()) is None:
             return None
-        sequence, is_overtaken = self.ledger.deliver_stamped(item), bool(self.ledger.unconfirmed)
+        sequence, is_overtaken = self.ledger.deliver_stamped(item, is_late=is_late), bool(self.ledger.unconfirmed)
         where = self._issue_position(item) if isinstance(item, Event) else None
         if isinstance(item, Lost) and at is not None and not is_overtaken:
             self.positions.stamped(
@@ -194,6 +202,7 @@ class Deliverer:
         tag, leases = self._gate.tag(), self._checkpoints.leases
         events, keys, last_g = self._machine.take_run(max_events, g_limit - leases)
         first, checksums = self.ledger.deliver_run(events)
+        self._note_tag(first, tag)
         self._reached.update(ends := events.ends())
         self._newly_reached.update(ends)
         self._state.signal(Signal.LIVE_DELIVERY)

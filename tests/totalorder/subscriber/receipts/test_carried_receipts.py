@@ -46,10 +46,17 @@ def test_next_process_sends_the_receipts_of_every_saved_acknowledgement(writes, 
     assert len(saved) <= len(receipts) <= len(saved) + 1
     assert all(receipt.is_of(event) for receipt, event in zip(receipts, saved, strict=False))
     assert {receipt.nonce for receipt in receipts} <= {"first"}
+    assert {(receipt.outcome, receipt.attempts, receipt.inferred) for receipt in receipts} == {
+        ("acknowledged", 1, False)
+    }
 
 
 @pytest.mark.parametrize(
-    "damage", [b"", b"[]", b"{", {"v": 2}, {"nonce": "no nonce"}, {"rows": [[]]}, {"rows": [["a", "a", "id", 0, -1]]}]
+    "damage",
+    [
+        *(b"", b"[]", b"{", {"v": 3}, {"nonce": "no nonce"}, {"rows": [[]]}, {"rows": [["a", "a", "id", 0, -1]]}),
+        *({"outcomes": []}, {"outcomes": [["", 1, 1, 1, 0, 0]]}, {"outcomes": [["", 1, 99, 1, 0, 0]] * 3}),
+    ],
 )
 def test_invalid_header_is_ignored(damage):
     sim, _, subscriber = with_backlog(30)

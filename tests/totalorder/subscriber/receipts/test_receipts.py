@@ -8,7 +8,7 @@ from totalorder.errors import BrokerUnavailable, Error, Fenced, SequencerUnavail
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.position import decode_saved
 from totalorder.subscriber import Event, Subscriber
-from totalorder.subscriber.positions import receipts as receipt_log
+from totalorder.subscriber.receipts import log as receipt_log
 
 GONE = {"d.receipts": BrokerUnavailable("gone")}
 
@@ -61,11 +61,14 @@ def test_receipt_has_the_delivery_time() -> None:
     assert [receipt.delivered_ms for receipt in receipts_of(sim.kafka, "s")] == times
 
 
-def test_receipts_of_unacknowledged_events_are_sent_within_a_second() -> None:
+def test_receipt_waits_for_the_acknowledgement_and_is_then_sent_within_a_second() -> None:
     sim = Simulation()
     subscriber = sim.subscriber("a", save_interval_s=1000)
     sim.publish("a")
     events = unacknowledged(subscriber, 1)
+    assert subscriber.poll(5) is None
+    subscriber.ack(events[0])
+    assert subscriber.poll(0) is None
     assert receipts_of(sim.kafka, "s") == []
     sim.now += 1
     assert subscriber.poll(0) is None
@@ -82,7 +85,7 @@ def test_unsent_receipts_are_bounded_while_events_are_ready(monkeypatch: pytest.
         sim.publish("a")
     await_ready(subscriber, 11)
     transport.sent.clear()
-    events = unacknowledged(subscriber, 11)
+    events = take(subscriber, 11)
     assert [topic for topic in transport.sent if topic != "d.positions"] == ["d.receipts"] * 2
     assert_receipts(receipts_of(sim.kafka, "s"), events[:10])
 
@@ -165,7 +168,7 @@ def test_broker_outage_is_raised_before_too_many_receipts_are_pending(
     transport.refused = GONE
     for _ in range(12):
         sim.publish("a")
-    events = unacknowledged(subscriber, 10)
+    events = take(subscriber, 10)
     with pytest.raises(BrokerUnavailable):
         subscriber.poll(60)
     transport.refused = {}
@@ -179,13 +182,13 @@ def test_a_failed_attempt_is_not_repeated_at_each_event() -> None:
     subscriber = sim.subscriber("a", transport=transport, save_interval_s=1000)
     for _ in range(5):
         sim.publish("a")
-    unacknowledged(subscriber, 1)
+    take(subscriber, 1)
     await_ready(subscriber, 4)
     transport.refused = GONE
     sim.now += 1
-    unacknowledged(subscriber, 1)
+    take(subscriber, 1)
     transport.refused = {}
-    unacknowledged(subscriber, 3)
+    take(subscriber, 3)
     assert receipts_of(sim.kafka, "s") == []
     sim.now += 1
     subscriber.poll(0)

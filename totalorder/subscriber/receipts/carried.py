@@ -1,0 +1,116 @@
+"""Encodes unsent receipts as a header of a position record, so that one write saves both.
+
+The process still sends them to the receipts topic, in batches. If it is killed first, the next process does.
+"""
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+
+from totalorder.errors import Error
+from totalorder.kafka.transport import Record
+from totalorder.sequencer.wire.receipts import Receipts
+from totalorder.sequencer.wire.safe_json import number, parse_json, text
+from totalorder.sequencer.wire.stamps import Source
+
+HEADER = "receipts"
+VERSION = 1
+BEFORE_GRANT_VERSION = 2
+"""The same format, for events before a grant. Earlier releases ignore it."""
+MAX_RECEIPTS = 32
+"""The most receipts in one header."""
+_MAX_BYTES = 1 << 18
+_NUMBERS = ("offset", "n", "g", "generation", "sequence", "delivered_ms")
+_FLAGS = ("redelivered", "lost", "compacted")
+_OUTCOME_NUMBERS = ("index", "outcome", "attempts")
+_OUTCOME_FLAGS = ("out_of_order", "inferred")
+_ENCODE = json.JSONEncoder(separators=(",", ":")).encode
+
+
+class CarriedReceipts:
+    """The receipts that a process's position records carry."""
+
+    def __init__(self, nonce: str) -> None:
+        self._nonce = json.dumps(nonce)
+        self._rows: list[str] = []
+        self._outcomes: list[str] = []
+        self._is_before_grant = False
+
+    def add(self, columns: Mapping[str, Any]) -> bool:
+        """Add the fields of `Receipts`. Returns False, and adds nothing, if the rows would need both versions."""
+        kinds = {*columns["before_grant"].tolist(), *([self._is_before_grant] if self._rows else [])}
+        if len(kinds) > 1:
+            return False
+        self._is_before_grant = kinds.pop()
+
+        for row in range(len(columns["sequence"])):
+            topic, source = columns["topics"][columns["topic"][row]], columns["sources"][columns["source"][row]]
+            fields = [int(columns[name].item(row)) for name in (*_NUMBERS, *_FLAGS)]
+            self._rows.append(_ENCODE([topic, *source, *fields]))
+            fields = [int(columns[name].item(row)) for name in (*_OUTCOME_NUMBERS, *_OUTCOME_FLAGS)]
+            self._outcomes.append(_ENCODE([columns["errors"][columns["error"][row]], *fields]))
+        return True
+
+    def clear(self) -> None:
+        """Remove all receipts."""
+        self._rows.clear()
+        self._outcomes.clear()
+
+    @property
+    def headers(self) -> list[tuple[str, bytes]]:
+        """The header, or none without receipts."""
+        if not self._rows:
+            return []
+        version = BEFORE_GRANT_VERSION if self._is_before_grant else VERSION
+        rows, outcomes = ",".join(self._rows), ",".join(self._outcomes)
+        return [(HEADER, f'{{"v":{version},"nonce":{self._nonce},"rows":[{rows}],"outcomes":[{outcomes}]}}'.encode())]
+
+
+def carried_in(records: Iterable[Record], domain: str, id: str) -> Iterator[Receipts]:  # noqa: A002
+    """Yield the receipts in the newest position record of each of an id's generations. Invalid ones are left out."""
+    prefix = f"{id}/".encode()
+    newest = {record.key: record for record in records if record.key is not None and record.key.startswith(prefix)}
+    for record in newest.values():
+        if value := dict(record.headers).get(HEADER):
+            with suppress(Error, ValueError, KeyError, TypeError, IndexError, OverflowError):
+                yield _decode(value, domain, id)
+
+
+def _decode(value: bytes, domain: str, id: str) -> Receipts:  # noqa: A002
+    found = parse_json(value, _MAX_BYTES)
+    rows = found["rows"]
+    if found["v"] not in (VERSION, BEFORE_GRANT_VERSION) or not 0 < len(rows) <= MAX_RECEIPTS:
+        raise ValueError("the version or the number of rows is invalid")
+    fields = np.array([[number(field) for field in row[4:]] for row in rows], dtype=np.int64).T
+    columns = dict(zip((*_NUMBERS, *_FLAGS), fields, strict=True))
+    topics = [text(row[0]) for row in rows]
+    sources = [Source(text(row[1]), text(row[2]), number(row[3])) for row in rows]
+    distinct_topics, distinct_sources = tuple(dict.fromkeys(topics)), tuple(dict.fromkeys(sources))
+    return Receipts(
+        domain=domain,
+        id=id,
+        nonce=text(found["nonce"]),
+        topics=distinct_topics,
+        sources=distinct_sources,
+        topic=np.array(list(map(distinct_topics.index, topics))),
+        source=np.array(list(map(distinct_sources.index, sources))),
+        before_grant=np.full(len(rows), found["v"] == BEFORE_GRANT_VERSION),
+        **{name: column.astype(np.bool_) if name in _FLAGS else column for name, column in columns.items()},
+        **(_decode_outcomes(found["outcomes"]) if "outcomes" in found else {}),
+    )
+
+
+def _decode_outcomes(rows: Any) -> dict[str, Any]:
+    fields = np.array([[number(field) for field in row[1:]] for row in rows], dtype=np.int64).T
+    columns = dict(zip((*_OUTCOME_NUMBERS, *_OUTCOME_FLAGS), fields, strict=True))
+    names = [text(row[0]) for row in rows]
+    errors = tuple(dict.fromkeys(["", *names]))
+    return {
+        "has_outcomes": True,
+        "errors": errors,
+        "error": np.array(list(map(errors.index, names))),
+        **{name: column.astype(np.bool_) if name in _OUTCOME_FLAGS else column for name, column in columns.items()},
+    }
