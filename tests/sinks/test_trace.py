@@ -1,7 +1,9 @@
 """Tests `totalorder trace` on real Delta tables."""
 
 import json
+import re
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from builders.audit_tables import honest_world
@@ -179,6 +181,22 @@ def test_a_wrong_search_is_explained(trace, root, words, message):
     code, output = trace(root, *words)
     assert code == 2
     assert message in output
+
+
+@pytest.mark.spark
+def test_the_query_in_the_manual_finds_the_same_deliveries(root):
+    page = (Path(__file__).parents[2] / "docs/operations/trace.md").read_text(encoding="utf-8")
+    (sql,) = re.findall(r"```sql\n(.*?)```", page, re.DOTALL)
+    auditor = Auditor(shared_session(), root, sql=[sql])
+    try:
+        rows = auditor.query(sql)[1]
+    finally:
+        auditor.close()
+
+    with open_duckdb(root, sql=[lookup.TABLES]) as engine:
+        events = lookup.find(engine, Search(key=b"4711"), 10).events
+    traced = {(event.g, each.subscriber) for event in events for each in event.subscribers if each.deliveries}
+    assert {(row[0], row[4]) for row in rows} == traced != set()
 
 
 @pytest.mark.spark
