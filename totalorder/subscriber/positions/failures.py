@@ -21,7 +21,7 @@ class Cause(Enum):
     """The database has refused the statement for any other reason."""
 
 
-_DRIVERS = frozenset(("psycopg", "psycopg2", "pg8000", "asyncpg"))
+_DRIVERS = frozenset(("psycopg", "psycopg_pool", "psycopg2", "pg8000", "asyncpg"))
 _MYSQL_DRIVERS = frozenset(("pymysql", "MySQLdb", "mysql", "mariadb", "asyncmy", "aiomysql"))
 _KNOWN = {*_DRIVERS, *_MYSQL_DRIVERS, "sqlite3", "sqlalchemy"}
 _SQLSTATES = {
@@ -36,11 +36,18 @@ _SQLSTATES = {
     Cause.DUPLICATE: ("23505",),
 }
 """Prefixes of PostgreSQL's error codes."""
+_AFTER_MIGRATION_OR_FAILOVER = ("cached", "hot standby", "during recovery")
+"""Phrases of the code 0A000 (not supported) for an outdated prepared statement, or a server that is now a standby."""
+_LOST = ("closed", "network error", "pool is closing", "initialized", "released back to the pool")
+"""Phrases of an InterfaceError for a connection or pool that cannot be used. asyncpg's pool releases a lost one."""
+_CLIENT_FAILURES = frozenset(("OperationalError", "PoolError", "InternalClientError"))
+"""The last is asyncpg's class for a broken protocol, and for a failover during which no host is the primary."""
 _MYSQL_CODES = {
     Cause.CONFLICT: (1020, 1213),
     Cause.LOCKED: (1205,),
     Cause.UNAVAILABLE: (
         *(0, 1040, 1045, 1047, 1053, 1203, 1927, 2002, 2003, 2005, 2006, 2013, 2055, 4031),  # connections
+        *(1049, 1158, 1159, 1160, 1161, 1226),  # a missing database, the network and a user's limits
         *(1021, 1030, 1037, 1041, 1114, 1180),  # storage and memory
         *(1290, 1792, 1836),  # a read-only server
         *(1317, 1969, 3024),  # interrupted statements
@@ -64,6 +71,11 @@ def cause_of(error: BaseException, unrelated: BaseException | None = None) -> Ca
     return next((cause for cause in Cause if cause in found), None)
 
 
+def is_transaction_active(error: BaseException | None) -> bool:
+    """Return whether a PostgreSQL driver's error says that a statement came too late in its transaction."""
+    return error is not None and _sqlstate(error) == "25001"
+
+
 def _chain(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -75,39 +87,57 @@ def _chain(error: BaseException | None, seen: set[int]) -> Iterator[BaseExceptio
 
 
 def _own_cause(error: BaseException) -> Cause | None:
-    package = _package(type(error).__module__)
+    packages = {_package(each.__module__) for each in type(error).__mro__}  # a library may subclass a driver's errors
     if isinstance(error, sqlite3.Error):
         name = getattr(error, "sqlite_errorname", None)
         return _by_prefix(_SQLITE_NAMES, name.removeprefix("SQLITE_")) if name else None
-    if package in _DRIVERS:
+    if packages & _DRIVERS:
         return _postgresql_cause(error)
-    if package in _MYSQL_DRIVERS:
+    if packages & _MYSQL_DRIVERS:
+        if type(error).__name__ == "PoolError":
+            return Cause.UNAVAILABLE
         code = getattr(error, "errno", None) or next(iter(error.args), None)
         return next((cause for cause, codes in _MYSQL_CODES.items() if code in codes), None)
-    if package == "sqlalchemy":
+    if "sqlalchemy" in packages:
         if type(error).__name__ == "IntegrityError" and _package(type(error.__cause__).__module__) not in _KNOWN:
             return Cause.DUPLICATE  # the closest cause, for a driver whose codes are unknown
         is_pool_timeout = type(error).__name__ == "TimeoutError"
         return Cause.UNAVAILABLE if is_pool_timeout or getattr(error, "connection_invalidated", False) else None
     if isinstance(error, OSError):  # some drivers let the errors of their sockets through
-        packages = {_package(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)}
-        return Cause.UNAVAILABLE if packages & (_DRIVERS | _MYSQL_DRIVERS) else None
+        return Cause.UNAVAILABLE if _is_from_driver(error) or _is_timeout_of_driver(error) else None
     return None
 
 
-def _postgresql_cause(error: BaseException) -> Cause | None:
-    code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+def _is_from_driver(error: BaseException) -> bool:
+    packages = {_package(frame.f_globals.get("__name__")) for frame, _ in walk_tb(error.__traceback__)}
+    return bool(packages & (_DRIVERS | _MYSQL_DRIVERS))
+
+
+def _is_timeout_of_driver(error: OSError) -> bool:
+    """Return whether `asyncio.timeout` or `wait_for` has cancelled a wait for a driver or its pool."""
+    return isinstance(error, TimeoutError) and error.__cause__ is not None and _is_from_driver(error.__cause__)
+
+
+def _sqlstate(error: BaseException) -> str | None:
     if error.args and isinstance(error.args[0], dict):  # pg8000 passes on the fields of the server's response
-        code = error.args[0].get("C")
-    if code == "0A000" and "cached" in str(error):  # a migration has outdated this connection's prepared statement
+        return error.args[0].get("C")
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+
+
+def _postgresql_cause(error: BaseException) -> Cause | None:
+    code, message = _sqlstate(error), str(error)
+    if code == "0A000" and any(phrase in message for phrase in _AFTER_MIGRATION_OR_FAILOVER):
         return Cause.UNAVAILABLE
     if code:
         return _by_prefix(_SQLSTATES, code)
 
-    # The server has not responded. InterfaceError is also raised for an argument that cannot be sent.
+    # The server has not responded. Drivers use the same classes for a statement that they cannot send.
     classes = {each.__name__ for each in type(error).__mro__}
-    is_lost = "InterfaceError" in classes and any(word in str(error) for word in ("closed", "network error"))
-    return Cause.UNAVAILABLE if is_lost or "OperationalError" in classes else None
+    has_too_many_parameters = message.startswith("sending") and "65535" in message
+    if has_too_many_parameters or classes & {"ValueError", "PipelineAborted"}:
+        return None
+    is_lost = "InterfaceError" in classes and any(phrase in message for phrase in _LOST)
+    return Cause.UNAVAILABLE if is_lost or classes & _CLIENT_FAILURES else None
 
 
 def _by_prefix(table: dict[Cause, tuple[str, ...]], code: str) -> Cause:

@@ -1,12 +1,12 @@
 """A position store for any database that SQLAlchemy supports (the extra `sqlalchemy`)."""
 
-import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from totalorder.errors import EnvironmentProblem, SettingsError
+from totalorder.subscriber.positions.failures import is_transaction_active
 from totalorder.subscriber.positions.sql_version import check_version
 from totalorder.subscriber.positions.store import Execute, PositionStore, Transaction
 
@@ -17,6 +17,7 @@ try:
     from sqlalchemy.util import greenlet_spawn
 
     from totalorder.subscriber.positions.sqlalchemy_pools import BridgedConnections, ConnectionFailed, Connections
+    from totalorder.subscriber.positions.sqlalchemy_transactions import HandlerConnection, require_transaction
 except ImportError as error:
     raise EnvironmentProblem(
         "SqlAlchemyPositions needs the package sqlalchemy",
@@ -56,7 +57,8 @@ class SqlAlchemyPositions(PositionStore):
     the store waits for the database's lock timeout, or five seconds on PostgreSQL.
 
     An open subscriber connects through a second pool with the engine's settings, so that requests which wait for it
-    cannot take its connections. It uses one connection for the position, and one for each running handler.
+    cannot take its connections. It uses one connection for the position, and one for each running handler. The store's
+    tables are in the connection's default schema, whatever the engine's `schema_translate_map`.
 
     Args:
         engine: The Engine or AsyncEngine of the application's database. With an AsyncEngine, `AsyncSubscriber.run`
@@ -97,6 +99,8 @@ class SqlAlchemyPositions(PositionStore):
             )
         self._engine, self._async_engine, self.adopt = engine, async_engine, adopt
         self._is_postgresql = engine.dialect.name == "postgresql"
+        self._commits_first = False
+        """Whether the pool's listeners run a query, after which a transaction cannot change its isolation level."""
         self._blocking = (BridgedConnections if engine.dialect.is_async else Connections)(engine)
         self._in_loop = None if async_engine is None else Connections(async_engine.sync_engine)
 
@@ -106,7 +110,7 @@ class SqlAlchemyPositions(PositionStore):
     def _prepare(self) -> None:
         try:
             with self._own_connection() as own:
-                own.run(METADATA.create_all)
+                own.run(_create_table)
                 own.commit()
         except SQLAlchemyError:
             # Another process may have created it after the existence check.
@@ -178,14 +182,22 @@ class SqlAlchemyPositions(PositionStore):
                     own.run(Connection.close)
 
     def _connect_own(self, *, waits: bool) -> Connection:
-        connection = self._blocking.connect()
         if not self._is_postgresql:
-            return connection
-        try:
-            return _configured(connection, waits=waits)
-        except ConnectionFailed:  # it may have broken while it was in the pool
-            self._renew_connections()
-        return _configured(self._blocking.connect(), waits=waits)
+            return self._blocking.connect()
+
+        is_renewed = False
+        while True:
+            connection, commits_first = self._blocking.connect(), self._commits_first
+            try:
+                return _configured(connection, waits=waits, commits_first=commits_first)
+            except ConnectionFailed as error:
+                if is_transaction_active(error.__cause__) and not commits_first:
+                    self._commits_first = True
+                elif not is_renewed:  # it may have broken while it was in the pool
+                    self._renew_connections()
+                    is_renewed = True
+                else:
+                    raise
 
     # --- the application's transactions -------------------------------------------------------------------------------
 
@@ -197,26 +209,15 @@ class SqlAlchemyPositions(PositionStore):
                 f"A blocking handler cannot use {self}, which has an asyncio driver",
                 remedy="Use AsyncSubscriber with an AsyncEngine, or give the store the result of create_engine(…)",
             )
-        connection = self._blocking.connect()
-        return Transaction(connection, self._begin(connection))
+        return _begin(self._blocking)
 
     def _async_transaction(self) -> Transaction:
         from sqlalchemy.ext.asyncio import AsyncConnection  # it needs the package greenlet
 
         assert self._in_loop is not None
         assert self._async_engine is not None
-        connection = self._in_loop.connect()
-        return Transaction(AsyncConnection(self._async_engine, connection), self._begin(connection))
-
-    def _begin(self, connection: Connection) -> Callable[[], bool]:
-        """Start a transaction, and return a check that it is still open. Closes the connection if that fails."""
-        try:
-            self._within(connection)  # in autocommit mode, the handler's effects would commit without the position
-            transaction = connection.begin()
-        except BaseException:
-            connection.close()
-            raise
-        return lambda: transaction.is_active
+        connection, is_open = _begin(self._in_loop)
+        return Transaction(AsyncConnection(self._async_engine, connection), is_open)
 
     def _within(self, connection: Any) -> Execute:
         if isinstance(connection, _OwnConnection):
@@ -227,12 +228,7 @@ class SqlAlchemyPositions(PositionStore):
                 f"within = {connection!r} is not a sqlalchemy.Connection",
                 remedy="Pass the connection of your transaction. For an ORM session, use session.connection()",
             )
-        if _commits_at_once(connection):
-            raise SettingsError(
-                "within is a connection in autocommit mode",
-                remedy="Pass a connection in a transaction, as from engine.begin(), so that effects and position "
-                "commit together",
-            )
+        require_transaction(connection)
         return _executing(connection)
 
 
@@ -252,13 +248,32 @@ class _OwnConnection:
         self.run(Connection.commit)
 
 
-def _configured(connection: Connection, *, waits: bool) -> Connection:
+def _create_table(connection: Connection) -> None:
+    """Create the table where the store's statements find it. They are text, to which no schema translation applies."""
+    METADATA.create_all(connection.execution_options(schema_translate_map=None))
+
+
+def _begin(connections: Connections) -> Transaction:
+    """Open a connection and a transaction for a handler."""
+    connection = HandlerConnection(connections.engine, connections.check_out())
+    try:
+        return Transaction(connection, connection.open())
+    except BaseException:
+        connection.close()
+        raise
+
+
+def _configured(connection: Connection, *, waits: bool, commits_first: bool) -> Connection:
     """Start one of the store's own transactions on PostgreSQL, or close the connection and raise ConnectionFailed.
 
     Its statements rely on row locks, and would only conflict with the handlers at a stricter isolation level. The level
-    is set through the driver, because it must precede any query of the application's "begin" listeners.
+    is set through the driver, because it must precede any query of the application's "begin" listeners. `commits_first`
+    ends the transaction of the pool's listeners, and keeps their settings for the session.
     """
     try:
+        if commits_first:
+            connection.commit()
+            connection.connection.commit()  # SQLAlchemy does not know of a transaction that the driver has started
         with closing(connection.connection.cursor()) as cursor:
             cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
             cursor.execute(f"SET LOCAL lock_timeout = {round(_WAIT_S * 1000) if waits else 1}")
@@ -267,17 +282,6 @@ def _configured(connection: Connection, *, waits: bool) -> Connection:
         connection.close()
         raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
     return connection
-
-
-def _commits_at_once(connection: Connection) -> bool:
-    """Return whether autocommit is on, through execution options, the engine or the driver."""
-    if connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT":
-        return True
-    driver: Any = connection.connection.dbapi_connection
-    if isinstance(driver, sqlite3.Connection):
-        return driver.isolation_level is None and not driver.in_transaction
-    getter = getattr(driver, "get_autocommit", None)
-    return (getter() if callable(getter) else getattr(driver, "autocommit", False)) is True
 
 
 def _executing(connection: Connection) -> Execute:

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from sqlalchemy import Connection, Engine, Pool, QueuePool
+from sqlalchemy import Connection, Engine, Pool, PoolProxiedConnection, QueuePool
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import greenlet_spawn
 
@@ -27,7 +27,7 @@ class Connections:
     """Connects through the reserved pool if there is one, and otherwise through the engine's."""
 
     def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+        self.engine = engine
         self._reset()
         _instances.add(self)
 
@@ -39,7 +39,7 @@ class Connections:
     @property
     def limit(self) -> int | None:
         """How many connections can be open at once, or None for any number."""
-        pool = self._engine.pool
+        pool = self.engine.pool
         if not isinstance(pool, QueuePool) or not pool.size() or pool._max_overflow < 0:
             return None
         return pool.size() + pool._max_overflow
@@ -52,8 +52,8 @@ class Connections:
                 self._pool = self._new_pool()
 
     def _new_pool(self) -> Pool:
-        pool = self._engine.pool.recreate()
-        pool.dispatch = self._engine.pool.dispatch  # so that listeners apply even if they are added later
+        pool = self.engine.pool.recreate()
+        pool.dispatch = self.engine.pool.dispatch  # so that listeners apply even if they are added later
         return pool
 
     def release(self) -> None:
@@ -71,13 +71,17 @@ class Connections:
 
     def connect(self) -> Connection:
         """Return a connection. With an asyncio driver, this needs SQLAlchemy's greenlet."""
-        pool = self._pool or self._engine.pool
+        return Connection(self.engine, self.check_out())
+
+    def check_out(self) -> PoolProxiedConnection:
+        """Return a connection of the pool, likewise."""
+        pool = self._pool or self.engine.pool
         try:
             while (pooled := pool.connect()).info.setdefault(self, self._epoch) < self._epoch:
                 pooled.invalidate()
         except Exception as error:
             raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
-        return Connection(self._engine, pooled)
+        return pooled
 
     @contextmanager
     def usable(self) -> Iterator[None]:
@@ -90,11 +94,14 @@ class Connections:
 
 
 _instances = WeakSet[Connections]()
+_inherited: list[object] = []
+"""The pools and event loops of parent processes. Their finalizers would close sockets that the parent still uses."""
 
 
 def _after_fork() -> None:
-    """Forget the parent's pools, which the application's `engine.dispose(close=False)` does not reach."""
+    """Stop using the parent's pools, which the application's `engine.dispose(close=False)` does not reach."""
     for connections in _instances:
+        _inherited.append(vars(connections).copy())
         connections._reset()
 
 
@@ -105,7 +112,7 @@ class BridgedConnections(Connections):
     """Lets blocking code in any thread use an asyncio driver, whose connections belong to a private event loop."""
 
     def _new_pool(self) -> Pool:
-        return self._engine.pool.recreate()  # shared listeners would share a lock that belongs to one loop
+        return self.engine.pool.recreate()  # shared listeners would share a lock that belongs to one loop
 
     def reserve(self) -> None:
         """See Connections."""

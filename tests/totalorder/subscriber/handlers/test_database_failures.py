@@ -1,9 +1,11 @@
 """The failure policy on real PostgreSQL, directly and through PgBouncer."""
 
 import asyncio
+import gc
 import itertools
 import logging
-from concurrent.futures import ThreadPoolExecutor
+import multiprocessing
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
@@ -307,6 +309,117 @@ def test_handlers_that_really_conflict_are_retried(start, admin, level):
 
     service.apply(cross)
     assert (query(admin, "SELECT balance FROM accounts"), service.parked) == ([2, 2], 0)
+
+
+# --- engines and what handlers do with them ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("mode", "driver"), [("sequential", "psycopg"), ("tasks", "psycopg"), ("asyncio", "asyncpg")])
+def test_a_first_statement_through_the_driver_is_in_the_transaction(start, admin, mode, driver):
+    service = start(mode, 1, driver=driver)
+
+    async def handle(event, connection):
+        assert connection.info is not None  # it reads the driver's connection outside SQLAlchemy's greenlet
+        raw = (await connection.get_raw_connection() if service.is_async else connection.connection).driver_connection
+        if driver == "asyncpg":
+            await raw.copy_records_to_table("effects", records=[(0,)])
+        elif service.is_async:
+            async with raw.transaction():
+                await raw.execute("INSERT INTO effects VALUES (0)")
+        else:
+            with raw.transaction():
+                raw.execute("INSERT INTO effects VALUES (0)")
+        raise ValueError("after the write")
+
+    with pytest.raises(to.HandlerFailed, match="after the write"):
+        service.run(handle, concurrency=8 if mode == "tasks" else None, keys=None)
+    assert effects(admin) == []
+
+
+@pytest.mark.parametrize(("mode", "driver"), [("sequential", "psycopg2"), ("asyncio", "asyncpg")])
+def test_a_handler_holds_no_idle_transaction_before_its_first_statement(start, admin, mode, driver):
+    service, idle = start(mode, 1, driver=driver), []
+
+    async def handle(event, connection):
+        idle.extend(query(admin, "SELECT pid FROM pg_stat_activity WHERE state = 'idle in transaction'"))
+        await execute(connection, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+
+    service.run(handle, concurrency=None, keys=None)
+    assert (idle, service.rest()) == ([], [])
+
+
+@apis(("threads", "psycopg"), ("sequential", "pg8000"), ("tasks", "asyncpg"))
+@pytest.mark.parametrize("event", ["connect", "checkout", "engine_connect"])
+def test_a_listener_may_run_a_query_at_repeatable_read(monkeypatch, server, admin, mode, driver, event):
+    query(admin, "DROP SCHEMA IF EXISTS shop CASCADE")
+    query(admin, "CREATE SCHEMA shop")
+    service, levels = Service(monkeypatch, mode), []
+    engine = engine_of(server.folder, driver, is_async=service.is_async, isolation_level="REPEATABLE READ")
+
+    @sqlalchemy.event.listens_for(getattr(engine, "sync_engine", engine), event)
+    def choose_schema(connection, *_):
+        statement = "SELECT set_config('search_path', 'shop, public', false)"
+        if event == "engine_connect":
+            connection.exec_driver_sql(statement)
+        else:
+            connection.cursor().execute(statement)
+
+    async def note_level(at, connection):
+        levels.append((await execute(connection, "SHOW transaction_isolation")).scalar())
+
+    store = to.SqlAlchemyPositions(engine)
+    service.start(2, store).apply(note_level)
+    assert (effects(admin), set(levels), service.rest()) == ([0, 1], {"repeatable read"}, [])
+    assert query(admin, "SELECT schemaname FROM pg_tables WHERE tablename = 'totalorder_positions'") == ["shop"]
+    with store._own(waits=True) as own:
+        assert own("SHOW transaction_isolation", {})[1] == [("read committed",)]
+
+
+@pytest.mark.parametrize(("mode", "driver"), [("threads", "psycopg"), ("asyncio", "asyncpg")])
+def test_a_schema_translate_map_applies_only_to_the_handlers(start, admin, mode, driver):
+    query(admin, "DROP SCHEMA IF EXISTS shop CASCADE; CREATE SCHEMA shop; CREATE TABLE shop.effects (number INTEGER)")
+    service = start(mode, 2, driver=driver, execution_options={"schema_translate_map": {None: "shop"}})
+
+    async def insert(at, connection):
+        done = connection.execute(sqlalchemy.insert(Effect).values(number=at + 10))
+        if service.is_async:
+            await done
+
+    service.apply(insert)
+    assert (query(admin, "SELECT number FROM shop.effects"), service.rest()) == ([10, 11], [])
+    assert set(query(admin, "SELECT schemaname FROM pg_tables WHERE tablename ~ '^totalorder'")) == {"public"}
+
+
+@apis(("asyncio", "asyncpg"), ("threads", "psycopg"))
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
+@pytest.mark.timeout(2 * BOUND_S)
+def test_a_forked_child_leaves_the_connections_alone(start, admin, caplog, mode, driver):
+    service = start(mode, 6, driver=driver)
+
+    async def fork(at, connection):
+        if at == 3:
+            with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as children:
+                children.submit(gc.collect).result(BOUND_S)
+
+    gc.collect()  # the child would also finalize what other tests have left
+    service.apply(fork)
+    assert (effects(admin), service.calls.total(), service.rest()) == (list(range(6)), 6, [])
+    assert not [line for line in by_us(caplog) if "retrying" in line]
+
+
+@apis(("sequential", "psycopg"), ("asyncio", "asyncpg"), ("sequential", "pg8000"))
+def test_an_event_with_too_many_parameters_is_parked(start, admin, mode, driver):
+    service = start(mode, 3, driver=driver)
+
+    async def insert_many(at, connection):
+        if at == 1:  # psycopg2 has no such limit, and fails on the duplicates
+            marks = (f"(${n + 1})" if driver == "asyncpg" else "(%s)" for n in range(65_536))
+            done = connection.exec_driver_sql(f"INSERT INTO effects VALUES {','.join(marks)}", (7,) * 65_536)
+            if service.is_async:
+                await done
+
+    service.apply(insert_many)
+    assert (effects(admin), service.parked, service.calls[1]) == ([0, 2], 1, 1)
 
 
 # --- a suspended process ----------------------------------------------------------------------------------------------

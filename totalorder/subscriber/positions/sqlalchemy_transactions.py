@@ -1,0 +1,138 @@
+"""Makes sure that a SQLAlchemy connection has a transaction in the database, and not only in SQLAlchemy.
+
+`Connection.begin` sends nothing. Each driver sends BEGIN before some later statement, or never in autocommit mode:
+
+- sqlite3 and aiosqlite wait for an INSERT, UPDATE or DELETE. Until then, DDL commits at once, and so does the release
+  of a savepoint.
+- psycopg and asyncpg wait for a cursor's first statement. Until then, whatever the application does through the
+  driver's own connection, such as a COPY or a `transaction()` block, commits by itself.
+"""
+
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+from sqlalchemy import Connection, PoolProxiedConnection
+
+from totalorder.errors import SettingsError
+from totalorder.subscriber.positions.sqlalchemy_pools import ConnectionFailed
+
+_LOCK_SQLITE = "UPDATE totalorder_positions SET nonce = nonce WHERE 0"
+"""Waits for the write lock. A transaction that has read first would fail at once if another one has that lock."""
+_BEGIN_POSTGRESQL = "SHOW transaction_isolation"
+"""Makes the driver send its BEGIN. It takes no snapshot, so SET TRANSACTION may still follow."""
+
+
+class HandlerConnection(Connection):
+    """The connection of one attempt at an event.
+
+    On PostgreSQL, it sends BEGIN only if the handler asks for the driver's connection first. Sending it in advance
+    would cost a round trip, and hold an idle transaction and a pooler's connection while the handler does other work.
+    """
+
+    begins_on_access = _is_committed = False
+
+    def open(self) -> Callable[[], bool]:
+        """Start the transaction, and return a check that it is still open. Raises SettingsError in autocommit mode."""
+        transaction = self.get_transaction() or self.begin()  # a listener may have run a statement
+        require_transaction(self)
+
+        if (sqlite := _sqlite_driver(self)) is None:
+            self.begins_on_access = self.dialect.name == "postgresql"
+            return lambda: transaction.is_active
+        self.exec_driver_sql(_LOCK_SQLITE)
+        return lambda: transaction.is_valid and sqlite.in_transaction
+
+    def commit(self) -> None:
+        """See Connection."""
+        super().commit()
+        self._is_committed = True
+
+    def close(self) -> None:
+        """Return the connection to its pool, unless it may be unusable.
+
+        After a value that it cannot encode, pg8000 takes each response of the server for that of the next statement.
+        """
+        if self.dialect.driver == "pg8000" and not self._is_committed and not self.closed:
+            self.invalidate()
+        super().close()
+
+    @property
+    def connection(self) -> PoolProxiedConnection:
+        """See Connection."""
+        pooled = super().connection
+        if self.begins_on_access and self._may_execute() and _is_idle(pooled.driver_connection):
+            try:
+                with closing(pooled.cursor()) as cursor:
+                    cursor.execute(_BEGIN_POSTGRESQL)
+            except Exception as error:
+                self.invalidate()
+                raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
+        return pooled
+
+    def _may_execute(self) -> bool:
+        """An asyncio driver needs SQLAlchemy's greenlet, which properties such as `AsyncConnection.info` lack."""
+        if not self.dialect.is_async:
+            return True
+        from greenlet import getcurrent  # only asyncio drivers need this package
+
+        return getcurrent().parent is not None
+
+
+def require_transaction(connection: Connection) -> None:
+    """Make sure that the next statements commit together. Raises SettingsError in autocommit mode."""
+    if isinstance(connection, HandlerConnection):
+        connection.begins_on_access = False  # the store's statement comes next
+
+    sqlite = _sqlite_driver(connection)
+    if _commits_at_once(connection) if sqlite is None else not _begin_sqlite(connection, sqlite):
+        raise SettingsError(
+            "The connection is in autocommit mode, so effects and position would not commit together",
+            remedy='Create the engine without isolation_level="AUTOCOMMIT" or the driver\'s autocommit option. As '
+            "within=, pass a connection in a transaction, as from engine.begin()",
+        )
+
+
+def _sqlite_driver(connection: Connection) -> Any:
+    """Return the driver's connection if it has the interface of sqlite3, otherwise None."""
+    if connection.dialect.name != "sqlite":
+        return None
+    driver = connection.connection.driver_connection
+    return driver if hasattr(driver, "in_transaction") else None
+
+
+def _begin_sqlite(connection: Connection, driver: Any) -> bool:
+    """Send BEGIN unless the driver or a listener has. Return False in autocommit mode."""
+    if not connection.in_transaction():
+        connection.begin()  # in SQLAlchemy's recipe, a listener sends BEGIN now
+    if driver.in_transaction:
+        return True
+    if driver.isolation_level is None:
+        return False
+
+    # With Python 3.12's autocommit=True, commit() does nothing. aiosqlite does not expose that attribute.
+    connection.exec_driver_sql("BEGIN")
+    connection.connection.commit()
+    is_ignored = driver.in_transaction
+    connection.exec_driver_sql("ROLLBACK" if is_ignored else "BEGIN IMMEDIATE")
+    return not is_ignored
+
+
+def _commits_at_once(connection: Connection) -> bool:
+    """Return whether autocommit is on, through execution options, the engine or the driver."""
+    if connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT":
+        return True
+    pooled = connection.connection
+    return _has_autocommit(pooled.dbapi_connection) or _has_autocommit(pooled.driver_connection)
+
+
+def _has_autocommit(driver: Any) -> bool:
+    getter = getattr(driver, "get_autocommit", None)
+    return (getter() if callable(getter) else getattr(driver, "autocommit", False)) is True
+
+
+def _is_idle(driver: Any) -> bool:
+    """Return whether asyncpg, psycopg or psycopg2 has no transaction. pg8000 has no statement without BEGIN."""
+    if hasattr(driver, "is_in_transaction"):
+        return not driver.is_in_transaction()
+    return getattr(getattr(driver, "info", None), "transaction_status", None) == 0
