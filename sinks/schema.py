@@ -357,8 +357,8 @@ TABLES: Mapping[str, Table] = MappingProxyType(
                     "inferred",
                     "BOOLEAN?",
                     (
-                        "Whether this process only found that an earlier one had finished the event. This column and the "
-                        "next two are null if the subscriber or the lineage job was older than 0.7.0."
+                        "Whether this process only found that an earlier one had finished the event. This and the "
+                        "next two columns are null if the subscriber or the lineage job was older than 0.7.0."
                     ),
                 ),
                 (

@@ -27,6 +27,18 @@ FROM (SELECT {_SOURCE}, offset FROM baseline WHERE kind = '{kind}' UNION ALL {ro
 GROUP BY {_SOURCE}"""
 
 
+def _reached(condition: str) -> str:
+    """Returns the query for the last stretch in which each subscriber received an event, up to an SQL condition."""
+    return f"""
+SELECT subscriber, max(stretch) AS stretch
+FROM (
+  SELECT subscriber, stretch FROM baseline WHERE kind = 'stretch'
+  UNION ALL
+  SELECT subscriber, CAST(stretch AS BIGINT) FROM owed WHERE was_received AND {condition}
+)
+GROUP BY subscriber"""
+
+
 SUMMARIES = {
     "start": "SELECT edge.batch, edge.g, began_late FROM edge CROSS JOIN complete",
     # The last event of each topic.
@@ -104,6 +116,7 @@ FROM (
     AND CASE WHEN was_passed_over THEN notice_g > edge.g ELSE owed.g > last_received_g END
 )
 GROUP BY subscriber, stretch, granted_g""",
+    "stretch": _reached("g <= (SELECT g FROM edge)"),
     # The last receipt in each partition of the receipts topic.
     "receipts": """
 SELECT partition, max(offset) AS offset
@@ -169,28 +182,27 @@ FROM baseline
 WHERE kind = 'groups' AND n <> ({_TURNS})
 """
 
-_PENDING = "FROM owed WHERE NOT was_received AND NOT was_passed_over AND g > last_received_g AND stretch = last_stretch"
 # A subscriber that is delivering will soon report its pending events, so the next window should start before them.
-_SETTLED = f"""
+_SETTLED = """
 WITH heard AS (SELECT subscriber, max(receipt_time) AS time FROM deliveries GROUP BY subscriber),
 newest AS (SELECT greatest((SELECT max(time) FROM heard), (SELECT max(stamped_time) FROM batches)) AS time)
-SELECT min(g) - 1 {_PENDING}
+SELECT min(g) - 1 FROM owed WHERE is_pending
   AND subscriber IN (SELECT subscriber FROM heard WHERE time > (SELECT time FROM newest) - INTERVAL 1 MINUTE)"""
 _AWAITED = f"""
 WITH pending AS (
-  SELECT subscriber, granted_g, g {_PENDING}
+  SELECT subscriber, stretch, g FROM owed WHERE is_pending
   UNION ALL
-  SELECT subscriber, granted_g, g FROM baseline WHERE kind = 'pending'
+  SELECT subscriber, stretch, g FROM baseline WHERE kind = 'pending'
 ),
-changes AS (SELECT subscriber, nonce, reason, g FROM subscriptions WHERE kind IN ('granted', 'ended')),
-lasting AS (
-  SELECT own.subscriber, own.g AS granted_g
-  FROM changes AS own LEFT ANTI JOIN changes AS later ON later.subscriber = own.subscriber AND later.g > own.g
-    AND (later.reason = 'unsubscribed' OR later.nonce <> own.nonce)
-)
-SELECT subscriber, g
-FROM pending JOIN lasting USING (subscriber, granted_g)
-WHERE subscriber IN (SELECT subscriber FROM deliveries UNION SELECT subscriber FROM baseline WHERE kind = 'process')
+reached AS ({_reached("true")}),
+unsubscribed AS (SELECT subscriber, max(g) AS g FROM subscriptions WHERE reason = 'unsubscribed' GROUP BY subscriber)
+SELECT pending.subscriber, pending.g
+FROM pending LEFT JOIN reached ON reached.subscriber = pending.subscriber
+  LEFT JOIN unsubscribed ON unsubscribed.subscriber = pending.subscriber
+WHERE pending.stretch >= coalesce(reached.stretch, 0) AND pending.g > coalesce(unsubscribed.g, 0)
+  AND pending.subscriber IN (
+    SELECT subscriber FROM deliveries UNION SELECT subscriber FROM baseline WHERE kind = 'process'
+  )
 ORDER BY g, subscriber LIMIT 1"""
 QUERIES = (*SUMMARIES.values(), _CROSSINGS, _SETTLED, _AWAITED)
 """The queries of this module, so that an auditor can be opened for them."""

@@ -6,6 +6,7 @@ It translates Spark SQL, so it gives Spark's results only for queries that have 
 import glob
 import re
 import tempfile
+import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
@@ -29,6 +30,8 @@ from totalorder.sinks.schema import TABLES
 _CONFIG = {"memory_limit": "2GB", "autoinstall_known_extensions": "false", "preserve_insertion_order": "false"}
 _CYCLE_CALL = re.compile(r"find_circle\(TABLE\((\w+)\) WITH SINGLE PARTITION ORDER BY \(([^)]*)\)\)$")
 """Matches the call of a Python table function that only Spark has. Here the query stops at that function's input."""
+_CRC32_CALL = re.compile(r"\bcrc32\(")
+"""Matches the call of a function that Spark has and DuckDB lacks."""
 _FETCHED = 256
 _USE_SPARK = "Run it on Spark, with --engine spark"
 _TIME_AS_TEXT = """CASE
@@ -44,13 +47,14 @@ def open_duckdb(root: str, *, sql: Iterable[str] | None = None, window: Window =
 
     Returns None if only Spark can read a table, as at a URI, or explain what is wrong with it.
     """
+    sql = None if sql is None else list(sql)
     words, tables = words_used(sql), {}
     for name in filter(words.__contains__, READ_ORDER):
         files = data_files(root, name)
-        if files is None or not {*files.columns, *TABLES[name].added} >= set(TABLES[name].names):
+        if files is None or {*files.columns, *TABLES[name].added} != set(TABLES[name].names):
             return None
         tables[name] = files
-    return DuckDBEngine(tables, window)
+    return DuckDBEngine(tables, window, sql=sql)
 
 
 class DuckDBEngine(Engine):
@@ -59,12 +63,24 @@ class DuckDBEngine(Engine):
     Args:
         tables: Each table's files, or its rows in the window as an Arrow table.
         window: The part of the tables that the queries see.
+        sql: The queries that will run, by default the built-in ones. `load` reads only the columns that they name.
         threads: The number of threads. By default there is one for each core.
     """
 
-    def __init__(self, tables: Mapping[str, Any], window: Window = WHOLE, *, threads: int | None = None) -> None:
+    def __init__(
+        self,
+        tables: Mapping[str, Any],
+        window: Window = WHOLE,
+        *,
+        sql: Iterable[str] | None = None,
+        threads: int | None = None,
+    ) -> None:
+        self._sql = sql
+        self._unread = [name for name, source in tables.items() if isinstance(source, DataFiles) and source.paths]
+        """The tables that are views of their files."""
         self._views = {audit.view: audit.sql for audit in audits() if audit.view}
         """The built-in views that no query has needed yet."""
+        self._has_crc32 = False
         self._spilled = tempfile.TemporaryDirectory(prefix="totalorder-audit-")
         config: dict[str, Any] = _CONFIG | {"temp_directory": self._spilled.name}
         self._duck = duckdb.connect(config=config | ({"threads": threads} if threads else {}))
@@ -134,6 +150,10 @@ class DuckDBEngine(Engine):
                 yield rows
 
     def _create_views(self, sql: str) -> None:
+        if not self._has_crc32 and _CRC32_CALL.search(sql):  # Only now, because a Python function imports NumPy.
+            self._duck.create_function("crc32", _crc32, [duckdb.sqltype("BLOB")], duckdb.sqltype("BIGINT"))
+            self._has_crc32 = True
+
         words = words_used([sql]) if self._views else set()
         for view in [view for view in self._views if view in words]:
             self._duck.execute(f"CREATE TABLE {view} AS {translated(self._views[view])}")
@@ -146,7 +166,14 @@ class DuckDBEngine(Engine):
             self._describe(_CYCLE_CALL.sub(r"\1", sql), values)
 
     def load(self, report_step: StepReporter) -> None:
-        """Does nothing, because a table's files or rows are fixed when it is opened."""
+        """Copies the columns that the queries name from the files, so that each file is opened only once."""
+        words = words_used(self._sql)
+        while self._unread:
+            name = self._unread.pop()
+            columns = ", ".join(f'"{column}"' for column in TABLES[name].names if column in words | {"domain"})
+            with report_step(f"Reading table {name} …"), _errors(f"the table {name}"):
+                self._duck.execute(f"CREATE TABLE loaded AS SELECT {columns} FROM {name}")
+                self._duck.execute(f"DROP VIEW {name}; ALTER TABLE loaded RENAME TO {name}")
 
     def interrupt(self) -> None:
         """Makes a query that runs in another thread raise Error."""
@@ -156,6 +183,10 @@ class DuckDBEngine(Engine):
         """Frees the rows."""
         self._duck.close()
         self._spilled.cleanup()
+
+
+def _crc32(value: bytes) -> int:
+    return zlib.crc32(value)
 
 
 def _parameters(sql: str, values: Mapping[str, Value]) -> dict[str, object]:

@@ -1,10 +1,11 @@
 -- title: No subscribed event was missed
 -- proves: Up to its last delivery, each subscriber received every event of the topics that it was subscribed to at that
---   position, or a loss notice for it (losses.sql lists those), or skipped it as compacted (compacted.sql).
+--   position, or a loss notice for it (losses.sql lists those), or skipped it as compacted (compacted.sql). Filtered
+--   and inferred rows count as received.
 -- how: Finds events that were due (owed.sql) but not received, although a later event in the same stretch was received.
 -- limits: When a new process takes over or a subscriber unsubscribes, the last events may be discarded on purpose
 --   (start="now", or unsubscribing without draining). given-up.sql shows those. A subscription is checked from its
---   grant, because earlier events replayed with `start` have no receipts. If only some processes of an id send
+--   grant, because the tables do not record where an earlier start lay. If only some processes of an id send
 --   receipts, events that the others received may be reported as missed. A notice of expired stamps covers all events
 --   since the previous delivery. The audit cannot verify that compaction had really removed a skipped event.
 -- subject: deliveries

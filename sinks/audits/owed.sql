@@ -6,7 +6,9 @@
 --   discarded: at a takeover by a new process or an unsubscribe. last_received_g is the last position received in the
 --   stretch. With min_subscriptions = 2 it is per topic, because only the order within a topic is then common to all.
 --   was_passed_over means that the subscriber's next delivery after the event is a notice of expired stamps,
---   whose position is notice_g.
+--   whose position is notice_g. is_discarded means that the event comes after the last one received in its stretch, and
+--   that the subscriber has since unsubscribed or received an event of a later stretch. Until then it is_pending, because
+--   a new process normally resumes where the previous one stopped.
 WITH changes AS (
   SELECT *,
     lead(g, 1, 9223372036854775807) OVER changed AS until_g,
@@ -19,8 +21,13 @@ stretches AS (
   SELECT *, sum(int(begins_anew)) OVER (PARTITION BY subscriber ORDER BY g) AS stretch FROM changes
 ),
 held AS (
-  SELECT subscriber, explode(topics) AS topic, g AS granted_g, until_g, stretch, last_stretch, min_subscriptions
-  FROM (SELECT *, max(stretch) OVER (PARTITION BY subscriber) AS last_stretch FROM stretches)
+  SELECT subscriber, explode(topics) AS topic, g AS granted_g, until_g, stretch, last_stretch, min_subscriptions,
+    coalesce(g < unsubscribed_g, false) AS has_unsubscribed
+  FROM (
+    SELECT *, max(stretch) OVER (PARTITION BY subscriber) AS last_stretch,
+      max(CASE WHEN reason = 'unsubscribed' THEN g END) OVER (PARTITION BY subscriber) AS unsubscribed_g
+    FROM stretches
+  )
   WHERE kind = 'granted'
 ),
 owing AS (
@@ -53,9 +60,17 @@ joined AS (
   LEFT JOIN received ON received.subscriber = held.subscriber AND received.kafka_topic = owing.kafka_topic
     AND received.topic_id = owing.topic_id AND received.partition = owing.partition AND received.offset = owing.offset
   LEFT JOIN leaps ON leaps.subscriber = held.subscriber AND owing.g > leaps.after_g AND owing.g <= leaps.g
+),
+placed AS (
+  SELECT *,
+    coalesce(max(CASE WHEN was_received THEN g END)
+      OVER (PARTITION BY subscriber, stretch, CASE WHEN min_subscriptions = 1 THEN '' ELSE topic END), 0)
+      AS last_received_g,
+    has_unsubscribed OR stretch < coalesce(max(CASE WHEN was_received THEN stretch END) OVER (PARTITION BY subscriber), 0)
+      AS has_moved_on
+  FROM joined
 )
 SELECT *,
-  coalesce(max(CASE WHEN was_received THEN g END)
-    OVER (PARTITION BY subscriber, stretch, CASE WHEN min_subscriptions = 1 THEN '' ELSE topic END), 0)
-    AS last_received_g
-FROM joined
+  NOT was_received AND NOT was_passed_over AND g > last_received_g AND has_moved_on AS is_discarded,
+  NOT was_received AND NOT was_passed_over AND g > last_received_g AND NOT has_moved_on AS is_pending
+FROM placed

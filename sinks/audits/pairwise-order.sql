@@ -7,6 +7,7 @@
 --   decreases for one of them, whatever its values. So only the events that a subscriber received out of numeric order
 --   are compared with the other subscribers that received them.
 -- limits: Only the first delivery of each event to each subscriber is checked. duplicates.sql checks the others.
+--   Deliveries that a subscriber announced as out of order are not checked. out-of-order.sql lists them.
 -- subject: deliveries
 WITH marked AS (
   SELECT *,

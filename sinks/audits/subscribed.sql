@@ -6,7 +6,8 @@
 --   must not receive events after the first grant to another process that follows its own last grant.
 -- limits: If lineage started after a subscriber, that subscriber is checked from its first known response. If keys or
 --   headers name the topics, a loss before stamping could belong to any topic, so every subscriber is notified of it.
---   A subscriber of a federation has no grants, so its topics are not checked.
+--   A subscriber of a federation has no grants, so its topics are not checked. Neither are the topics of deliveries
+--   that a subscriber reports as before their grant, as with initial="earliest".
 -- subject: deliveries
 WITH changes AS (
   SELECT *,
@@ -40,7 +41,8 @@ FROM deliveries AS d
 LEFT JOIN known ON known.subscriber = d.subscriber
 LEFT JOIN held ON held.subscriber = d.subscriber AND held.topic = d.topic AND d.g > held.from_g AND d.g <= held.until_g
 LEFT JOIN fences ON fences.subscriber = d.subscriber AND fences.nonce = d.nonce
-WHERE (held.topic IS NULL AND d.n > 0 AND (known.subscriber IS NOT NULL OR d.nonce NOT LIKE 'sites%:%')
+WHERE (held.topic IS NULL AND d.n > 0 AND NOT coalesce(d.before_grant, false)
+    AND (known.subscriber IS NOT NULL OR d.nonce NOT LIKE 'sites%:%')
     AND d.g > coalesce(known.known_from_g, CASE WHEN (SELECT began_late FROM complete) THEN d.g ELSE 0 END)
     AND d.g <= (SELECT through_g FROM complete))
   OR d.g > fences.taken_over_g

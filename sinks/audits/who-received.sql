@@ -1,17 +1,21 @@
 -- title: Who received event :n of topic :topic
 -- proves: Nothing. This report shows each delivery of one event, and what the subscriber received before and after it.
--- how: The neighbours are taken from the subscriber's own delivery order.
+-- how: The neighbours are taken from the subscriber's own delivery order. Events that the application did not get are
+--   left out. An inferred row has the tag "inferred", and neither a time nor neighbours.
 -- judges: never
 WITH told AS (
   SELECT *, concat(topic, '#', n) AS name FROM deliveries
   WHERE subscriber IN (SELECT subscriber FROM deliveries WHERE topic = :topic AND n = :n)
+    AND coalesce(outcome, '') NOT IN ('filtered', 'unstarted')
 ),
 neighbours AS (
   SELECT *, lag(name) OVER one AS before, lead(name) OVER one AS after
   FROM told
-  WINDOW one AS (PARTITION BY subscriber ORDER BY generation, delivery_index)
+  WINDOW one AS (PARTITION BY subscriber, coalesce(inferred, false) ORDER BY generation, delivery_index)
 )
-SELECT subscriber, delivery_index, delivered_time, tag, before, after
+SELECT subscriber, delivery_index, CASE WHEN inferred THEN NULL ELSE delivered_time END AS delivered_time,
+  CASE WHEN inferred THEN 'inferred' ELSE tag END AS tag, CASE WHEN inferred THEN NULL ELSE before END AS before,
+  CASE WHEN inferred THEN NULL ELSE after END AS after
 FROM neighbours
 WHERE topic = :topic AND n = :n
 ORDER BY delivered_time

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
+from zlib import crc32
 
 from builders.audit_tables import World, honest_world
 from models.reference import change, events
@@ -160,6 +161,35 @@ def other_content(world: World) -> list[dict[str, Any]]:
     world["events"][3]["read_crc32"] = None
     world["events"][7]["read_crc32"] += 1
     return [{"g": world["events"][7]["g"]}]
+
+
+def edited_payload(world: World) -> list[dict[str, Any]]:
+    """Store two payloads, one of them empty, and change an amount in a third."""
+    for row, value in zip(world["events"][4:7], (b'{"amount": 10}', b"", b'{"amount": 12}'), strict=True):
+        row.update(payload=value, crc32=crc32(value), read_crc32=crc32(value))
+    row["payload"] = b'{"amount": 92}'
+    return [{"g": row["g"], "payload_crc32": crc32(row["payload"])}]
+
+
+def swap_that_all_subscribers_share(world: World) -> list[dict[str, Any]]:
+    """No two subscribers disagree, as when there is only one."""
+    in_order = sorted((row for row in world["events"] if row["g"] > 20), key=lambda row: row["g"])
+    one, other = next(pair for pair in pairwise(in_order) if pair[0]["topic"] == pair[1]["topic"])
+    found = []
+    for first in [row for row in world["deliveries"] if row["g"] == one["g"]]:
+        second = world.find("deliveries", nonce=first["nonce"], g=other["g"])
+        first["delivery_index"], second["delivery_index"] = second["delivery_index"], first["delivery_index"]
+        found.append({"subscriber": first["subscriber"], "g": one["g"], "previous_g": other["g"]})
+    return found
+
+
+def repeat_after_a_retry(world: World) -> list[dict[str, Any]]:
+    """The event fails, is acknowledged, and then fails again without a tag. Only the third delivery is a repeat."""
+    row = received_by(world, "t")[3]
+    world["deliveries"].append(row | {"generation": 99, "delivery_index": 998})
+    world["deliveries"].append(row | {"generation": 99, "delivery_index": 999, "outcome": "failed"})
+    row["outcome"] = "failed"
+    return [{"subscriber": "t", "delivery_index": 999, "time_received": 2}]
 
 
 def exchanged_slices(world: World) -> list[dict[str, Any]]:
@@ -354,6 +384,9 @@ FAULTS: list[tuple[str, Planted]] = [
     ("entries", wrong_entry),
     ("missing-entries", missing_entries),
     ("content", other_content),
+    ("content", edited_payload),
+    ("stamp-order", swap_that_all_subscribers_share),
+    ("duplicates", repeat_after_a_retry),
 ]
 """The faults for `honest_world(history(1))`."""
 
