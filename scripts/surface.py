@@ -88,7 +88,7 @@ JSON_SOURCES = {
 }
 """The code that builds each command's `--json` output. A benchmark's is its module `command`."""
 NEVER_PRINTED = {"json: topics num_partitions", "json: bench latency num_partitions"} | {
-    f"json: bench lineage {name}" for name in ("id", "client", "small", "large")
+    f"json: bench lineage {name}" for name in ("id", "client", "small", "large", "domain", "bootstrap_servers")
 }
 """Keys in the records of earlier releases that were arguments of a Kafka request, and never part of any output."""
 FORMER_SOURCES = {

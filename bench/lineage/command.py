@@ -2,6 +2,8 @@
 
 One domain with one subscriber gets three backlogs: a small one, a large one and another small one. Each is ordered,
 delivered, recorded and audited incrementally. Every command has its default settings, and its time includes its start.
+
+The parts `releases` and `steady` run only on request, and have their own modules.
 """
 
 import json
@@ -9,26 +11,23 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Any
 
-from deltalake import DeltaTable
-
-from totalorder import Subscriber
 from totalorder.bench.harness.deployment import DOMAIN, Deployment, deployed
 from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
+from totalorder.bench.lineage import backlog, releases, steady
 from totalorder.bench.lineage.usage import CommandUsage
 from totalorder.config import make_settings
-from totalorder.errors import Error
+from totalorder.errors import SettingsError
 from totalorder.jobs.spark.process_io import configure_logging
 from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.sinks.runner import SPARK
 from totalorder.sinks.session import end_session, start_delta_session
+from totalorder.sinks.settings import load_lineage_settings
 
 CORES = 100
-_PARTITIONS, _RATE = 8, 200_000
-_SUBSCRIBER = "audited"
-_TIMEOUT_S = 600.0
-_BATCH_EVENTS = 10_000
+PARTS = ("backlogs", "releases", "steady")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,13 +50,51 @@ class Backlog:
 
 
 def run(request: Request) -> Outcome:
+    """Runs the parts that `--only` names. The default is `releases` with `--against`, and otherwise `backlogs`."""
+    against, config = request.flags.get("against"), request.flags.get("config")
+    parts = request.parts(PARTS) if request.flags.get("only") else ["releases" if against else "backlogs"]
+    _check_flags(parts, against, config)
+
+    data: dict[str, Any] = {}
+    shown: list[Table] = []
+    events = request.size.pick(smoke=2_000, quick=1_000_000, full=2_000_000)
+    if "backlogs" in parts:
+        data |= _measure_backlogs(events)
+        shown += tables(data)
+    if against is not None:
+        progress(f"Ordering and delivering a backlog of {events:,} events")
+        with deployed(backlog.PARTITIONS) as deployment:
+            backlog.subscribe(deployment)
+            backlog.order(deployment, events)
+            trials = request.size.pick(smoke=1, quick=1, full=3)
+            data["releases"] = releases.measure(deployment, against, events=events, trials=trials)
+            shown.append(releases.table(data["releases"]))
+    if "steady" in parts:
+        data["steady"] = steady.measure(config, request.size.pick(smoke=10, quick=300, full=1_800))
+        shown.append(steady.table(data["steady"]))
+    return Outcome(data=data, tables=shown)
+
+
+def _check_flags(parts: Sequence[str], against: Path | None, config: Path | None) -> None:
+    if ("releases" in parts) != (against is not None):
+        raise SettingsError("The part releases and --against need each other", remedy="Give both or neither")
+    if against is not None and not (against / "totalorder" / "sinks").is_dir():
+        raise SettingsError(
+            f"Invalid --against: {against} holds no installed release of totalorder",
+            remedy="Install one there with pip install --no-deps --target DIR",
+        )
+    if config is not None and "steady" not in parts:
+        raise SettingsError("--config applies only to the part steady", remedy="Add --only steady")
+    if config is not None:
+        load_lineage_settings(config, {"tables": "unused"})
+
+
+def _measure_backlogs(large: int) -> dict[str, Any]:
     """Measures the three backlogs, and then a full audit."""
-    large, backlogs = request.size.pick(smoke=2_000, quick=1_000_000, full=2_000_000), []
+    backlogs = []
     progress("Starting a broker and the job")
-    with deployed(_PARTITIONS) as deployment:
-        job = deployment.start_job()
-        deployment.subscribe(_SUBSCRIBER)
-        deployment.stop(job)
+    with deployed(backlog.PARTITIONS) as deployment:
+        backlog.subscribe(deployment)
         for events in (large // 10, large, large // 10):
             progress(f"Ordering, recording and auditing a backlog of {events:,} events")
             begins = _ends(deployment)
@@ -65,20 +102,13 @@ def run(request: Request) -> Outcome:
             progress(", ".join(f"{name} {value:,.1f}" for name, value in asdict(backlogs[-1]).items()))
             if events == large:
                 copy_s = _copy(deployment, begins)
-        _check_rows(deployment, sum(one.events for one in backlogs))
-        data = summary(backlogs, copy_s=copy_s, audit_s=_timed(deployment, "audit").seconds)
-    return Outcome(data=data, tables=tables(data))
+        backlog.check_rows(deployment.processes.folder / "tables", sum(one.events for one in backlogs))
+        return summary(backlogs, copy_s=copy_s, audit_s=_timed(deployment, "audit").seconds)
 
 
 def _backlog(deployment: Deployment, events: int) -> Backlog:
-    deployment.publish(events, _RATE)
-    began = time.monotonic()
-    job = deployment.start_job()
-    _receive(deployment, events)
-    order_s = time.monotonic() - began
-    deployment.stop(job)
-    flags = ("--domain", DOMAIN, "--bootstrap-servers", deployment.servers, "--until-caught-up")
-    lineage = _timed(deployment, "lineage", *flags)
+    order_s = backlog.order(deployment, events)
+    lineage = _timed(deployment, *backlog.catch_up_words(deployment))
     return Backlog(
         events=events,
         order_s=order_s,
@@ -88,16 +118,6 @@ def _backlog(deployment: Deployment, events: int) -> Backlog:
         driver_mb=lineage.driver_mb,
         incremental_s=_timed(deployment, "audit", "--incremental").seconds,
     )
-
-
-def _receive(deployment: Deployment, left: int) -> None:
-    where: dict[str, Any] = {"domain": DOMAIN, "bootstrap_servers": deployment.servers}
-    with Subscriber(deployment.topics, id=_SUBSCRIBER, start_timeout_s=_TIMEOUT_S, **where) as subscriber:
-        while left > 0:
-            if not (batch := subscriber.poll_batch(_BATCH_EVENTS, _TIMEOUT_S)):
-                raise Error(f"Delivery has stalled with {left:,} events left")
-            left -= len(batch)
-            subscriber.ack(batch)
 
 
 def _timed(deployment: Deployment, *words: str) -> CommandUsage:
@@ -131,13 +151,6 @@ def _copy(deployment: Deployment, begins: Mapping[str, Mapping[int, int]]) -> fl
     finally:
         end_session(spark)
     return time.monotonic() - began
-
-
-def _check_rows(deployment: Deployment, events: int) -> None:
-    for name in ("events", "deliveries"):
-        rows = DeltaTable(deployment.processes.folder / "tables" / name).to_pyarrow_dataset().count_rows()
-        if rows != events:
-            raise Error(f"The table {name} has {rows:,} rows for {events:,} events")
 
 
 def summary(backlogs: Sequence[Backlog], *, copy_s: float, audit_s: float) -> dict[str, Any]:

@@ -98,7 +98,12 @@ def test_old_rows_have_only_an_upper_limit_of_their_latency(ask: Ask) -> None:
     found = ask(world, *OF_DELIVERIES, "latency")
     assert list(found) == ["latency"]
     assert counts(found["latency"], "s") == {"to_stamp": 8, "to_old_receipt": 8}
-    assert counts(found["latency"], "r") == dict(to_stamp=8, stamp_to_delivery=5, to_delivery=5, to_old_receipt=3)
+    assert counts(found["latency"], "r") == {
+        "to_stamp": 8,
+        "stamp_to_delivery": 5,
+        "to_delivery": 5,
+        "to_old_receipt": 3,
+    }
 
 
 def test_a_late_delivery_is_a_violation_unless_it_is_announced(ask: Ask) -> None:

@@ -69,7 +69,7 @@ Out = Annotated[Path, typer.Option("--out", metavar="DIR", help="Directory for p
 def register(app: typer.Typer) -> None:
     """Add the group, with one command per benchmark."""
     group = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
-    own: dict[str, Callable[..., None]] = {"job": _job, "rates": _rates, "latency": _latency}
+    own: dict[str, Callable[..., None]] = {"job": _job, "rates": _rates, "latency": _latency, "lineage": _lineage}
     for name, text in _BENCHMARKS.items():
         group.command(name, help=text)(own.get(name) or _command(name))
     app.add_typer(group, name="bench", help="Run benchmarks on this machine (docs/performance/README.md).")
@@ -120,6 +120,25 @@ def _latency(
     _measure("latency", Path(), quick=quick, smoke=smoke, as_json=as_json, flags={"only": only})
 
 
+def _lineage(
+    quick: Quick = False,
+    smoke: Smoke = False,
+    as_json: Json = False,
+    only: Annotated[
+        list[str] | None,
+        typer.Option("--only", metavar="PART", help="Run this part: backlogs, releases or steady (30 minutes)."),
+    ] = None,
+    against: Annotated[
+        Path | None, typer.Option("--against", metavar="DIR", help="Compare with the release that is installed in DIR.")
+    ] = None,
+    config: Annotated[
+        Path | None, typer.Option("--config", metavar="FILE", help="The lineage job's settings for the part steady.")
+    ] = None,
+) -> None:
+    flags = {"only": only, "against": against, "config": config}
+    _measure("lineage", Path(), quick=quick, smoke=smoke, as_json=as_json, flags=flags)
+
+
 def _rates(
     quick: Quick = False,
     smoke: Smoke = False,
@@ -129,7 +148,7 @@ def _rates(
         typer.Option(
             "--parts",
             metavar="NAME,…",
-            help="Any of backlog, latency, large, narrow, advances, burst, suspension and steady.",
+            help="Any of backlog, latency, large, narrow, advances, burst, suspension, steady and releases.",
         ),
     ] = None,
     ways: Annotated[
@@ -162,7 +181,8 @@ def _rates(
         int | None, typer.Option("--burst-rate", min=10, max=10**6, metavar="N", help="Events per second in a burst.")
     ] = None,
     against: Annotated[
-        Path | None, typer.Option("--against", metavar="DIR", help="Compare the part steady with the release in DIR.")
+        Path | None,
+        typer.Option("--against", metavar="DIR", help="Compare the parts steady and releases with the release in DIR."),
     ] = None,
     backlog_rate: Annotated[
         int | None,
