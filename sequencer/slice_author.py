@@ -8,7 +8,17 @@ import numpy.typing as npt
 
 from totalorder.sequencer.wire.limits import MAX_TIME_MS
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog
-from totalorder.sequencer.wire.slices.records import ADVANCE, Ints, KeyRecord, Layout, SampleRecord, encode_record
+from totalorder.sequencer.wire.slices.records import (
+    ADVANCE,
+    LATE_FOR_MS,
+    MAX_LATE,
+    Ints,
+    KeyRecord,
+    LatePartition,
+    Layout,
+    SampleRecord,
+    encode_record,
+)
 from totalorder.sequencer.wire.stamps import Source
 
 CLOCK_SLACK_MS = 50
@@ -40,13 +50,14 @@ class SliceAuthor:
         self._is_standby = is_standby
         self.ahead_ms = self._latest_ms = 0
         self._wanted: tuple[Layout, Ints] | None = None
+        self._late: tuple[LatePartition, ...] = ()
         self._indexed: tuple[Layout | None, Sequence[Source], Ints] = (None, (), np.zeros(0, np.int64))
         self._key_seen = (-1, 0)
         """The offset of the newest key record, and the log's time when the author first saw it."""
 
-    def want(self, layout: Layout, starts: Ints) -> None:
+    def want(self, layout: Layout, starts: Ints, late: Sequence[LatePartition] = ()) -> None:
         """Sets the job's layout. A partition that the log does not know yet begins at its offset in `starts`."""
-        self._wanted = layout, starts
+        self._wanted, self._late = (layout, starts), (*self._late, *late)[-MAX_LATE:]
 
     def keep_up(self, time_ms: int, clock_ms: int) -> int:
         """Moves the clock forward to `time_ms` if it is behind. Returns by how many milliseconds."""
@@ -94,9 +105,14 @@ class SliceAuthor:
             layout=layout,
             ends=ends,
             epochs=epochs_of(layout, ends),
+            late=self._recently_late(log),
             is_standby=self._is_standby,
         )
         return encode_record(key)
+
+    def _recently_late(self, log: SliceLog) -> tuple[LatePartition, ...]:
+        recent = [each for each in {*log.late, *self._late} if each.time_ms > log.time_ms - LATE_FOR_MS]
+        return tuple(sorted(recent, key=lambda each: (each.time_ms, each))[-MAX_LATE:])
 
     def _is_key_old(self, log: SliceLog) -> bool:
         if self._key_seen[0] != log.key_offset:

@@ -1,7 +1,8 @@
 """The standby sampler: keeps the slice log going, without Spark, while the job is not running.
 
 It samples the partitions of the log's newest key record, so it needs no settings of the job and no checkpoint. Any
-number of standbys may run, because the log decides the order whoever writes to it.
+number of standbys may run, because the log decides the order whoever writes to it. Only the job adds partitions to the
+log, so a standby can merely report a new one.
 
 It leaves out a truncated partition until the job samples it again, because a repair abandons every sampled offset.
 """
@@ -22,7 +23,8 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.streaming.source.sampling.log_marks import combined
 from totalorder.streaming.source.sampling.policy import Truncated
-from totalorder.streaming.source.sampling.sampler import IDLE_LOOK_MS, SAMPLE_MS, OffsetSampler
+from totalorder.streaming.source.sampling.sampler import OffsetSampler
+from totalorder.streaming.source.sampling.settings import SamplerSettings
 from totalorder.streaming.source.sampling.slice_writer import SliceWriter
 from totalorder.streaming.source.sampling.truncation_watch import TruncationWatch
 
@@ -43,22 +45,18 @@ class StandbySampler:
     """
 
     def __init__(
-        self,
-        domain: str,
-        bootstrap_servers: str,
-        kafka: Mapping[str, str],
-        *,
-        look_ms: float = SAMPLE_MS,
-        idle_look_ms: float = IDLE_LOOK_MS,
+        self, domain: str, bootstrap_servers: str, kafka: Mapping[str, str], settings: SamplerSettings | None = None
     ) -> None:
         self._servers, self._kafka = bootstrap_servers, kafka
-        self._look_ms, self._idle_look_ms = look_ms, idle_look_ms
+        self._settings = settings or SamplerSettings()
         self._topic = DomainTopics(domain=domain).slices
         self._log = structlog.get_logger().bind(domain=domain)
         self._stopping = Event()
         self._has_connected = False
         self._watched: Layout | None = None
         self._watch = TruncationWatch(bootstrap_servers, kafka, {})
+        self._reported: dict[str, int] = {}
+        """By topic id, the partition count that was last logged as too high."""
         self.writer: SliceWriter | None = None
         self.sampler: OffsetSampler | None = None
         self.on_connected: list[Callable[[SliceWriter], None]] = []
@@ -99,6 +97,22 @@ class StandbySampler:
                     check_s = time.monotonic() + _CHECK_S
                     if self._topic_id(metadata) != topic_id:
                         raise StateError(f"Slice log was recreated: {self._topic}")
+                    if writer.is_active and writer.layout is not None:
+                        self._report_new_partitions(metadata, writer.layout)
+
+    def _report_new_partitions(self, metadata: MetadataClient, layout: Layout) -> None:
+        found = metadata.topics(topic.name for topic, _ in layout.topics)
+        for (name, topic_id), sampled in layout.topics:
+            partitions = len(found[name].leaders) if name in found and found[name].topic_id == topic_id else 0
+            if partitions > max(sampled, self._reported.get(topic_id, 0)):
+                self._reported[topic_id] = partitions
+                self._log.warning(
+                    "offset samples omit new partitions",
+                    topic=name,
+                    first_partition=sampled,
+                    effect="their events wait for the job, and may come after their effects",
+                    remedy="start the job",
+                )
 
     def _topic_id(self, metadata: MetadataClient) -> str:
         found = metadata.topics([self._topic]).get(self._topic)
@@ -148,13 +162,7 @@ class StandbySampler:
             return
         if self.sampler is None:
             self._log.info("sampling", partitions=len(layout.sources))
-            self.sampler = OffsetSampler(
-                self._servers,
-                self._kafka,
-                look_ms=self._look_ms,
-                idle_look_ms=self._idle_look_ms,
-                on_look=writer.on_sample,
-            )
+            self.sampler = OffsetSampler(self._servers, self._kafka, self._settings, on_look=writer.on_sample)
             self.sampler.start()
         if layout is not self._watched:
             self._watched = layout

@@ -21,6 +21,7 @@ from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver.truncation_guard import TruncationGuard
 from totalorder.streaming.source.sampling.log_marks import combined, unrepaired
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
+from totalorder.streaming.source.sampling.settings import SamplerSettings
 from totalorder.streaming.source.sampling.slice_writer import SliceWriter
 
 NOT_SAMPLING = "not sampling until the query runs"
@@ -120,14 +121,13 @@ class InterimSampler:
         sampler = OffsetSampler(
             settings.bootstrap_servers,
             settings.kafka,
+            SamplerSettings.of(settings),
             on_look=writer.on_sample,
-            look_ms=settings.look_ms,
-            idle_look_ms=settings.idle_look_ms,
-            look_patience_ms=settings.look_patience_ms,
             quiet=True,
         )
         stack.callback(sampler.stop)
         sampler.watch(layout.sources, marks=combined(self._guard.marks(), unrepaired(writer.marks(), record.damaged)))
+        sampler.expect(record.event_topics)  # The source adds a new partition when it starts.
         writer.start()
         sampler.start()
         return sampler

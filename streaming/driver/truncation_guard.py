@@ -19,10 +19,10 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.source.sampling.policy import Mark, OffsetSample, Truncated
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
+from totalorder.streaming.source.sampling.settings import FOR_TRUNCATIONS
 
 FILE = "log-ends.json"
 _FORMAT = 1
-_SAMPLE_MS = 500
 _SAVE_S = 5.0
 _POLL_S = 0.02
 
@@ -41,7 +41,7 @@ class TruncationGuard:
         self._sources: list[Source] = []
         servers, kafka = settings.bootstrap_servers, settings.kafka
         self._metadata = MetadataClient(servers, kafka, timeout_s=settings.broker_timeout_s)
-        self._sampler = OffsetSampler(servers, kafka, on_look=lambda _: None, look_ms=_SAMPLE_MS, quiet=True)
+        self._sampler = OffsetSampler(servers, kafka, FOR_TRUNCATIONS, on_look=lambda _: None, quiet=True)
 
     def start(self, record: DomainRecord, stopping: threading.Event) -> None:
         """Starts sampling, and waits up to `broker_timeout_s` for the leaders to confirm the saved offsets.

@@ -151,8 +151,8 @@ class SourceCoordinator:
     def end_after(self, begin: BatchEnd, limit: int, wait_s: float) -> BatchEnd:
         """Returns the end of the batch after `begin`, which covers at most `limit` offsets, or else one slice.
 
-        Returns `begin` itself if no batch is due within `wait_s`. Raises StateError if a required topic was deleted or
-        recreated, or BrokerUnavailable.
+        Returns `begin` itself if no batch is due within `wait_s`, or earlier if the next call has a partition to add.
+        Raises StateError if a required topic was deleted or recreated, or BrokerUnavailable.
         """
         while True:
             known = set(self._gone)
@@ -389,7 +389,11 @@ class SourceCoordinator:
             self._take_record()
             self._grows_s = 0.0
         self._feed.open()
+        self._feed.follow(self._record)
         self._announce(begin)
+        if self._feed.is_growing:
+            self._mailbox.report_topics_changed()
+            self._grows_s = 0.0
         if time.monotonic() >= self._grows_s:
             self._grow(begin, limit)
         self._feed.raise_failure()

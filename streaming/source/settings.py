@@ -35,6 +35,8 @@ class SourceSettings:
     broker_timeout_s: float
     control_key_file: str | None = None
     is_paced: bool = False
+    topics: Sequence[str] = ()
+    topic_pattern: str | None = None
 
     @classmethod
     def of(cls, settings: Settings, folder: str) -> Self:
@@ -58,6 +60,8 @@ class SourceSettings:
             broker_timeout_s=settings.broker_timeout_s,
             control_key_file=settings.control_key_file,
             is_paced=settings.trigger_ms == "auto",
+            topics=list(settings.topics),
+            topic_pattern=settings.topic_pattern,
         )
 
     @property

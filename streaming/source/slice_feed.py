@@ -10,27 +10,32 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import numpy as np
 import structlog
 
-from totalorder.errors import EventsLost, StateError
+from totalorder.errors import BrokerUnavailable, EventsLost, StateError
+from totalorder.kafka.connection.ends import Selection
 from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
 from totalorder.kafka.log.shared import LogRecord, SharedLog
 from totalorder.sequencer.wire.damage import Damage, repair_command
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import find_key
-from totalorder.sequencer.wire.slices.records import Ints, Layout
+from totalorder.sequencer.wire.slices.records import Ints, LatePartition, Layout
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.streaming.checkpoint.domain_record import CONTROL
+from totalorder.streaming.checkpoint.domain_record import CONTROL, DomainRecord
 from totalorder.streaming.source.pace import Unstamped
 from totalorder.streaming.source.sampling.interval import SampleStatistics
 from totalorder.streaming.source.sampling.log_marks import unrepaired
 from totalorder.streaming.source.sampling.policy import OffsetSample, Truncated
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
-from totalorder.streaming.source.sampling.slice_writer import NEW_LOG, SliceWriter, log_truncated
+from totalorder.streaming.source.sampling.settings import SamplerSettings
+from totalorder.streaming.source.sampling.slice_writer import NEW_LOG, SliceWriter, clock_ms, log_truncated
 from totalorder.streaming.source.settings import SourceSettings
 from totalorder.streaming.source.slice_queue import PendingSlices, SliceQueue
+from totalorder.streaming.source.topic_discovery import TopicDiscovery
+from totalorder.text import few
 
 BEYOND_S = 10.0
 """How long a slice may end beyond its partition before the job stops. A new leader may briefly report a lower end."""
 _READ_AT_ONCE = 2_000
+_NAMED = 5
 
 
 class SliceFeed:
@@ -47,14 +52,10 @@ class SliceFeed:
         written = SharedLog(*connection, timeout_s=timeout_s, is_stopping=lambda: self.writer.is_stopping)
         self.writer: SliceWriter = SliceWriter(written, self.topic)
         self._sampler = OffsetSampler(
-            settings.bootstrap_servers,
-            settings.kafka,
-            look_ms=settings.look_ms,
-            idle_look_ms=settings.idle_look_ms,
-            look_warn_ms=settings.look_warn_ms,
-            look_patience_ms=settings.look_patience_ms,
-            on_look=self.writer.on_sample,
+            settings.bootstrap_servers, settings.kafka, SamplerSettings.of(settings), on_look=self.writer.on_sample
         )
+        selection = Selection(frozenset(settings.topics), settings.topic_pattern, self._own_topics)
+        self._discovery = TopicDiscovery(settings.bootstrap_servers, settings.kafka, selection, self._sampler.expect)
         self._layout: Layout | None = None
         self._queue: SliceQueue | None = None
         self._queued: tuple[object, ...] = ()
@@ -78,6 +79,15 @@ class SliceFeed:
         if is_changed and self._metadata.deleted({self.topic: self._topic_id or ""}):
             raise log_truncated(self.topic, is_there=found is not None)
 
+    def follow(self, record: DomainRecord) -> None:
+        """Makes samples wait for new partitions, and for the topics that the driver will add to this record."""
+        self._discovery.follow(record)
+
+    @property
+    def is_growing(self) -> bool:
+        """Whether samples are waiting for `watch` to include a new partition."""
+        return self._sampler.is_growing
+
     def watch(
         self, layout: Layout, begins: Ints, known: Sequence[int], time_ms: int, damaged: Sequence[Damage] = ()
     ) -> None:
@@ -88,12 +98,38 @@ class SliceFeed:
         """
         if layout == self._layout:
             return
-        self.writer.want(layout, begins, time_ms)
+        self.writer.want(layout, begins, time_ms, self._late_partitions(layout, begins))
         self._sampler.watch(layout.sources, known, unrepaired(self.writer.marks(layout.incarnation), damaged))
         if self._layout is None:
             self.writer.start()
             self._sampler.start()
         self._layout = layout
+
+    def _late_partitions(self, layout: Layout, begins: Ints) -> list[LatePartition]:
+        """Logs and returns the new partitions that did not hold samples, and have records older than the last slice."""
+        before, covered = self._layout or self.writer.layout, self._sampler.covered
+        new = {
+            (source.topic, source.partition): begin
+            for source, begin in zip(layout.sources, begins.tolist(), strict=True)
+            if before is not None and source not in before.index_of and source.topic not in covered
+        }
+        if not new:
+            return []
+
+        try:
+            ends = self._metadata.ends(list(new))
+            newer = self._metadata.offsets_at(list(new), self.writer.advanced_ms)
+            older_ends = np.where(newer < 0, ends, newer).tolist()
+            late = [at for (at, begin), end in zip(new.items(), older_ends, strict=True) if end > begin]
+        except BrokerUnavailable:  # A report is no reason to stop the job.
+            late = list(new)
+        if late:
+            structlog.get_logger().warning(
+                "partitions joined late",
+                partitions=few([f"{topic}[{partition}]" for topic, partition in late], _NAMED),
+                effect="their first events may come after their effects",
+            )
+        return [LatePartition(topic, partition, clock_ms()) for topic, partition in late]
 
     def raise_failure(self) -> None:
         """Raises the error of the sampler or the writer, if one has failed."""
@@ -137,6 +173,8 @@ class SliceFeed:
                 if self.writer.end == self._next_offset:
                     self.writer.changed.wait(min(left_s, 0.1))
             self._fill(queue)
+            if self.is_growing:
+                break
         return queue.pending()
 
     @property
@@ -222,6 +260,7 @@ class SliceFeed:
 
     def close(self) -> None:
         """Stops the threads and closes the connections."""
+        self._discovery.close()
         self._sampler.stop()
         self.writer.stop()
         self._kafka.close()

@@ -159,11 +159,11 @@ def running(standby):
         thread.join(60)
 
 
-def outlast(shop, pass_a_minute, **sampling):
+def outlast(shop, pass_a_minute):
     """Runs a standby for 60 minutes with an event and a request in each, and checks what the job makes of them."""
     control, now_ms = shop.settings.own_topics.control, time.time_ns() // 1_000_000
     ends = dict.fromkeys(range(shop.settings.stamps_partitions), 0)
-    standby = StandbySampler(shop.settings.domain, shop.servers, {}, **sampling)
+    standby = StandbySampler(shop.settings.domain, shop.servers, {})
 
     def send(topic, value, minute):
         def is_sampled():

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from totalorder.monitoring.observation import Backlog, Brokers, DamageSign, Observation, OpenTransaction, Subscription
+from totalorder.sequencer.wire.slices.records import LATE_FOR_MS
 
 VERSION = 1
 """The version of the JSON form of `DomainStatus`. Later releases may add keys without changing it."""
@@ -94,6 +95,15 @@ class TopicStatus:
 
 
 @dataclass(frozen=True, kw_only=True)
+class LateStatus:
+    """A new partition whose first events may follow their effects. `age_s` is None until the job has added it."""
+
+    topic: str
+    partition: int
+    age_s: float | None
+
+
+@dataclass(frozen=True, kw_only=True)
 class TransactionStatus:
     """An open transaction in one partition."""
 
@@ -139,6 +149,7 @@ class DomainStatus:
     transactions: tuple[TransactionStatus, ...]
     subscriptions: tuple[SubscriptionStatus, ...]
     control_records: int | None
+    late_partitions: tuple[LateStatus, ...] = ()
 
 
 def assess(now: Observation, before: Observation | None = None, max_lag_s: float = MAX_LAG_S) -> DomainStatus:
@@ -176,7 +187,17 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
         transactions=transactions,
         subscriptions=tuple(subscriptions),
         control_records=now.control_records,
+        late_partitions=tuple(_late_partitions(job, now)),
     )
+
+
+def _late_partitions(job: JobStatus, now: Observation) -> Iterator[LateStatus]:
+    """A job that runs holds its samples for a new partition, so only a standby's samples go on without one."""
+    for topic, partition in now.unsampled if job.standby_sampling else ():
+        yield LateStatus(topic=topic, partition=partition, age_s=None)
+    for topic, partition, time_ms in now.late:
+        if now.time_ms - time_ms < LATE_FOR_MS:
+            yield LateStatus(topic=topic, partition=partition, age_s=_age_s(now, time_ms))
 
 
 def _worst_first(each: SubscriptionStatus) -> tuple[bool, int, float, int, str]:

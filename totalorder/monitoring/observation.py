@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.sequencer.wire.slices.records import LatePartition
 
 ExpiryKind = Literal["retention", "compaction"]
 
@@ -137,6 +138,10 @@ class Observation:
     backlog: Backlog | None = None
     topics: Mapping[str, int] = field(default_factory=dict)
     """The partition count of each event topic."""
+    unsampled: tuple[NamedPartition, ...] = ()
+    """The partitions of event topics that have records, but that the slice log does not list yet."""
+    late: tuple[LatePartition, ...] = ()
+    """The partitions that the slice log lists as having joined late."""
     transactions: tuple[OpenTransaction, ...] = ()
     subscriptions: tuple[Subscription, ...] = ()
     damage: tuple[DamageSign, ...] = ()

@@ -138,7 +138,8 @@ class DomainObserver:
         if any(len(topic.online) < len(topic.leaders) for topic in self._own.values()):
             raise BrokerUnavailable("Some of the domain's own partitions have no leader")
         self._starts = probe.starts([at for topic in self._own.values() for at in topic.leaders])
-        layout = self._layout()
+        key = self._newest_key()
+        layout = None if key is None else key.layout
         asked_ms = self._now_ms()
         facts["heartbeat"] = self._heartbeat(layout)
         facts["time_ms"] = max(asked_ms, self._newest_slice[0])
@@ -152,6 +153,10 @@ class DomainObserver:
         self._starts |= probe.starts(partitions)
         highs, ends = probe.ends(partitions, committed=False), probe.ends(partitions)
         facts["control_records"] = ends[control] - self._starts[control]
+        if key is not None:
+            sampled = {source[::2] for source in key.layout.sources}
+            facts["unsampled"] = tuple(at for at in partitions if ends[at] and at not in sampled)
+            facts["late"] = key.late
         cut = self._newest_cut()
         facts["frontier"], stamped = self._stamped(cut, partitions, topics)
         if cut is not None and stamped is not None:
@@ -221,10 +226,9 @@ class DomainObserver:
 
     # --- the job ------------------------------------------------------------------------------------------------------
 
-    def _layout(self) -> Layout | None:
+    def _newest_key(self) -> KeyRecord | None:
         at, first, end = self._range(self._names.slices)
-        key = find_key(lambda *span: self._values(at, *span), first, end)
-        return None if key is None else key.layout
+        return find_key(lambda *span: self._values(at, *span), first, end)
 
     def _heartbeat(self, layout: Layout | None) -> Heartbeat | None:
         at, first, end = self._range(self._names.slices)

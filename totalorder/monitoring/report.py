@@ -7,6 +7,7 @@ from totalorder.monitoring.assessment import (
     DeliveryStatus,
     DomainStatus,
     JobStatus,
+    LateStatus,
     Limit,
     SubscriptionStatus,
     duration,
@@ -40,6 +41,7 @@ def status_lines(status: DomainStatus) -> Iterator[str]:
     yield from _table(("LIMIT", "TIME LEFT", "UNLESS THE JOB RETURNS"), list(map(_limit, status.delivery.limits)))
     topics = [(each.name, f"{each.partitions:,}", _number(each.lag_events)) for each in status.topics]
     yield from _table(("TOPIC", "PARTITIONS", "UNSTAMPED"), topics)
+    yield from _table(("LATE PARTITION", "JOINED THE ORDER", "EFFECT"), list(map(_late, status.late_partitions)))
     transactions = [
         (
             f"{each.topic}[{each.partition}]",
@@ -78,6 +80,11 @@ def _delivery(delivery: DeliveryStatus) -> str:
 def _limit(limit: Limit) -> tuple[str, ...]:
     hint = " (the time needs DescribeConfigs on it)" if limit.left_s is None else ""
     return limit.kind, duration(limit.left_s), limit.what + hint
+
+
+def _late(each: LateStatus) -> tuple[str, ...]:
+    joined = "not until the job runs" if each.age_s is None else f"{duration(each.age_s)} ago"
+    return f"{each.topic}[{each.partition}]", joined, "its first events may come after their effects"
 
 
 def _order(job: JobStatus) -> str:

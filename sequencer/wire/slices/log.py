@@ -24,6 +24,7 @@ from totalorder.sequencer.wire.slices.records import (
     FEW_ADVANCES,
     Ints,
     KeyRecord,
+    LatePartition,
     Layout,
     SampleRecord,
     decode_record,
@@ -104,6 +105,7 @@ class SliceLog:
         time_ms: The time of the newest slice.
         next_offset: The offset after the last record that was added.
         key_offset: The offset of the newest valid key record, or -1, and `key_epochs` its leader epochs.
+        late: The late partitions that it lists.
         invalid: The number of invalid records, and `last_invalid` the offset and error of the newest one.
     """
 
@@ -113,6 +115,7 @@ class SliceLog:
         self.time_ms = self.next_offset = self.invalid = 0
         self.key_offset = -1
         self.key_epochs: Ints | None = None
+        self.late: tuple[LatePartition, ...] = ()
         self.last_invalid: tuple[int, WireError] | None = None
 
     def add(self, offset: int, value: bytes | None) -> Slice | None:
@@ -156,7 +159,7 @@ class SliceLog:
 
     def _take_key(self, key: KeyRecord) -> None:
         """Changes the layout. Only new partitions take their offsets from the key, so that no slice has a gap."""
-        self.key_offset, self.key_epochs = key.at, key.epochs
+        self.key_offset, self.key_epochs, self.late = key.at, key.epochs, key.late
         if self.layout is None:
             self.layout, self.ends, self.time_ms = key.layout, key.ends.copy(), key.time_ms
         elif key.layout != self.layout:

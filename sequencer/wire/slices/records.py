@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -43,6 +43,8 @@ _HEAD = struct.Struct("<BBq")
 _LENGTH = struct.Struct("<I")
 _KEY, _STANDBY, _COMPRESSED = 1, 2, 4
 _COMPRESS_FROM = 256
+MAX_LATE, LATE_FOR_MS = 20, 3_600_000
+"""A key record lists at most this many late partitions, each for at least this long."""
 _MAX_EPOCH = 2**31 - 1
 _MAX_ADVANCES_BYTES = MAX_CUT_SOURCES * ADVANCE.itemsize
 _UNREADABLE = (zstandard.ZstdError, struct.error, ValueError, KeyError, TypeError, OverflowError, RecursionError)
@@ -164,6 +166,14 @@ class SampleRecord:
     is_standby: bool = False
 
 
+class LatePartition(NamedTuple):
+    """A partition that joined the log at `time_ms`, with records older than earlier slices."""
+
+    topic: str
+    partition: int
+    time_ms: int
+
+
 @dataclass(frozen=True, kw_only=True, eq=False)
 class KeyRecord:
     """The whole state of the log before this record, and the layout from here on.
@@ -171,6 +181,7 @@ class KeyRecord:
     `at` is the offset that the writer expected this record to get. At any other offset, another sampler's record came
     first, so the state may be outdated and the record is void. `ends` has one offset for each place of the layout.
     `epochs` has a leader epoch in which each partition had that end offset, or -1. It does not affect the slices.
+    Neither does `late`, which is for `totalorder status`.
     """
 
     at: int
@@ -178,6 +189,7 @@ class KeyRecord:
     layout: Layout
     ends: Ints
     epochs: Ints | None = None
+    late: tuple[LatePartition, ...] = ()
     is_standby: bool = False
 
 
@@ -205,6 +217,8 @@ def _key_body(key: KeyRecord) -> bytes:
     }
     if key.epochs is not None:
         head["epochs"] = key.epochs.tolist()
+    if key.late:
+        head["late"] = key.late
     text = json.dumps(head, separators=(",", ":")).encode()
     return zstandard.compress(_LENGTH.pack(len(text)) + text + key.ends.astype("<i8").tobytes(), 3)
 
@@ -259,8 +273,28 @@ def _key(body: bytes, time_ms: int, is_standby: bool) -> KeyRecord:
     _check_number(time_ms, 0, MAX_COUNT)
     if ends.min() < 0 or ends.max() > MAX_OFFSET:
         raise ValueError("an end offset is out of range")
-    layout, epochs = _layout(head), _epochs(head.get("epochs"), len(ends))
-    return KeyRecord(at=head["at"], time_ms=time_ms, layout=layout, ends=ends, epochs=epochs, is_standby=is_standby)
+    return KeyRecord(
+        at=head["at"],
+        time_ms=time_ms,
+        layout=_layout(head),
+        ends=ends,
+        epochs=_epochs(head.get("epochs"), len(ends)),
+        late=_late(head.get("late", ())),
+        is_standby=is_standby,
+    )
+
+
+def _late(listed: Any) -> tuple[LatePartition, ...]:
+    """An invalid list counts as empty, because readers that do not know the field accept the record."""
+    try:
+        late = tuple(LatePartition(*entry) for entry in listed)
+        for topic, partition, time_ms in late:
+            _check_text(topic, MAX_KAFKA_TOPIC_CHARS)
+            _check_number(partition, 0, MAX_CUT_SOURCES)
+            _check_number(time_ms, 0, MAX_TIME_MS)
+    except (TypeError, ValueError):
+        return ()
+    return late[-MAX_LATE:]
 
 
 def _epochs(listed: object, count: int) -> Ints | None:

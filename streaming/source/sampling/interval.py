@@ -32,13 +32,15 @@ class SampleInterval:
         """How much of the current interval the settings ask for. Only a delay beyond that is worth a warning."""
         return min(self.period_s, max(self._least_s, self._idle_s))
 
-    def after(self, now_s: float, *, moved: bool, cost_s: float, took_s: float) -> float:
+    def after(self, now_s: float, *, moved: bool, cost_s: float, took_s: float | None) -> float:
         """Returns the interval after a sample that used `cost_s` of CPU time. `moved` is true if an offset advanced.
 
         `took_s` is the sample's duration. The recent minimum is used, because slower samples were waiting for a CPU.
+        It is None if the sample has waited for a broker that did not respond.
         """
         self._cost_s += _MEMORY * (cost_s - self._cost_s)
-        self._took_s = min(took_s, _FORGETTING * self._took_s) if self._took_s else took_s
+        if took_s is not None:
+            self._took_s = min(took_s, _FORGETTING * self._took_s) if self._took_s else took_s
         if moved:
             self._moved_s = now_s
         busy_s = max(self._least_s, self._cost_s / BUSY_SHARE, self._took_s / WALL_SHARE)

@@ -2,13 +2,13 @@
 
 A sample normally needs a response for every partition. The sampler waits a limited time for an unresponsive broker.
 After that, samples use the last known end offsets of that broker's partitions and list them as `silent`, because the
-real-time order guarantee does not hold for them until the broker responds again.
+real-time order guarantee does not hold for them until the broker responds again or another one takes over.
 
 An end offset from a new leader epoch counts only after that leader has confirmed that its log still has all records up
 to the previous end offset (KIP-320). Otherwise a log that was truncated and refilled would look as if it had grown.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -99,6 +99,20 @@ def routes(sources: Sequence[Source], cluster: Cluster) -> Routes:
     return Routes(led, gone)
 
 
+def elected(sources: Sequence[Source], indexes: Iterable[int], before: Cluster, after: Cluster) -> list[int]:
+    """Returns those of the partitions that have a leader in `after`, and had none or an earlier one in `before`."""
+    found = []
+    for index in indexes:
+        name, topic_id, partition = sources[index]
+        old, new = before.topics.get(name), after.topics.get(name)
+        if old is None or new is None or not old.topic_id == new.topic_id == topic_id:
+            continue
+        if partition < min(len(old.leaders), len(new.leaders)) and new.leaders[partition] in after.brokers:
+            is_same = new.leaders[partition] == old.leaders[partition] and new.epoch(partition) <= old.epoch(partition)
+            found += [] if is_same else [index]
+    return found
+
+
 class Ends:
     """Collects the brokers' responses to one sampling attempt and decides whether they form a sample."""
 
@@ -114,7 +128,10 @@ class Ends:
         self._ends = np.full(count, -1, np.int64)
         self._ends.flags.writeable = False
         self._epochs = np.full(count, -1, np.int64)
-        self._lacking_since = np.full(count, np.inf)
+        self._held_until = np.full(count, np.inf)
+        """Until when each partition without a response delays samples. It is infinite for the others."""
+        self._has_expired = np.zeros(count, np.bool_)
+        """The partitions that `take_expired` has returned since their last response or election."""
         self._fell_since = np.full(count, np.inf)
         self._gone = np.zeros(count, np.bool_)
         self._doubts: dict[int, int] = {}
@@ -134,13 +151,14 @@ class Ends:
         earlier end offsets with their epochs. They apply only to partitions that have not been sampled yet.
         """
         before = {source: index for index, source in enumerate(self.sources)}
-        ends, epochs, lacking = self._ends, self._epochs, self._lacking_since
+        ends, epochs, held_until, has_expired = self._ends, self._epochs, self._held_until, self._has_expired
         self.sources = tuple(sources)
         self._resize(len(self.sources))
         kept = [(index, before[source]) for index, source in enumerate(self.sources) if source in before]
         new, old = np.array(kept, np.int64).reshape(-1, 2).T
         renewed = self._ends.copy()
-        renewed[new], self._epochs[new], self._lacking_since[new] = ends[old], epochs[old], lacking[old]
+        renewed[new], self._epochs[new] = ends[old], epochs[old]
+        self._held_until[new], self._has_expired[new] = held_until[old], has_expired[old]
         for index, source in enumerate(self.sources if marks else ()):
             if marks and source in marks and renewed[index] < 0:
                 renewed[index], self._epochs[index] = marks[source]
@@ -149,7 +167,7 @@ class Ends:
             np.maximum(renewed, np.asarray(known, np.int64), out=renewed)
         self._settle(renewed)
         self._boundaries = {source: self._boundaries[source] for source in self._boundaries.keys() & set(self.sources)}
-        self._in_trouble = bool(np.isfinite(self._lacking_since).any())
+        self._in_trouble = bool(np.isfinite(self._held_until).any())
 
     @property
     def epochs(self) -> Ints:
@@ -234,7 +252,7 @@ class Ends:
         """
         if not self._in_trouble:
             return self._began_s + self._timeout_s
-        until_s = np.minimum(self._lacking_since[indexes], self._began_s) + self._timeout_s
+        until_s = np.minimum(self._held_until[indexes], self._began_s + self._timeout_s)
         moment_s = self._timeout_s if took_s <= self._timeout_s else min(self._timeout_s, MOMENT_S)
         return float(np.where(until_s > self._began_s, until_s, self._began_s + moment_s).max(initial=0.0))
 
@@ -243,7 +261,7 @@ class Ends:
         silent: frozenset[int] = frozenset()
         if self._in_trouble or self._count < len(self.sources):
             lacking = self._note_lacking()
-            held = lacking & ~self._gone & (now_s - self._lacking_since < self._timeout_s)
+            held = lacking & ~self._gone & (now_s < self._held_until)
             if held.any():
                 return None
             silent = frozenset(np.flatnonzero(lacking).tolist())
@@ -265,11 +283,41 @@ class Ends:
         lacking = np.ones(len(self.sources), np.bool_)
         for indexes in self._good:
             lacking[indexes] = False
-        self._lacking_since[~lacking] = np.inf
+        self._held_until[~lacking] = np.inf
+        self._has_expired[~lacking] = False
         self._fell_since[~lacking] = np.inf
-        self._lacking_since[lacking] = np.minimum(self._lacking_since[lacking], self._began_s)
+        self._held_until[lacking & np.isinf(self._held_until)] = self._began_s + self._timeout_s
         self._in_trouble = bool(lacking.any())
         return lacking
+
+    # --- elections ----------------------------------------------------------------------------------------------------
+
+    def existing(self, indexes: Iterable[int]) -> list[int]:
+        """Returns those of the partitions whose topics have not been deleted."""
+        return [index for index in sorted(indexes) if not self._gone[index]]
+
+    def wait_again(self, indexes: Sequence[int], now_s: float) -> None:
+        """Gives the new leaders of these partitions the full timeout, whether or not their predecessors used it up."""
+        if indexes:
+            self._held_until[list(indexes)] = now_s + self._timeout_s
+            self._has_expired[list(indexes)] = False
+            self._in_trouble = True
+
+    def take_expired(self, silent: Sequence[int]) -> list[int]:
+        """Returns those of a sample's silent partitions whose timeout has expired since the last call."""
+        found = [index for index in silent if not self._has_expired[index]]
+        self._has_expired[found] = True
+        return found
+
+    def extend(self, indexes: Sequence[int], replica_ends: Ints, until_s: float) -> list[int]:
+        """Waits longer for those of the partitions whose replicas have unsampled records, and returns them.
+
+        With acks=all, every acknowledged record is on the in-sync replicas, so the other partitions hide no cause.
+        """
+        pairs = zip(indexes, replica_ends.tolist(), strict=True)
+        awaited = [index for index, end in pairs if end > max(0, self._ends[index])]
+        self._held_until[awaited] = until_s
+        return awaited
 
     # --- leader epochs ------------------------------------------------------------------------------------------------
 

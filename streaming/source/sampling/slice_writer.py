@@ -14,7 +14,7 @@ from totalorder.errors import Error, EventsLost, StateError
 from totalorder.kafka.log.shared import LogRecord, SharedLog, Stopped
 from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.wire.slices.log import SliceLog, find_key
-from totalorder.sequencer.wire.slices.records import Ints, Layout
+from totalorder.sequencer.wire.slices.records import Ints, LatePartition, Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.log_marks import LogMarks
 from totalorder.streaming.source.sampling.policy import Mark, OffsetSample
@@ -53,6 +53,7 @@ class SliceWriter:
     Attributes:
         changed: Guards the writer's state, and is notified when the log grows or the writer fails.
         is_active: Whether the writer appends. It is always true in the job.
+        advanced_ms: A time that is not before the log's newest slice with records.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class SliceWriter:
         self._newest: Sample | None = None
         self._recent: deque[LogRecord] = deque()
         self._recent_bytes = 0
-        self._least_time_ms = 0
+        self._least_time_ms = self.advanced_ms = 0
         self._heard_s = self._layout_s = -math.inf
         self._warned_s: dict[str, float] = {}
         self._failure: Error | None = None
@@ -86,6 +87,7 @@ class SliceWriter:
     def open(self, first: int, end: int) -> None:
         """Reads the log, which has the offsets from `first` to `end`, from its newest key record on."""
         key = find_key(self._kafka.read, first, end)
+        self.advanced_ms = 0 if key is None else key.time_ms
         self._take(self._kafka.read(key.at, end) if key is not None else ())
         self._log.next_offset, self._heard_s = end, time.monotonic()
 
@@ -103,10 +105,10 @@ class SliceWriter:
         else:
             self._kafka.close()
 
-    def want(self, layout: Layout, starts: Ints, least_time_ms: int) -> None:
+    def want(self, layout: Layout, starts: Ints, least_time_ms: int, late: Sequence[LatePartition] = ()) -> None:
         """Sets the job's layout. Partitions that are new to the log begin at `starts`, and a new log at the time."""
         with self.changed:
-            self._author.want(layout, starts)
+            self._author.want(layout, starts, late)
             self._least_time_ms = least_time_ms
         with self._work:
             self._work.notify()
@@ -204,12 +206,18 @@ class SliceWriter:
             is_layout_due = self._author.is_layout_due(self._log)
         with self._work:
             until_s = min(heartbeat_s, self._layout_s if is_layout_due else time.monotonic() + _LAYOUT_EACH_S)
-            if not (self._waiting or self.is_stopping):
+            if (is_layout_due or not self._waiting) and not self.is_stopping:
                 self._work.wait(max(0.0, until_s - time.monotonic()))
+        with self.changed:
+            # Under the old layout, a sample would lose its new partitions, and their events would follow their effects.
+            samples = [] if self._author.is_layout_due(self._log) else self._take_waiting()
+            return self._composed(samples, is_heartbeat_due=time.monotonic() >= heartbeat_s)
+
+    def _take_waiting(self) -> list[Sample]:
+        with self._work:
             samples = list(self._waiting)
             self._waiting.clear()
-        with self.changed:
-            return self._composed(samples, is_heartbeat_due=time.monotonic() >= heartbeat_s)
+        return samples
 
     def _composed(self, samples: list[Sample], *, is_heartbeat_due: bool) -> list[bytes]:
         author, log, now_ms = self._author, self._log, clock_ms()
@@ -249,7 +257,8 @@ class SliceWriter:
         invalid = self._log.invalid
         for offset, value in records:
             with self.changed:
-                self._marks.add(offset, value)
+                if (piece := self._marks.add(offset, value)) is not None and piece.size:
+                    self.advanced_ms = piece.time_ms
                 self._remember((offset, value))
         with self.changed:
             self.changed.notify_all()

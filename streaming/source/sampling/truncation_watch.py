@@ -6,8 +6,8 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.log_marks import combined
 from totalorder.streaming.source.sampling.policy import Mark, Truncated
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
+from totalorder.streaming.source.sampling.settings import FOR_TRUNCATIONS
 
-_SAMPLE_MS = 500
 _NO_MARK = Mark(0, -1)
 
 
@@ -68,7 +68,7 @@ class TruncationWatch:
             if not (intact := self.intact(sources)):
                 return True
             self._sampler = OffsetSampler(
-                self._servers, self._kafka, on_look=lambda _: None, look_ms=_SAMPLE_MS, quiet=True
+                self._servers, self._kafka, FOR_TRUNCATIONS, on_look=lambda _: None, quiet=True
             )
             self._sampler.watch(intact, marks=self._marks)
             self._sampler.start()

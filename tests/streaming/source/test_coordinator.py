@@ -1,5 +1,6 @@
 """Tests the coordinator on a real broker: offsets, created and deleted topics, read plans and published cuts."""
 
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -39,7 +40,9 @@ def publish(producer: KafkaProducer, topic: str, count: int, *, partition: int =
 
 
 def next_end(cutter: SourceCoordinator, begin: BatchEnd, most: int = 1000) -> BatchEnd:
-    end = cutter.end_after(begin, most, WAIT_S)
+    until_s = time.monotonic() + WAIT_S
+    while (end := cutter.end_after(begin, most, WAIT_S)) is begin and time.monotonic() < until_s:
+        pass  # A new partition ends the wait early.
     assert end.cut == begin.cut + 1, "no records arrived"
     return end
 
@@ -222,12 +225,13 @@ def test_deleted_topic_is_retired_and_its_replacement_is_a_new_topic(
         end = next_end(cutter, end)
     publish(producer, a, 4)
     wait_until(lambda: cutter._feed.seen(driver.record.topic_ids[a]) == {0: 7, 1: 0}, "more of it was seen")
+    publish(producer, b, 1)  # Later samples wait for the admission of the new topic.
+    wait_until(lambda: cutter._feed.seen(driver.record.topic_ids[b]) == {0: 1}, "the other topic was seen")
     kafka_admin.delete_topics([a])
     if again:
         kafka_admin.create_topics({a: {"num_partitions": 1}})
         with kafka_clients.producer(broker.bootstrap_servers) as fresh:
             publish(fresh, a, 9)
-    publish(producer, b, 1)
     begin, end = end, next_end(cutter, end)
     assert end.ends == {0: end.ends[0], 1: (3, 0), 2: (1,)}
     assert counted(cutter.shares(begin, end)) == {(b, 0): 1}

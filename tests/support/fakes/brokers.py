@@ -37,6 +37,7 @@ _Told = ListOffsetsResponse.ListOffsetsTopicResponse
 _Ended = OffsetForLeaderEpochResponse.OffsetForLeaderTopicResult
 _Written = ProduceResponse.TopicProduceResponse
 _Fetched = FetchResponse.FetchableTopicResponse
+_DEBUGGING = -2
 _COUNT_AT = 57
 """The position of the record count in a record batch."""
 
@@ -87,6 +88,8 @@ class FakeBrokers:
         self.followers: dict[tuple[str, int], int] = {}
         """The broker to which a partition's leader sends readers. Offsets after `follower_end` are out of its range."""
         self.follower_end = 0
+        self.replica_ends: dict[tuple[int, str, int], int] = {}
+        """The log end of a follower, by broker, topic and partition. Only a request with the debugging id gets it."""
         self.asked: list[tuple[int, int]] = []
         self.mangle: Callable[[int, int, bytes], bytes | None] = lambda _number, _key, answer: answer
         self._thawed = threading.Condition()
@@ -336,8 +339,9 @@ class FakeBrokers:
         return _Topic(error_code=0, name=name, topic_id=ids[name], is_internal=False, partitions=partitions)
 
     def _offsets(self, number: int, request: Any) -> Any:
+        told = self._told_by_replica if request.replica_id == _DEBUGGING else self._told
         topics = [
-            _Told(name=topic.name, partitions=[self._told(number, topic.name, part) for part in topic.partitions])
+            _Told(name=topic.name, partitions=[told(number, topic.name, part) for part in topic.partitions])
             for topic in request.topics
         ]
         return ListOffsetsResponse(throttle_time_ms=self.throttle_ms, topics=topics)
@@ -364,6 +368,12 @@ class FakeBrokers:
             offset=-1 if error else 0 if asked.timestamp == EARLIEST else ends.get(source, 0),
             leader_epoch=-1 if error else epochs.get(source, 0),
         )
+
+    def _told_by_replica(self, number: int, name: str, asked: Any) -> Any:
+        told = self._told(number, name, asked)
+        if (end := self.replica_ends.get((number, name, asked.partition_index))) is not None:
+            told.error_code, told.offset = 0, end
+        return told
 
     def _epoch_ends(self, number: int, request: Any) -> Any:
         topics = [

@@ -22,6 +22,7 @@ from totalorder.kafka.log.writer import LogWriter
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
+from totalorder.streaming.source.sampling.settings import SamplerSettings
 
 TOPIC, ID = "orders", UUID(int=7)
 SOURCE, PARTITION = (TOPIC, 0), Partition(TOPIC, 0)
@@ -155,7 +156,8 @@ def _sampler(brokers, kafka, bound_s=BOUND_S):
         end = _added(brokers) + 1
         wait_until(lambda: (found := sampler.newest()) and found.ends[0] == end, "a sample", bound_s=bound_s)
 
-    sampler = OffsetSampler(brokers.bootstrap_servers, kafka, on_look=lambda _: None, quiet=True)
+    settings = SamplerSettings(look_patience_ms=1_000)
+    sampler = OffsetSampler(brokers.bootstrap_servers, kafka, settings, on_look=lambda _: None, quiet=True)
     sampler.watch([Source(TOPIC, str(ID), 0)])
     sampler.start()
     try:

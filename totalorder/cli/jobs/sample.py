@@ -47,6 +47,21 @@ def run(
             help="The time between offset samples of an idle domain.",
         ),
     ] = 10,
+    look_patience_ms: Annotated[
+        float,
+        typer.Option(
+            "--sample-timeout-ms", min=0, max=600_000, help="How long offset sampling waits for an unresponsive broker."
+        ),
+    ] = 10_000,
+    broker_timeout_s: Annotated[
+        float,
+        typer.Option(
+            "--broker-timeout-s",
+            min=0,
+            max=3_600,
+            help="How much longer it waits for a new leader if a replica has records that no sample includes.",
+        ),
+    ] = 15,
     wait: Annotated[
         bool, typer.Option("--wait", help="Wait for Kafka and the sequencer's first start, instead of failing.")
     ] = False,
@@ -66,10 +81,14 @@ def run(
     settings = kafka_settings(kafka)
 
     from totalorder.jobs.spark.process_io import configure_logging, listen
+    from totalorder.streaming.source.sampling.settings import SamplerSettings
     from totalorder.streaming.standby import StandbySampler
 
     configure_logging(log_format)
-    sampler = StandbySampler(domain, bootstrap_servers, settings, look_ms=look_ms, idle_look_ms=idle_look_ms)
+    sampling = SamplerSettings(
+        look_ms=look_ms, idle_look_ms=idle_look_ms, look_patience_ms=look_patience_ms, broker_timeout_s=broker_timeout_s
+    )
+    sampler = StandbySampler(domain, bootstrap_servers, settings, sampling)
     listen(sampler.request_stop)
     with ExitStack() as stack:
         stack.enter_context(following_clocks(federation, domain, site))

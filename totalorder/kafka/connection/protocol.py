@@ -50,6 +50,8 @@ _EPOCHS_FROM = 4
 _MESSAGES_FROM = 8
 """The first version of Produce with error messages."""
 _READ_COMMITTED = 1
+_CONSUMER, _ANY_REPLICA = -1, -2
+"""Values for the replica id of a ListOffsets request. Kafka calls the second one the debugging id."""
 _NO_ID = bytes(16)
 _FIELDS = [("partition", ">i4"), ("error", ">i2"), ("time", ">i8"), ("offset", ">i8"), ("epoch", ">i4"), ("tags", "u1")]
 
@@ -96,12 +98,15 @@ class OffsetsRequest:
         time_ms: int = LATEST,
         *,
         epochs: Sequence[int] | None = None,
+        of_replicas: bool = False,
         client_id: str = CLIENT_ID,
     ) -> None:
         """Prepares a request for the distinct (topic, partition) pairs in `asked`.
 
         `time_ms` selects the first offset with at least this timestamp, or is LATEST or EARLIEST. `epochs` has each
         partition's current leader epoch. A broker that knows another epoch responds with an error (KIP-320).
+
+        With `of_replicas`, followers respond too, and LATEST is the end of the broker's own log, committed or not.
         """
         self._places: dict[str, dict[int, int]] = {}
         for place, (topic, partition) in enumerate(asked):
@@ -110,6 +115,7 @@ class OffsetsRequest:
         self._shape: _Shape | None = None
         self._last: tuple[bytes, Offsets] | None = None
         self._time_ms, self._epochs, self._client_id = time_ms, epochs or [-1] * len(asked), client_id
+        self._replica_id = _ANY_REPLICA if of_replicas else _CONSUMER
         self._version, self._request, self._entry = LIST_OFFSETS.highest, b"", np.dtype(_FIELDS)
 
     def request(self, version: int) -> bytes:
@@ -125,7 +131,8 @@ class OffsetsRequest:
                 ]
                 for topic, places in self._places.items()
             }
-            self._request = form.framed(struct.pack(">ib", -1, _READ_COMMITTED) + form.topics(topics), self._client_id)
+            head = struct.pack(">ib", self._replica_id, _READ_COMMITTED)
+            self._request = form.framed(head + form.topics(topics), self._client_id)
             self._entry = np.dtype(_FIELDS[: 4 + has_epochs + len(form.tags)])
             self._version, self._shape, self._last = version, None, None
         return self._request
@@ -142,6 +149,11 @@ class OffsetsRequest:
             raise ResponseError("its fields are inconsistent")
         self._last = (answer, found)
         return found
+
+    def read_version(self, answer: bytes, version: int) -> Offsets:
+        """Like `read`, for a request that went to several brokers, which may have different versions."""
+        self.request(version)
+        return self.read(answer)
 
     def _read_as_before(self, answer: bytes) -> Offsets | None:
         shape = self._shape

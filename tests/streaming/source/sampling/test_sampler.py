@@ -22,6 +22,7 @@ from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.policy import OffsetSample
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
+from totalorder.streaming.source.sampling.settings import SamplerSettings
 
 pytestmark = pytest.mark.broker
 PATIENCE_MS = 300
@@ -48,7 +49,7 @@ def looking(
     """Runs a sampler on these partitions and collects its samples in `looks`."""
     looks: list[OffsetSample] = []
     options: dict[str, Any] = {"on_look": looks.append, "look_patience_ms": PATIENCE_MS} | settings
-    looker = OffsetSampler(servers, kafka or {}, **options)
+    looker = OffsetSampler(servers, kafka or {}, on_look=options.pop("on_look"), settings=SamplerSettings(**options))
     looker.watch(sources)
     looker.start()
     try:
@@ -403,10 +404,10 @@ def test_a_login_that_holds_for_a_while_is_renewed() -> None:
         kafka = login(PASSWORD, "SASL_PLAINTEXT")
         with looking(secure.login, sources, kafka, look_patience_ms=60_000) as (looker, looks):
             ends_become(looker, [0, 0])
-            first = next(iter(looker._wires.values()))
+            first = next(iter(looker._connections.wires.values()))
             assert first.expires_s < time.monotonic() + lifetime_s
             wait_until(lambda: looks[-1].ended_s > looks[0].ended_s + 2 * lifetime_s, "samples after the login expires")
-            assert looker._wires[first.address] is not first
+            assert looker._connections.wires[first.address] is not first
             assert not any(look.silent for look in looks)
 
 

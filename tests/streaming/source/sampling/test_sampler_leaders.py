@@ -18,6 +18,7 @@ from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.policy import MOMENT_S, OffsetSample
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
+from totalorder.streaming.source.sampling.settings import SamplerSettings
 
 ID = UUID(int=5)
 PATIENCE_MS = 300
@@ -39,7 +40,8 @@ def brokers() -> Iterator[FakeBrokers]:
 def looking(brokers: FakeBrokers, **settings: Any) -> Iterator[tuple[OffsetSampler, list[OffsetSample]]]:
     looks: list[OffsetSample] = []
     options: dict[str, Any] = {"look_patience_ms": PATIENCE_MS} | settings
-    looker = OffsetSampler(brokers.bootstrap_servers, options.pop("kafka", {}), on_look=looks.append, **options)
+    kafka = options.pop("kafka", {})
+    looker = OffsetSampler(brokers.bootstrap_servers, kafka, SamplerSettings(**options), on_look=looks.append)
     looker.watch(SOURCES)
     looker.start()
     try:
@@ -156,11 +158,13 @@ def test_connection_is_replaced_before_its_login_expires(brokers: FakeBrokers) -
     with looking(brokers, look_patience_ms=30_000) as (looker, looks):
         advance(brokers, 1, 2, 3, 4)
         comes(looks, [1, 2, 3, 4])
-        before = dict(looker._wires)
+        before = dict(looker._connections.wires)
         first, old = min(before.items())
-        old.expires_s = looker._expires_s = 0.0
-        wait_until(lambda: looker._wires.get(first, old) is not old, "another connection")  # Briefly there is none.
-        assert looker._wires[max(before)] is before[max(before)]
+        old.expires_s = looker._connections.expires_s = 0.0
+        wait_until(
+            lambda: looker._connections.wires.get(first, old) is not old, "another connection"
+        )  # Briefly there is none.
+        assert looker._connections.wires[max(before)] is before[max(before)]
         advance(brokers, 5, 6, 7, 8)
         comes(looks, [5, 6, 7, 8])
         assert old.fileno() < 0
