@@ -47,7 +47,7 @@ LONG = (
 """Expensive tests that are off the main paths, or whose paths other tests in CI cover."""
 
 LONG_CASES = {
-    "test_the_domain_of_each_release_continues": ("0.1.0-f912771",),
+    "test_the_domain_of_each_release_continues": ("0.1.0-f912771", "0.5.0-b187d39d"),
     "test_each_event_has_its_effect_once_wherever_a_process_was_killed": ("by_sqlite",),
     "test_the_loss_of_the_last_transaction_is_noticed_and_repaired": ("target of the first release", "both"),
     "test_next_process_resumes_after_an_interruption_at_any_line": (

@@ -14,10 +14,10 @@ from harness.spark_job import read_log
 from harness.spark_process import uncommit
 from harness.spark_shared import shared_session
 from kafka import TopicPartition
-from releases import scenario, wide
+from releases import live, scenario, wide
 from releases.killed import run_until_killed
 from releases.scenario import STAMPED, TOPICS, UNSTAMPED, publish, row, subscriber, take
-from releases.stored import EARLY, FIRST, NAMES, StoredDomain, last_commit, saved_state_values
+from releases.stored import EARLY, FIRST, NAMES, WITH_LIVE, StoredDomain, last_commit, saved_state_values
 from waiting import wait_until
 
 import totalorder as to
@@ -142,6 +142,44 @@ def check_wide(domain, spark):
     assert sorted(wide.rows(root, "SELECT number FROM seen")) == list(range(2 * wide.PARTITIONS))
 
 
+def check_live(domain, spark):
+    """Check that live subscribers resume, and that the tables and audits take their old and new receipts."""
+    root, servers, tables = domain.root, domain.servers, str(domain.root / live.TABLES)
+    order = json.loads((root / "live.json").read_text())["order"]
+    assert len(read_small(tables, "events")) == live.IN_TABLES
+    assert set(read_small(tables, "deliveries")["subscriber"].to_pylist()) == {"witness", "screen", "ledger"}
+
+    where = {"domain": live.DOMAIN, "bootstrap_servers": servers}
+    settings = make_settings(topics=live.TOPICS, checkpoint_dir=str(root / live.CHECKPOINT), **where)
+    with Sequencer(settings, spark=spark), contextlib.ExitStack() as stack:
+        witness, screen, ledger = (
+            stack.enter_context(live.subscriber(servers, root, id_)) for id_ in ("witness", "screen", "ledger")
+        )
+        live.publish(servers, range(len(order), len(order) + 10))
+        pending = live.take(witness, live.OUTAGE + 10)
+        assert pending[: live.OUTAGE] == order[live.STAMPED :]
+        assert live.take(screen, len(pending)) == pending
+        order = order[: live.STAMPED] + pending
+        assert live.apply(ledger, root, 10) == order
+        live.confirm(screen)
+        live.confirm(ledger)
+
+    with Lineage(LineageSettings(tables=tables, interval_s=0, **where), until_caught_up=True, spark=spark) as lineage:
+        lineage.wait()
+        lineage.check_caught_up()
+    assert lineage.written.unusable == 0
+    stamped, deliveries = (
+        set(read_small(tables, "events")["g"].to_pylist()),
+        read_small(tables, "deliveries").to_pylist(),
+    )
+    assert len(stamped) == len(order)
+    for id_ in ("witness", "screen", "ledger"):
+        assert {each["g"] for each in deliveries if each["subscriber"] == id_} == stamped, id_
+    outcome = audit_incrementally(Evidence(tables, spark.newSession))
+    assert {each.audit.name: each.rows for each in outcome.results if each.verdict not in ("holds", "empty")} == {}
+    assert outcome.proven_g >= max(stamped)
+
+
 def schema_versions(domain):
     return {DeltaTable(domain.tables / name).metadata().configuration.get(VERSION_PROPERTY) for name in TABLES}
 
@@ -160,6 +198,8 @@ def test_the_domain_of_each_release_continues(name, spark, tmp_path):
         check_lineage(domain, spark, order)
         if name not in EARLY:
             check_wide(domain, spark)
+        if name in WITH_LIVE:
+            check_live(domain, spark)
 
 
 @pytest.mark.long
