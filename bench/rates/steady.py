@@ -42,7 +42,7 @@ def _trial(
     with ExitStack() as stack:
         for release in releases:
             reading = deployment.reading("subscriber", plan.client)
-            with _children_importing_from(plan.against) if plan.against and release == "other" else nullcontext():
+            with children_importing_from(plan.against) if plan.against and release == "other" else nullcontext():
                 receivers[release] = stack.enter_context(Receiver(receive, reading))
             # Read it now, or the first release would pay for idling while the second one starts.
             opening_s[release] = cpu_seconds(psutil.Process(receivers[release].pid))
@@ -63,7 +63,7 @@ def _trial(
 
 
 @contextmanager
-def _children_importing_from(folder: Path) -> Iterator[None]:
+def children_importing_from(folder: Path) -> Iterator[None]:
     """A spawned process takes its parent's import path."""
     sys.path.insert(0, str(folder))
     try:
