@@ -20,9 +20,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
-from fault_injection.checker import Place, logs_of, pairs, stored_twice, violations
+from fault_injection.checker import Place, late_causes, logs_of, pairs, stored_twice, violations
 from fault_injection.cluster import librdkafka_settings, settings_file
-from fault_injection.faults import EVERY, FAULTS, OF_CLUSTERS, OF_DISKS, OF_LINEAGE
+from fault_injection.faults import EVERY, FAULTS, OF_CLUSTERS, OF_DISKS, OF_LINEAGE, keeps_causality
 from fault_injection.participants import (
     DOMAIN,
     HEALED_S,
@@ -49,6 +49,8 @@ from totalorder.streaming.standby import READY as SAMPLER_READY
 
 _QUICK = f"spark.driver.extraJavaOptions={SHORT_RUN}"
 _DISK_MB = 1_024
+_BEFORE_FAULT = 100
+"""The number of events before a fault that it may still affect."""
 ProgressCallback = Callable[[str], None]
 
 
@@ -57,7 +59,7 @@ class Report:
     """The injected faults by name, and the verdicts of the SQL audits.
 
     `standstill_s` is the longest time, for each kind of fault, from its start until everything had recovered. It
-    includes the duration of the fault itself.
+    includes the duration of the fault itself. `causes` counts the events that were checked to precede their effects.
     """
 
     seed: int
@@ -67,6 +69,7 @@ class Report:
     deliveries: int = 0
     marked: int = 0
     pairs: int = 0
+    causes: int = 0
     stored_twice: dict[int, list[Place]] = field(default_factory=dict)
     ends: dict[str, dict[int, int]] = field(default_factory=dict)
     audits: dict[str, str] = field(default_factory=dict)
@@ -99,6 +102,8 @@ class Storm:
         self._wants_lineage, self._wants_disks = lineage, disks
         self._random, self._say = random.Random(seed), say
         self._left = ExitStack()
+        self._excused: set[int] = set()
+        """The events that were published during a fault for which causal order is not guaranteed."""
 
     # --- set-up and tear-down -----------------------------------------------------------------------------------------
 
@@ -207,18 +212,30 @@ class Storm:
             pending = pending or self._random.sample(kinds, len(kinds))
             name = pending.pop()
             self.report.faults[name] += 1
-            began = time.monotonic()
+            began, first = time.monotonic(), self.publisher.number - _BEFORE_FAULT
             EVERY[name](self)
             self._alive(name)
             took_s = round(time.monotonic() - began, 1)
             self.report.standstill_s[name] = max(took_s, self.report.standstill_s.get(name, 0.0))
             self.cluster.wait_until_in_sync(timeout_s=HEALED_S)
+            if not keeps_causality(name, self._nodes):
+                self._until_stamped(name)
+                self._excused.update(range(first, self.publisher.number))
             self._say(f"{self.publisher.number} events published; {name}: recovered {took_s} s after the fault started")
 
     def _alive(self, name: str) -> None:
         """Waits until each subscriber has an event that was published after the fault was over, and lineage runs."""
         self.until_delivered(name, self.subscribers.values())
         self._until_lineage_runs(name)
+
+    def _until_stamped(self, name: str) -> None:
+        """Wait until every partition is sampled and its events reach the subscriber that has all topics."""
+        mark, events = self.publisher.number, self.subscribers["s4"].events
+        count = sum(self.publisher.partitions.values())
+        self.until(
+            f"each partition delivers after {name}",
+            lambda: len({event.place[:2] for event in events if event.number >= mark}) == count,
+        )
 
     def until_delivered(self, name: str, subscribers: Collection[Subscriber]) -> None:
         """Wait until each of these subscribers has an event that is published from now on."""
@@ -251,6 +268,10 @@ class Storm:
         """Return a random broker."""
         return self._random.choice(self.cluster.nodes)
 
+    def choose_topic(self) -> str:
+        """Return a random event topic."""
+        return self._random.choice(TOPICS)
+
     def pass_time(self, seconds: float) -> None:
         """Let the run continue for a while."""
         end = time.monotonic() + seconds
@@ -274,6 +295,7 @@ class Storm:
             one.end()  # so that all receipts are sent
         told = {name: one.events for name, one in self.subscribers.items()}
         report.violations = violations(logs, told, SUBSCRIBERS)
+        self._check_causes()
         report.events, report.pairs = len(logs), pairs(told)
         report.stored_twice = stored_twice(logs)
         report.deliveries = sum(map(len, told.values()))
@@ -283,6 +305,15 @@ class Storm:
             report.ends["lineage"] = dict(self.lineage.ends)
             self._audit(self.lineage)
         return report
+
+    def _check_causes(self) -> None:
+        times = {number: both for number, both in self.publisher.times.items() if number not in self._excused}
+        self.report.causes = len(times)
+        for name, one in self.subscribers.items():
+            if late := late_causes(one.events, times):
+                numbers = {event.place: event.number for event in one.events}
+                first = [(cause, numbers[cause], effect, numbers[effect]) for cause, effect in late[:3]]
+                self.report.violations.append(f"{name}: {len(late)} causes came after their effects: {first}")
 
     def _audit(self, lineage: Command) -> None:
         """Run the audits once the lineage job has caught up."""

@@ -1,7 +1,7 @@
 """The violations that the checker of `make torture` detects."""
 
 import pytest
-from fault_injection.checker import Delivered, Place, pairs, stored_twice, violations
+from fault_injection.checker import Delivered, Place, late_causes, pairs, stored_twice, violations
 
 LOGS: dict[Place, int] = {("a", 0, 0): 1, ("a", 0, 1): 2, ("b", 0, 0): 3, ("b", 0, 1): 4}
 
@@ -47,6 +47,14 @@ def test_checker_accepts_correct_deliveries() -> None:
 )
 def test_checker_finds_each_violation(events: list[Delivered], words: str) -> None:
     assert words in found(events, GOOD)
+
+
+def test_checker_finds_a_cause_after_its_effect() -> None:
+    times = {1: (0.0, 0.1), 2: (0.2, 0.3), 3: (0.3, 0.4), 4: (1.0, 1.1)}
+    assert late_causes([*GOOD, GOOD[0]], times) == []
+    assert late_causes(told(("a", 0), ("b", 0), ("a", 1), ("b", 1)), times) == [], "2 and 3 are too close"
+    assert late_causes(told(("b", 0), ("a", 0), ("a", 1), ("b", 1)), times) == [(("a", 0, 0), ("b", 0, 0))]
+    assert late_causes(told(("b", 0), ("a", 0)), {3: times[3]}) == []
 
 
 def test_a_value_that_kafka_holds_twice_is_reported_but_is_no_violation() -> None:

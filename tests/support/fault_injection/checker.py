@@ -9,6 +9,8 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
 Place = tuple[str, int, int]
 """Kafka topic, partition, offset."""
+GAP_S = 0.15
+"""An event counts as an effect of every event that was acknowledged this long before it was sent."""
 _POLL_S = 1.0
 _SILENT_POLLS = 60
 
@@ -70,6 +72,25 @@ def violations(
         found += [f"{one} and {other}: {text}" for text in _wrong_of_two(ours, theirs)]
     if circle := _circle(first.values()):
         found.append(f"a cycle of {len(circle)} events: {circle[:10]}")
+    return found
+
+
+def late_causes(events: Sequence[Delivered], times: Mapping[int, tuple[float, float]]) -> list[tuple[Place, Place]]:
+    """Return each cause that was first delivered after one of its effects, with that effect.
+
+    `times` has the times at which each number was sent and acknowledged. Other numbers are not checked.
+    """
+    found, seen = [], set()
+    newest: tuple[float, Place] | None = None
+    for event in events:
+        if event.number in seen or event.number not in times:
+            continue
+        seen.add(event.number)
+        sent_s, acknowledged_s = times[event.number]
+        if newest is not None and acknowledged_s + GAP_S <= newest[0]:
+            found.append((event.place, newest[1]))
+        if newest is None or sent_s > newest[0]:
+            newest = sent_s, event.place
     return found
 
 

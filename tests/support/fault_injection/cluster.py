@@ -57,6 +57,18 @@ def _partitions(admin: KafkaAdminClient) -> dict[TopicPartition, dict]:
     }
 
 
+def leader_of(cluster: LocalCluster, topic: str, partition: int = 0) -> int:
+    """Return the number of the node that leads a partition."""
+    with _admin(cluster) as admin:
+        return _partitions(admin)[TopicPartition(topic, partition)]["leader_id"]
+
+
+def add_partitions(cluster: LocalCluster, topic: str, total: int) -> None:
+    """Raise a topic's number of partitions."""
+    with _admin(cluster) as admin:
+        admin.create_partitions({topic: total})
+
+
 def until_replaced(cluster: LocalCluster, number: int) -> None:
     """Wait until a node that is down or frozen leads no partition."""
     other = cluster.node(number % len(cluster.nodes) + 1).bootstrap_servers

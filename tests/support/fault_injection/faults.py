@@ -6,6 +6,7 @@ A fault is over when its function returns, but the process that it hit may still
 import signal
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from fault_injection import cluster
@@ -21,6 +22,8 @@ _FREEZE_S = 75
 """Longer than the default timeouts of the job and of Kafka's clients."""
 _JOB_OUTAGE_S = (70, 120)
 """Longer than the default timeouts of subscribers."""
+_AFTER_ELECTION_S = 6
+"""Long enough for the publisher to reach the new leaders while the old one is still unreachable."""
 _FULL = "Disk is full"
 Fault = Callable[["Storm"], None]
 
@@ -174,6 +177,45 @@ def _job_outage(storm: "Storm", *, kills_broker: bool = False) -> None:
             storm.pass_time(storm.pick(0, 20))
 
 
+# --- faults that could put an effect before its cause -----------------------------------------------------------------
+
+
+def _lose_leader(storm: "Storm", *, is_killed: bool) -> None:
+    """Kill or suspend the leader of an event partition until others have taken over."""
+    number = cluster.leader_of(storm.cluster, storm.choose_topic())
+    node = storm.cluster.node(number)
+    if is_killed:
+        node.kill()
+    with stopped([] if is_killed else [node.pid]):
+        cluster.until_replaced(storm.cluster, number)
+        storm.pass_time(_AFTER_ELECTION_S)
+    storm.cluster.start()
+
+
+def _add_partition(storm: "Storm") -> None:
+    topic, counts = storm.choose_topic(), storm.publisher.partitions
+    cluster.add_partitions(storm.cluster, topic, counts[topic] + 1)
+    counts[topic] += 1
+    storm.pass_time(_AFTER_ELECTION_S)
+
+
+def _add_partition_beside_standby(storm: "Storm") -> None:
+    with storm.standby_sampler():
+        _add_partition(storm)
+
+
+def _without_job(storm: "Storm", fault: Fault) -> None:
+    """Inject a fault while a standby samples."""
+    live = [one for one in storm.subscribers.values() if one.is_live]
+    with storm.standby_sampler(), storm.job.down():
+        storm.until_delivered("the job was killed", live)
+        fault(storm)
+        storm.until_delivered("a fault without the job", live)
+
+
+_kill_leader, _suspend_leader = partial(_lose_leader, is_killed=True), partial(_lose_leader, is_killed=False)
+
+
 # --- other faults -----------------------------------------------------------------------------------------------------
 
 
@@ -248,11 +290,18 @@ FAULTS: dict[str, Fault] = {
     "the publisher's clock jumps": _clock_jump,
     "the job stays down": _job_outage,
     "the job stays down, and a broker is killed": lambda storm: _job_outage(storm, kills_broker=True),
+    "add a partition": _add_partition,
+    "add a partition beside a standby": _add_partition_beside_standby,
+    "add a partition without the job": partial(_without_job, fault=_add_partition),
     "kill everything": _kill_all,
 }
 OF_CLUSTERS: dict[str, Fault] = {
     "kill all brokers": _kill_brokers,
     "freeze a broker": _freeze_broker,
+    "kill a leader": _kill_leader,
+    "suspend a leader": _suspend_leader,
+    "kill a leader without the job": partial(_without_job, fault=_kill_leader),
+    "suspend a leader without the job": partial(_without_job, fault=_suspend_leader),
     "restart the brokers in turn": _rolling_restart,
     "elect the preferred leaders": lambda storm: cluster.elect_preferred(storm.cluster),
     "reassign all partitions": lambda storm: cluster.reassign(storm.cluster),
@@ -270,3 +319,15 @@ OF_DISKS: dict[str, Fault] = {
 }
 """Faults that need mounted disks."""
 EVERY = FAULTS | OF_CLUSTERS | OF_LINEAGE | OF_DISKS
+_WITHOUT_CAUSALITY = {
+    "add a partition without the job",
+    "the publisher's clock jumps",
+    "the machine stands still without its broker",
+    "kill all brokers",
+    "kill everything",
+}
+
+
+def keeps_causality(name: str, nodes: int) -> bool:
+    """Return whether causes must precede their effects during a fault. A lost broker needs a replica to take over."""
+    return name not in _WITHOUT_CAUSALITY and (nodes >= 3 or "broker" not in name)

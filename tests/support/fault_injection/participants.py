@@ -11,6 +11,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import IO, ClassVar, Self
 
@@ -37,6 +38,8 @@ OUTAGE_S = 30.0
 """The subscribers' outage timeout."""
 LAST_LINES = 12
 _RATE = 50
+_FOLLOWS_ELECTIONS = {"topic.metadata.refresh.interval.ms": 250, "socket.timeout.ms": 3_000}
+"""With its defaults, the producer would reach a new leader or partition long after the sampler has."""
 
 
 class Publisher:
@@ -46,7 +49,12 @@ class Publisher:
         self.number = 0
         """The number of the next event."""
         self.clock_off_ms = 0
-        self._producer = Producer({**connection, "message.timeout.ms": 0, "enable.idempotence": True})
+        self.partitions = dict.fromkeys(TOPICS, PARTITIONS)
+        self.times: dict[int, tuple[float, float]] = {}
+        """When each acknowledged event was sent, and when its acknowledgement was seen."""
+        self._producer = Producer(
+            {**connection, **_FOLLOWS_ELECTIONS, "message.timeout.ms": 0, "enable.idempotence": True}
+        )
         self._random = random.Random(seed)
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)
@@ -64,12 +72,18 @@ class Publisher:
 
     def _run(self) -> None:
         while not self._stop.wait(1 / _RATE):
-            topic, partition = self._random.choice(TOPICS), self._random.randrange(PARTITIONS)
+            topic = self._random.choice(TOPICS)
+            partition = self._random.randrange(self.partitions[topic])
+            note = partial(self._note, self.number, time.monotonic())
             stamp = int(time.time() * 1_000) + self.clock_off_ms
             with contextlib.suppress(BufferError, KafkaException):
-                self._producer.produce(topic, value=str(self.number), partition=partition, timestamp=stamp)
+                self._producer.produce(topic, str(self.number), partition=partition, timestamp=stamp, on_delivery=note)
                 self.number += 1
             self._producer.poll(0)
+
+    def _note(self, number: int, sent_s: float, error: object, _message: object) -> None:
+        if error is None:
+            self.times[number] = sent_s, time.monotonic()
 
     def stop(self) -> None:
         """Stop publishing and flush the pending events."""
