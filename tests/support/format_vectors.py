@@ -57,7 +57,7 @@ from totalorder.sequencer.wire.control import (
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import Progress, SavedPosition, StampsMark, encode_saved
-from totalorder.sequencer.wire.receipts import Receipts, encode_receipts
+from totalorder.sequencer.wire.receipts import FLAGS, Receipts, encode_receipts
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.slices import records as slices
 from totalorder.sequencer.wire.slices.log import Slice, SliceLog
@@ -85,7 +85,7 @@ VERSIONS = {
     "domain": record.VERSION,
     "ends": offset.VERSION,
 }
-READ_TOO = {"receipts": {2}, "cuts": {1}, "ends": {1, 2}}
+READ_TOO = {"receipts": {2, 4}, "cuts": {1}, "ends": {1, 2}}
 """Versions that are still read but no longer written."""
 Vector = dict[str, Any]
 
@@ -315,12 +315,18 @@ def cut_of(content: Vector) -> Cut:
     )
 
 
+_OUTCOME_NUMBERS = ("index", "outcome", "attempts")
+
+
 def receipts_content(found: Receipts) -> Vector:
     plain = ("generation", "sequence", "offset", "n", "g", "redelivered", "lost", "delivered_ms")
     rows = []
     for at in range(len(found)):
         names = {"topic": found.topics[found.topic[at]], "source": list(found.sources[found.source[at]])}
         rows.append({name: getattr(found, name)[at].item() for name in plain} | names)
+        if found.has_outcomes:
+            rows[-1] |= {name: getattr(found, name)[at].item() for name in (*_OUTCOME_NUMBERS, *FLAGS)}
+            rows[-1]["error"] = found.errors[found.error[at]]
     return {**{name: getattr(found, name) for name in ("domain", "id", "nonce")}, "rows": rows}
 
 
@@ -331,6 +337,14 @@ def receipts_of(content: Vector) -> Receipts:
     sources = tuple(dict.fromkeys(Source(*row["source"]) for row in rows))
     plain = ("generation", "sequence", "offset", "n", "g", "delivered_ms")
     columns: dict[str, Any] = {name: np.array([row[name] for row in rows], dtype=np.int64) for name in plain}
+    if "outcome" in rows[0]:
+        errors = tuple(dict.fromkeys(["", *(row["error"] for row in rows)]))
+        columns |= {name: np.array([row[name] for row in rows]) for name in (*_OUTCOME_NUMBERS, *FLAGS)}
+        columns |= {
+            "has_outcomes": True,
+            "errors": errors,
+            "error": np.array([errors.index(row["error"]) for row in rows]),
+        }
     return Receipts(
         **{name: content[name] for name in ("domain", "id", "nonce")},
         topics=topics,
@@ -564,8 +578,32 @@ def receipts_vectors() -> list[Vector]:
             row(2, 13, "orders", ORDERS, 6, 0, 23, BEGAN_MS, redelivered=True, lost=True),
         ],
     }
+
+    def with_outcome(sequence: int, **changed: Any) -> Vector:
+        usual = {"index": sequence, "outcome": 1, "attempts": 1, "error": "", **dict.fromkeys(FLAGS, False)}
+        return row(1, sequence, "orders", ORDERS, sequence, sequence, sequence, BEGAN_MS) | usual | changed
+
+    outcomes = [
+        with_outcome(1, outcome=0, attempts=0, inferred=True, redelivered=True),
+        with_outcome(2, index=4, out_of_order=True),
+        with_outcome(3, index=2),
+        with_outcome(4, index=3),
+        with_outcome(5, outcome=2, attempts=0),
+        with_outcome(6, attempts=2, error="TimeoutError"),
+        with_outcome(7, outcome=3, attempts=4, error="ValueError"),
+        with_outcome(8, outcome=7, attempts=0, lost=True, compacted=True),
+        with_outcome(9, outcome=4, attempts=2**31 - 1, error="TimeoutError"),
+        with_outcome(10, outcome=6, attempts=0),
+        with_outcome(11, outcome=5),
+    ]
+    examples = {
+        "one delivery": one,
+        "several": several,
+        "outcomes": {**head, "rows": outcomes},
+        "before a grant": {**head, "rows": [with_outcome(number, before_grant=True) for number in (1, 2)]},
+    }
     found = []
-    for name, content in (("one delivery", one), ("several", several)):
+    for name, content in examples.items():
         (wire,) = encode_receipts(receipts_of(content))
         found.append(packed(name, wire, receipts_content(receipts_of(content)), key=BILLING))
     return found

@@ -13,7 +13,7 @@ from hypothesis import given, strategies as st
 from totalorder.errors import SettingsError, WireError
 from totalorder.sequencer.wire import receipts as module
 from totalorder.sequencer.wire.limits import MAX_TIME_MS
-from totalorder.sequencer.wire.receipts import HEADERS, Receipts, encode_receipts
+from totalorder.sequencer.wire.receipts import HEADERS, Outcome, Receipts, encode_receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import Source
 
@@ -41,7 +41,19 @@ def journals(draw: st.DrawFn) -> Receipts:
     positive = st.one_of(st.integers(1, 100), st.integers(1, 2**62 - 1))
     lost = np.array(draw(st.lists(st.booleans(), min_size=count, max_size=count)))
     n = np.where(lost & (ints(column(st.integers(0, 1))) == 0), 0, ints(column(positive)))
+    outcomes = {
+        "has_outcomes": True,
+        "index": ints(draw(st.lists(positive, min_size=count, max_size=count, unique=True))),
+        "outcome": ints(column(st.integers(0, len(Outcome) - 1))),
+        "attempts": ints(column(st.sampled_from([0, 1, 1, 2**31 - 1]))),
+        "errors": ("", "ValueError", "É" * 200),
+        "error": ints(column(st.sampled_from([0, 0, 2, 1]))),
+        "out_of_order": ints(column(st.integers(0, 1))) == 0,
+        "inferred": ints(column(st.integers(0, 1))) == 0,
+        "before_grant": np.full(count, draw(st.booleans())),
+    }
     return Receipts(
+        **(outcomes if draw(st.booleans()) else {}),
         domain="d.e-f",
         id=draw(st.sampled_from(["s", "a" * 128, "me@here:1"])),
         nonce="n0",
@@ -63,13 +75,15 @@ def journals(draw: st.DrawFn) -> Receipts:
 
 def rows(receipts: Receipts) -> list[Row]:
     """Returns all fields of each delivery, with the names resolved."""
-    head = (receipts.domain, receipts.id, receipts.nonce)
+    head = (receipts.domain, receipts.id, receipts.nonce, receipts.has_outcomes)
     plain = ("generation", "sequence", "offset", "n", "g", "redelivered", "lost", "compacted", "delivered_ms")
+    plain += ("index", "outcome", "attempts", "out_of_order", "inferred", "before_grant")
     return [
-        (*head, receipts.topics[topic], receipts.sources[source], *rest)
-        for topic, source, *rest in zip(
+        (*head, receipts.topics[topic], receipts.sources[source], receipts.errors[error], *rest)
+        for topic, source, error, *rest in zip(
             receipts.topic.tolist(),
             receipts.source.tolist(),
+            receipts.error.tolist(),
             *(getattr(receipts, name).tolist() for name in plain),
             strict=True,
         )
@@ -260,7 +274,9 @@ def test_forged_record_with_a_valid_directory_is_decoded() -> None:
     assert rows(decode_receipts(forged(DIRECTORY), dict(HEADERS))) == rows(some())
 
 
-@given(name=st.sampled_from([*DIRECTORY, "other"]), value=json_values)
+@given(
+    name=st.sampled_from([*DIRECTORY, *module.RUNS, *module.FLAGS, "errors", "index_shift", "other"]), value=json_values
+)
 def test_forged_directories_never_raise_anything_else(name: str, value: object) -> None:
     decoded_or_refused(forged(DIRECTORY | {name: value}))
 
@@ -320,3 +336,33 @@ def test_flags_of_compacted_events_must_fit_the_rows(flags: object) -> None:
     assert not decode_receipts(forged(DIRECTORY | {"compacted": "00"}), dict(HEADERS)).compacted.any()
     with pytest.raises(WireError, match="Cannot read a receipts record"):
         decode_receipts(forged(DIRECTORY | {"compacted": flags}), dict(HEADERS))
+
+
+@pytest.mark.parametrize(
+    ("keys", "why"),
+    [
+        ({"outcome": [2, 1]}, "do not cover"),
+        ({"outcome": [4, 1, -1, 1]}, "do not cover"),
+        ({"outcome": [3]}, "not pairs"),
+        ({"outcome": [3, True]}, "not pairs"),
+        ({"outcome": [3, 8]}, "outcome is out of range"),
+        ({"attempts": [3, 2**31]}, "attempts is out of range"),
+        ({"attempts": [3, 2**64]}, "Overflow"),
+        ({"error": [3, 1]}, "error is out of range"),
+        ({"errors": ["x" * 201]}, "invalid name"),
+        ({"errors": "abc"}, "not a list"),
+        ({"index_shift": [3, -1]}, "index is out of range"),
+        ({"index_shift": [3, BIG]}, "index is out of range"),
+        ({"index_shift": [1, 2, 2, 0]}, "same index"),
+    ],
+)
+def test_invalid_outcomes_are_refused(keys: dict[str, object], why: str) -> None:
+    with pytest.raises(WireError, match=why):
+        decode_receipts(forged(DIRECTORY | keys), dict(HEADERS))
+
+
+def test_ordinary_outcomes_share_one_entry() -> None:
+    ones = np.ones(10_000, np.int64)
+    (plain,) = encode_receipts(some(10_000))
+    (record,) = encode_receipts(replace(some(10_000), has_outcomes=True, outcome=ones, attempts=ones))
+    assert len(record.value) < len(plain.value) + 100

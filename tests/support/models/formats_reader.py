@@ -304,8 +304,28 @@ def read_receipts(value: bytes) -> Object:
             reached[of] = columns[name][row] = columns[name][row] + reached.get(of, 0)
     columns["topic"] = [directory["topics"][at] for at in columns["topic"]]
     columns["source"] = [directory["sources"][at] for at in columns["source"]]
+    if "outcome" in directory:
+        columns |= _outcomes(directory, columns["sequence"])
     rows = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
     return {**{name: directory[name] for name in ("domain", "id", "nonce")}, "rows": rows}
+
+
+def _outcomes(directory: Object, sequence: list[int]) -> Object:
+    def runs(key: str) -> list[int]:
+        flat = directory.get(key, [len(sequence), 0])
+        return [value for length, value in zip(flat[::2], flat[1::2], strict=True) for _ in range(length)]
+
+    def bits(key: str) -> list[bool]:
+        number = int.from_bytes(bytes.fromhex(directory.get(key, "")), "little")
+        return [bool(number >> row & 1) for row in range(len(sequence))]
+
+    return {
+        "index": [number + shift for number, shift in zip(sequence, runs("index_shift"), strict=True)],
+        "outcome": runs("outcome"),
+        "attempts": runs("attempts"),
+        "error": [directory["errors"][at - 1] if at else "" for at in runs("error")],
+        **{key: bits(key) for key in ("compacted", "out_of_order", "inferred", "before_grant")},
+    }
 
 
 def read_state(data: bytes) -> Object:

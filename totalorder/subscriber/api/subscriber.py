@@ -95,14 +95,14 @@ class Subscriber(Hostable[Handed]):
             are a loss (`on_lost`). A topic that leaves the domain is dropped at the next change of the set. Not
             available if the domain takes topics from keys or headers (`topic_by`).
         where: A content filter (docs/reference/filters.md). Only matching events, and every Lost, are returned. The
-            others count as delivered in receipts and are acknowledged automatically, never ahead of a returned event.
+            others are reported as filtered and are acknowledged automatically, never ahead of a returned event.
             With `positions`, the next `ack` covers them.
         start: Where to start. "saved" resumes after the last acknowledged event; any other value discards undelivered
             events before the new start. "now" starts with new events. A Position, a datetime or "earliest" (see Reader)
-            may lie before the id first subscribed. Events from before the subscription have no receipts and are
-            delivered after all stamps since that point have been read; the lease is not renewed during that read. Later
-            processes should use "saved" or a position stored since. If a process is killed while it applies such a
-            start, the next one starts the same way. "new" is an alias of "now".
+            may lie before the id first subscribed. Events from before the subscription are delivered after all stamps
+            since that point have been read; the lease is not renewed during that read. Later processes should use
+            "saved" or a position stored since. If a process is killed while it applies such a start, the next one
+            starts the same way. "new" is an alias of "now".
         on_lost: What to do when Kafka has deleted data that is still needed. "fail" raises EventsLost: for an event,
             after all earlier events are delivered; for stamps, immediately. "skip" delivers a Lost instead, which you
             acknowledge like an event; annotate the subscriber as `Subscriber[Event | Lost]`. If stamps were deleted,
@@ -121,8 +121,8 @@ class Subscriber(Hostable[Handed]):
             which takes a few milliseconds unless you use `live` or `positions`. A subscriber that stays behind for that
             reason logs one warning. With an interval, it is also saved when the topics change and on `close`, and
             events acknowledged since the last save are redelivered after a crash.
-        receipts: Whether to report deliveries to the domain so that the order can be audited. Receipts are in Kafka
-            by the time their position is saved, and are sent within about two seconds while you poll.
+        receipts: Whether to report each delivery and its outcome to the domain, for the lineage tables. A receipt is
+            sent within a few seconds of the event's acknowledgement and stamp while you poll, or else by `close`.
 
     Args for connecting:
         kafka: Kafka client settings, by their Java names. "sasl.oauthbearer.token.callback" may be a function.
