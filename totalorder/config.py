@@ -189,9 +189,10 @@ class Settings(BaseSettings):
     look_warn_ms: float = Field(default=250.0, gt=0)
     """The job logs a warning if the time between offset samples exceeds the configured interval by more than this."""
     look_patience_ms: float = Field(default=10_000.0, ge=0, le=600_000)
-    """How long offset sampling waits for an unresponsive broker before it continues without its partitions."""
+    """How long offset sampling waits for an unresponsive broker before it continues without its partitions. If a
+    replica has records that no sample includes, it waits up to `broker_timeout_s` longer for a new leader."""
     topic_poll_s: float = Field(default=5.0, gt=0, le=86_400)
-    """How often the job checks for new matching topics and for recreated topics."""
+    """How often the job checks its topics. It also checks them as soon as the sampler notices a new one."""
     broker_timeout_s: float = Field(default=15.0, gt=0, le=3_600)
     """How long a broker may take to respond before it counts as unreachable."""
     standstill_timeout_s: float = Field(default=300.0, ge=5, le=604_800)

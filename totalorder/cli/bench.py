@@ -148,7 +148,7 @@ def _rates(
         typer.Option(
             "--parts",
             metavar="NAME,…",
-            help="Any of backlog, latency, large, narrow, advances, burst, suspension, steady and releases.",
+            help="Any of backlog, latency, large, narrow, advances, burst, suspension, steady, releases and sampler.",
         ),
     ] = None,
     ways: Annotated[
@@ -182,7 +182,7 @@ def _rates(
     ] = None,
     against: Annotated[
         Path | None,
-        typer.Option("--against", metavar="DIR", help="Compare the parts steady and releases with the release in DIR."),
+        typer.Option("--against", metavar="DIR", help="Compare steady, releases and sampler with the release in DIR."),
     ] = None,
     backlog_rate: Annotated[
         int | None,
