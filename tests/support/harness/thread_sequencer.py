@@ -84,6 +84,11 @@ class ThreadSequencer:
         assert self._reading.wait(30)
         return self
 
+    @property
+    def has_unstamped(self) -> bool:
+        """Whether it has fetched records that no batch has taken yet."""
+        return any(list(self._fetched.values()))
+
     @contextmanager
     def apart_from(self, topic: str) -> Iterator[None]:
         """Stop reading a topic during the block, so that it can be deleted and recreated. Retire it afterwards."""

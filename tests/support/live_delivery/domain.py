@@ -56,6 +56,31 @@ class LiveSimulation(Simulation):
             return values(reader)
 
 
+class CutTransport(SimTransport):
+    """Returns no records of the simulation's unavailable partitions."""
+
+    def __init__(self, sim):
+        super().__init__(sim.kafka, sim.rng, sim.tick, most=50, fair=True)
+        self.sim = sim
+
+    def _take(self, partition):
+        return [] if partition[:2] in self.sim.unavailable else super()._take(partition)
+
+
+class CutSimulation(LiveSimulation):
+    """Its clients cannot read the partitions in `unavailable`, each given as topic and number."""
+
+    def __init__(self):
+        super().__init__()
+        self.unavailable = set()
+
+    def transport(self):
+        return CutTransport(self)
+
+    def settings(self, *arguments):
+        return super().settings(*arguments) | {"transport": self.transport()}
+
+
 def values(events):
     """Return the events' values as text."""
     return [event.value.decode() for event in events]

@@ -90,23 +90,18 @@ class ReceiptLog:
         """Record that events `start:end` of a block, or a loss, are being delivered under `generation`."""
         if self._partition is None:
             return
-        span = Span.of(item, start, end, generation)
-        self._held.append(span)
-        self._count += len(span)
+        self._count += end - start
+        span = self._newest
+        if self._newest_item is item and span is not None and span.end == start and span.generation == generation:
+            span.end = end
+            return
+
+        self._held.append(span := Span.of(item, start, end, generation))
         if isinstance(item, DeliverCompacted):
             span.number, span.noted_ms = span.first, self._now_ms()
         else:
             span.number = span.first if self.live is None else None
             self._newest, self._newest_item = span, item
-
-    def note_next(self, item: Deliveries | DeliverLost, at: int, generation: int) -> None:
-        """Like `note`, for one event. It joins the previous one's span if it directly follows that in its block."""
-        span = self._newest
-        if self._newest_item is item and span is not None and span.end == at and span.generation == generation:
-            span.end += 1
-            self._count += 1
-        else:
-            self.note(item, at, at + 1, generation)
 
     def note_inferred(self, item: Deliveries | DeliverLost, count: int, generation: int) -> None:
         """Record that the first `count` events are dropped, because a previous process has finished them."""

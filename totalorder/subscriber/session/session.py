@@ -334,7 +334,7 @@ class Session(StampedSession[DeliveryMachine]):
         self.last_delivered = event.sequence
         if event.g > self.delivered_g:
             self.delivered_g = event.g
-        self._receipt_log.note_next(item, at, self.subscription.generation)
+        self._receipt_log.note(item, at, at + 1, self.subscription.generation)
         if self._compacted:
             self._skip_compacted()
         return event

@@ -3,34 +3,10 @@
 import random
 
 import pytest
-from live_delivery.domain import LiveSimulation, drain, values
-from sim.kafka import SimTransport
+from live_delivery.domain import CutSimulation, drain, values
 
 from totalorder.errors import Fenced, SettingsError
 from totalorder.kafka.transport import Partition
-
-
-class CutTransport(SimTransport):
-    """Returns no records of the simulation's unavailable partitions."""
-
-    def __init__(self, sim):
-        super().__init__(sim.kafka, sim.rng, sim.tick, most=50, fair=True)
-        self.sim = sim
-
-    def _take(self, partition):
-        return [] if partition[:2] in self.sim.unavailable else super()._take(partition)
-
-
-class CutSimulation(LiveSimulation):
-    def __init__(self):
-        super().__init__()
-        self.unavailable = set()
-
-    def transport(self):
-        return CutTransport(self)
-
-    def settings(self, *arguments):
-        return super().settings(*arguments) | {"transport": self.transport()}
 
 
 @pytest.fixture
