@@ -15,11 +15,21 @@ from importlib.resources import files
 from pathlib import Path
 
 from totalorder.errors import SettingsError
-from totalorder.sinks.audit.sql_text import check_is_query, parameters_of, words_of
+from totalorder.sinks.audit.sql_text import (
+    MAX_SQL_BYTES,
+    check_is_query,
+    decode_sql,
+    parameters_of,
+    single_statement,
+    tokens_of,
+    words_of,
+)
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
-from totalorder.user_input import decode_text
 
-_HEAD = re.compile(r"-- (\w+): (.*)")
+_HEADER_LINE = re.compile(r"(\s*)(\w+)\s*:\s*(.*)")
+_TEXT_KEYS = ("title", "proves", "how", "limits")
+"""The keys whose value can continue on the next lines."""
+_KEYS = (*_TEXT_KEYS, "judges", "subject", "view")
 _JUDGES = ("always", "never", "min_subscriptions = 1")
 
 
@@ -69,34 +79,33 @@ def audits() -> tuple[Audit, ...]:
 def read_audit(path: Path) -> Audit:
     """Reads a user's audit file, in which the header is optional. Raises SettingsError."""
     try:
-        audit = parse_audit(path.stem, decode_text(path.read_bytes()))
+        with path.open("rb") as file:
+            content = file.read(MAX_SQL_BYTES + 1)
     except OSError as error:
         raise SettingsError(f"Cannot read the audit {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise SettingsError(f"Cannot read the audit {path}: it is not UTF-8 text") from None
+
+    audit = parse_audit(path.stem, decode_sql(content, f"the audit {path}"))
     check_is_query(audit.sql, f"the audit {path}")
     return audit
 
 
 def parse_audit(name: str, text: str) -> Audit:
-    """Splits the header from the SQL. A header line without a key continues the previous line."""
-    head: dict[str, str] = {}
-    key = ""
-    lines = text.splitlines()
-    while lines and lines[0].startswith("--"):
-        line = lines.pop(0)
-        if match := _HEAD.fullmatch(line):
-            key = match[1]
-            head[key] = match[2]
-        elif key:
-            head[key] += " " + line.removeprefix("--").strip()
-    judges = head.get("judges", "always")
+    """Splits the header, which is all comments before the SQL, from the SQL. Raises SettingsError."""
+    start = next((token.start for token in tokens_of(text)), len(text))
+    head, sql = _header(name, text[:start]), single_statement(text[start:], f"the audit {name}").strip()
+
+    judges = _setting(head.get("judges", "always"))
+    if (misplaced := _setting(_header(name, sql).get("judges", ""))) in _JUDGES and misplaced != judges:
+        raise SettingsError(
+            f"Invalid audit header in {name}: -- judges: {misplaced} comes after the start of the query",
+            remedy="Move it to the top of the file",
+        )
     if judges not in _JUDGES:
         raise SettingsError(
             f"Invalid audit header in {name}: -- judges: {judges} is unknown",
             remedy=f"Use one of: {', '.join(_JUDGES)}",
         )
-    subject = head.get("subject", "")
+    subject = _setting(head.get("subject", ""))
     if subject and subject not in TABLES:
         raise SettingsError(
             f"Invalid audit header in {name}: -- subject: {subject} is not a table",
@@ -104,15 +113,54 @@ def parse_audit(name: str, text: str) -> Audit:
         )
     return Audit(
         name=name,
-        title=head.get("title", name),
+        title=head.get("title") or name,
         proves=head.get("proves", ""),
         how=head.get("how", ""),
         limits=head.get("limits", ""),
         judges=judges,
         subject=subject,
         view=head.get("view", ""),
-        sql="\n".join(lines).strip().removesuffix(";"),
+        sql=sql,
     )
+
+
+def _header(name: str, text: str) -> dict[str, str]:
+    """Returns the values in the comments of a text, by key. Keys may have any case and spacing."""
+    head: dict[str, str] = {}
+    continued, end = "", 0
+    for comment in tokens_of(text, comments=True):
+        if comment.kind != "comment":
+            continue
+        if text.count("\n", end, comment.start) > 1:  # An empty line ends a value.
+            continued = ""
+        end = comment.end
+
+        for line in _comment_lines(comment.text):
+            match = _HEADER_LINE.fullmatch(line)
+            if match and (key := match[2].lower()) in _KEYS:
+                head[key], continued = match[3], key if key in _TEXT_KEYS else ""
+            elif match and _setting(match[3]) in _JUDGES and get_close_matches(match[2].lower(), ["judges"], 1, 0.75):
+                raise SettingsError(
+                    f"Invalid audit header in {name}: {match[2]} is not a key", remedy=f"Write -- judges: {match[3]}"
+                )
+            elif match and match[1] == " " and f"{match[2]}: " in line:  # another key, such as the author
+                continued = ""
+            elif continued and line.strip(" -=*"):
+                head[continued] = f"{head[continued]} {line.strip()}".lstrip()
+    return head
+
+
+def _comment_lines(comment: str) -> list[str]:
+    """Returns the lines of a comment without its marks and trailing spaces."""
+    if comment.startswith("--"):
+        return [line.lstrip("-").rstrip() for line in comment.split("\n")]
+    return [re.sub(r"^\s*\*+", "", line).rstrip() for line in comment[2:].removesuffix("*/").split("\n")]
+
+
+def _setting(value: str) -> str:
+    """Returns the value of `judges` or `subject` in its usual spelling, without quotes or a remark after it."""
+    bare = re.split(r"--|#|\(", value)[0].strip().strip("'\"`.;").lower()
+    return " ".join(bare.replace("=", " = ").split())
 
 
 def choose(names: Sequence[str]) -> list[Audit]:

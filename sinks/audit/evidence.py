@@ -17,7 +17,7 @@ from totalorder.jobs.storage.commit_lock import LOCK_FILE, CommitLock, FileLock,
 from totalorder.jobs.storage.files import HadoopStore, LocalStore, files_of
 from totalorder.sinks.audit import auditor as auditors, boundary
 from totalorder.sinks.audit.definitions import words_used
-from totalorder.sinks.audit.embedded import EmbeddedAuditor
+from totalorder.sinks.audit.duckdb_engine import DuckDBEngine, open_duckdb
 from totalorder.sinks.audit.engine import StepReporter
 from totalorder.sinks.audit.failures import spark_errors
 from totalorder.sinks.audit.progress import FOLDER, ProgressFiles
@@ -25,7 +25,6 @@ from totalorder.sinks.audit.root import READ_ORDER
 from totalorder.sinks.audit.spark_engine import open_table
 from totalorder.sinks.audit.verdicts import AuditRunner
 from totalorder.sinks.audit.window import Boundary, Window
-from totalorder.sinks.local_reader import open_local
 from totalorder.sinks.schema import TABLES
 
 EMBEDDED_ROWS = 10_000_000
@@ -35,6 +34,9 @@ COLLECTED_ROWS = 300_000
 Point = int | datetime
 """A position in the total order, or a batch time."""
 _BOUNDS = "SELECT batch, g, cut, partitions, batch_time FROM batches"
+_EVENT_TIMES = "SELECT batch, event_time FROM events"
+_OUTAGE_MS = 10_000
+"""A time that is this long after the last batch before it may lie in an outage of the job."""
 _LATE = "SELECT subscriber, g, receipts_partition, receipts_offset FROM deliveries"
 
 
@@ -49,7 +51,7 @@ class Evidence:
         root: The root of the tables.
         spark: Returns a session with Delta support, whose views and settings may be changed. It is called only if
             Spark is needed, and must then return the same session each time.
-        on_spark: Whether Spark runs all queries. Set it for SQL other than the built-in audits without parameters.
+        on_spark: Whether Spark runs all queries. Set it for SQL other than the built-in audits.
         report_step: Shows progress messages.
     """
 
@@ -63,7 +65,9 @@ class Evidence:
     ) -> None:
         self.root = root.rstrip("/") if "://" in root else os.path.abspath(root)
         self.spark, self.on_spark, self._report_step = spark, on_spark, report_step
-        self._embedded: EmbeddedAuditor | None = None
+        self.any_size = False
+        """Whether DuckDB takes local tables of any size, as it does for reports."""
+        self._embedded: DuckDBEngine | None = None
 
     @cached_property
     def files(self) -> LocalStore | HadoopStore:
@@ -107,9 +111,11 @@ class Evidence:
         """Yields an auditor on which these queries, or by default all built-in ones, see the window."""
         sql = None if sql is None else list(sql)
         with self._report_step("Opening the tables …"):
-            tables = None if self.on_spark else self._small(window, words_used(sql))
-            self._embedded = None if tables is None else EmbeddedAuditor(tables, sql=sql, window=window)
-        auditor = self._embedded or auditors.Auditor(self.spark(), self.root, sql=sql, window=window)
+            self._embedded = None if self.on_spark else self._on_duckdb(window, sql)
+        if self._embedded is None:
+            auditor: AuditRunner = auditors.Auditor(self.spark(), self.root, sql=sql, window=window)
+        else:
+            auditor = AuditRunner(self._embedded, window)
         try:
             yield auditor
         finally:
@@ -123,28 +129,30 @@ class Evidence:
             with contextlib.suppress(Exception):  # It may just have been closed.
                 embedded.interrupt()
 
-    def _small(self, window: Window, words: set[str]) -> dict[str, pa.Table | pa.RecordBatchReader] | None:
-        """Returns the columns that the queries name, or None if the window has too many rows for DuckDB."""
-        wanted = {
-            name: [column for column in TABLES[name].names if column in words] for name in READ_ORDER if name in words
-        }
-        tables, rows = {}, 0
-        for name, columns in wanted.items():
-            dataset = open_local(self.root, name)
-            if dataset is None or not {*dataset.schema.names, *TABLES[name].added} >= set(TABLES[name].names):
-                return self._collected(window, wanted)
-            try:
-                rows += dataset.count_rows(filter=window.filter(name))
-            except (pa.ArrowException, OSError):  # Spark reads the file, or explains what is wrong with it.
-                return None
-            if rows > EMBEDDED_ROWS:
-                return None
-            tables[name] = dataset.scanner(columns=columns or ["domain"], filter=window.filter(name)).to_reader()
-        return tables
+    def _on_duckdb(self, window: Window, sql: Sequence[str] | None) -> DuckDBEngine | None:
+        """Returns DuckDB with the window's rows, or None if they are too many for it."""
+        words = words_used(sql)
+        names = [name for name in READ_ORDER if name in words]
+        if (engine := open_duckdb(self.root, sql=sql, window=window)) is None:
+            tables = self._collected(window, names, words)
+            return None if tables is None else DuckDBEngine(tables, window)
 
-    def _collected(self, window: Window, wanted: dict[str, list[str]]) -> dict[str, pa.Table] | None:
+        with contextlib.ExitStack() as unused:
+            unused.enter_context(engine)
+            try:
+                rows = sum(engine.query(f"SELECT count(*) FROM {name}")[1][0][0] for name in names)
+            except SettingsError:  # Spark reads the file, or explains what is wrong with it.
+                return None
+            if rows > EMBEDDED_ROWS and not self.any_size:
+                return None
+            unused.pop_all()
+        return engine
+
+    def _collected(self, window: Window, names: Sequence[str], words: set[str]) -> dict[str, pa.Table] | None:
+        """Reads the columns that the queries name with Spark. Returns None if there are too many rows."""
         tables, room = {}, COLLECTED_ROWS
-        for name, columns in wanted.items():
+        for name in names:
+            columns = [column for column in TABLES[name].names if column in words]
             frame = open_table(self.spark(), self.root, name, window).select(*(columns or ["domain"]))
             with spark_errors(f"the table {name}"):
                 tables[name] = frame.limit(room + 1).toArrow()
@@ -156,6 +164,8 @@ class Evidence:
     def between(self, first: Point | None, last: Point | None) -> Window:
         """Returns the window of the batches from the one at `first` to the one at `last`. None means no limit.
 
+        The job stamps the events of an outage after it, so a window that ends in one extends to their batches.
+
         Raises SettingsError if its start has been deleted, or if it ends before it starts.
         """
         retained = self.progress.retained()
@@ -164,7 +174,13 @@ class Evidence:
         with self.open(retained, [_BOUNDS]) as auditor:
             after = retained.after if first is None else boundary.last_boundary(auditor, before(first))
             until = None if last is None else _end(auditor, last)
+            is_between_batches = isinstance(first, datetime) and until == after
+            ends_in_outage = isinstance(last, datetime) and (is_between_batches or _is_in_outage(auditor, last))
             ((first_batch,),) = auditor.query("SELECT min(batch) FROM batches")[1]
+        if ends_in_outage and isinstance(last, datetime) and until is not None and until.batch:
+            with self.open(Window(after=until), [_BOUNDS, _EVENT_TIMES]) as auditor:
+                until = _end_of_backlog(auditor, until, last)
+
         floor = retained.after
         if floor.batch and (after is None or (until is not None and until.batch <= floor.batch)):
             raise SettingsError(
@@ -172,7 +188,10 @@ class Evidence:
                 remedy=f"Start at position {floor.g + 1} or later, or audit a backup of the tables",
             )
         if _is_reversed(first, last) or (until is not None and until.batch <= (after or floor).batch):
-            raise SettingsError("The window has no batch: --until is before --from, or before the first batch")
+            is_early = until is not None and not until.batch and not _is_reversed(first, last)
+            raise SettingsError(
+                f"The window has no batch: --until is before {'the first batch' if is_early else '--from'}"
+            )
         if after is None or after == floor:
             return replace(retained, until=until)
         late = retained.baseline.column("began_late").drop_null().to_pylist() or [first_batch > 1]
@@ -202,7 +221,11 @@ def before(point: Point) -> str:
     """Returns the SQL condition for the batches that end before a point."""
     if isinstance(point, int):
         return f"g < {point}"
-    return f"unix_millis(batch_time) < {round(point.timestamp() * 1000)}"
+    return f"unix_millis(batch_time) < {_ms(point)}"
+
+
+def _ms(time: datetime) -> int:
+    return round(time.timestamp() * 1000)
 
 
 def _is_reversed(first: Point | None, last: Point | None) -> bool:
@@ -218,4 +241,25 @@ def _end(auditor: AuditRunner, last: Point) -> Boundary | None:
             f"SELECT batch, g, cut FROM batches WHERE g >= {last} ORDER BY batch LIMIT 1"
         )[1]
         return next((Boundary(batch=batch, g=g, cut=cut) for batch, g, cut in found), None)
-    return boundary.last_boundary(auditor, f"unix_millis(batch_time) <= {round(last.timestamp() * 1000)}") or Boundary()
+    return boundary.last_boundary(auditor, f"unix_millis(batch_time) <= {_ms(last)}") or Boundary()
+
+
+def _is_in_outage(auditor: AuditRunner, time: datetime) -> bool:
+    """Returns whether a time lies between two batches, and long after the earlier one."""
+    ((earlier_ms, newest_ms),) = auditor.query(
+        f"SELECT max(ms) FILTER (WHERE ms <= {_ms(time)}), max(ms) "
+        "FROM (SELECT unix_millis(batch_time) AS ms FROM batches)"
+    )[1]
+    return bool(earlier_ms is not None and earlier_ms + _OUTAGE_MS <= _ms(time) < newest_ms)
+
+
+def _end_of_backlog(auditor: AuditRunner, before: Boundary, time: datetime) -> Boundary | None:
+    """Returns the end of the last batch with an event that was published between the batch `before` and `time`.
+
+    That is at least the next batch. Returns None if the tables end earlier.
+    """
+    ((batch,),) = auditor.query(f"""
+        SELECT coalesce(max(batch), {before.batch + 1}) FROM events
+        WHERE batch > {before.batch} AND unix_millis(event_time) <= {_ms(time)}
+          AND event_time >= (SELECT max(batch_time) FROM batches WHERE batch = {before.batch})""")[1]
+    return boundary.last_boundary(auditor, f"batch = {batch}")

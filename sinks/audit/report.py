@@ -20,7 +20,7 @@ from totalorder.sinks.audit.verdicts import AuditRunner, Result, Verdict
 MAX_LANES = 12
 MAX_EVENTS = 48
 MAX_GROUPS = 24
-"""The maximum number of topics, and of subscribers, in the latency charts."""
+"""The maximum number of topics in the latency chart. All subscribers are shown."""
 MAX_LOST = 12
 """The maximum number of losses that are listed individually."""
 
@@ -30,7 +30,8 @@ _WINDOW = """
 WITH received AS (
   SELECT *, lag(g) OVER (PARTITION BY subscriber ORDER BY generation, delivery_index) AS previous_g
   FROM deliveries
-  WHERE tag IS NULL
+  WHERE coalesce(tag, 'out_of_order') = 'out_of_order'
+    AND NOT coalesce(inferred OR outcome IN ('filtered', 'unstarted'), false)
 ),
 centre AS (
   SELECT coalesce(min(g) FILTER (WHERE g < previous_g), percentile_approx(g, 0.5)) AS g FROM received
@@ -50,16 +51,19 @@ ORDER BY subscriber, generation, delivery_index
 """
 
 # The histogram has four bins for each doubling of the latency in milliseconds.
-LATENCIES = """
-SELECT int(floor(4 * log2(greatest(unix_millis(delivered_time) - unix_millis(event_time), 1)))) AS bin, count(*)
-FROM deliveries JOIN events ON events.kafka_topic = deliveries.kafka_topic
-  AND events.topic_id = deliveries.topic_id AND events.partition = deliveries.partition
-  AND events.offset = deliveries.offset
-WHERE event_time IS NOT NULL AND tag IS NULL
-GROUP BY bin
-"""
+_BINS = (
+    "SELECT int(floor(4 * log2(greatest({0}, 1)))) AS bin, count(*) FROM latencies WHERE {0} IS NOT NULL GROUP BY bin"
+)
+LATENCIES = _BINS.format("to_delivery")
+_OLD_LATENCIES = _BINS.format("to_old_receipt")
 _BINS_A_DOUBLING = 4
-QUERIES = (_WINDOW, LATENCIES)
+# A window also has the batch before its first one.
+_SCOPE = """
+SELECT max(domain), min(batch_time) FILTER (WHERE batch > after_batch),
+  max(batch_time) FILTER (WHERE batch > after_batch)
+FROM batches CROSS JOIN complete
+"""
+QUERIES = (_WINDOW, LATENCIES, _SCOPE)
 """The report's own queries, so that an auditor can be opened for them."""
 
 
@@ -89,6 +93,11 @@ class Figures:
     """The position after which the audited window starts."""
     not_compared: Sequence[str] = ()
     """What was not checked because earlier rows are deleted."""
+    domain: str | None = None
+    period: tuple[str, str] | None = None
+    """The times of the first and the last batch, in UTC."""
+    charted: str = "to_delivery"
+    """The part of the latency that the charts show. It is "to_old_receipt" if no row has a delivery time."""
 
 
 def write_report(
@@ -98,15 +107,20 @@ def write_report(
     columns, window = auditor.query(_WINDOW.format(events=MAX_EVENTS, lanes=MAX_LANES))
     latency, losses = choose(["latency", "losses"])
     measured = auditor.ask(latency, max_rows=30_000)
+    ((domain, first_time, last_time),) = auditor.query(_SCOPE)[1]
+    bins = auditor.query(LATENCIES)[1]
     figures = Figures(
         received=[Received(**dict(zip(columns, row, strict=True))) for row in window],
-        bins=Counter(dict(auditor.query(LATENCIES)[1])),
+        bins=Counter(dict(bins or auditor.query(_OLD_LATENCIES)[1])),
         percentiles=by_group(_as_dicts(measured)),
         known=auditor.known(),
         not_judged=auditor.not_judged(),
         lost=_as_dicts(auditor.ask(losses, max_rows=MAX_LOST + 1)),
         after_g=auditor.window.after.g,
         not_compared=not_compared,
+        domain=domain,
+        period=None if first_time is None else (first_time, last_time),
+        charted="to_delivery" if bins else "to_old_receipt",
     )
     try:
         path.write_text(page(results, figures, tables=tables, now=datetime.now(UTC)), encoding="utf-8")
@@ -142,16 +156,28 @@ def page(results: Sequence[Result], figures: Figures, *, tables: str, now: datet
     start = f" from position {figures.after_g + 1:,}" if figures.after_g else ""
     incomplete_note = f" (positions up to {newest_g:,} are not complete yet)" if newest_g > through_g else ""
     lost = f'<p class="bad">{escape(_lost(figures.lost))}</p>' if figures.lost else ""
+    scope = escape(_scope(figures))
     body = [
         f'<header><p class="kind">totalorder audit</p>{_headline(count, whole=not not_judged)}',
+        f'<p class="scope">{scope}</p>',
         f"<p>{count['holds']} of {judged} audits hold{empty}.</p>",
         f"<p>Checked{start} through position {through_g:,} of the total order{incomplete_note}.</p>{not_judged}{lost}",
-        f"<p>Tables: <code>{escape(tables)}</code>, {now:%Y-%m-%d %H:%M} UTC.</p></header>",
+        f"<p>Tables: <code>{escape(tables)}</code>. Audited on {now:%Y-%m-%d at %H:%M} UTC.</p></header>",
         _section("Verdicts", "", _verdicts(results)),
         *_pictures(figures.received),
         *_latencies(figures),
     ]
-    return f"<!doctype html>\n{_HEAD}<body>\n{''.join(body)}</body></html>\n"
+    head = f"{_HEAD}<title>{scope} - totalorder audit</title></head>"
+    return f"<!doctype html>\n{head}<body>\n{''.join(body)}</body></html>\n"
+
+
+def _scope(figures: Figures) -> str:
+    """Names the domain, and the period in whole seconds."""
+    domain = "Unknown domain" if figures.domain is None else f"Domain {figures.domain}"
+    if figures.period is None:
+        return f"{domain}, no batches"
+    first, last = (time.partition(".")[0] for time in figures.period)
+    return f"{domain}, from {first} to {last} UTC"
 
 
 def _lost(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -208,12 +234,18 @@ def _verdict(result: Result) -> str:
 
 def _rows(result: Result) -> str:
     def line(tag: str, values: Sequence[object]) -> str:
-        cells = ("" if value is None else escape(str(value)) for value in values)
+        cells = (escape(_cell(value)) for value in values)
         return f"<tr>{''.join(f'<{tag}>{cell}</{tag}>' for cell in cells)}</tr>"
 
     more = "<p>… and more</p>" if result.more else ""
     rows = "".join(line("td", row) for row in result.rows)
     return f'<div class="wide"><table class="rows">{line("th", result.columns)}{rows}</table></div>{more}'
+
+
+def _cell(value: object) -> str:
+    if isinstance(value, bytes | bytearray):
+        return value.decode("utf-8", "backslashreplace")
+    return "" if value is None else str(value)
 
 
 # --- who received what when -------------------------------------------------------------------------------------------
@@ -379,11 +411,12 @@ def _svg(height: float, content: str, label: str) -> str:
 _FLOOR, _TALL = 160, 136
 """The histogram's baseline and its maximum bar height."""
 _MAX_STEPS = 4
-_HISTOGRAM = "publish → deliver in milliseconds; bar height: number of deliveries"
+_HISTOGRAM = "in milliseconds; bar height: number of deliveries"
 _STAGES = (
     ("to_stamp", "publish → stamp"),
     ("stamp_to_delivery", "stamp → deliver"),
     ("to_delivery", "publish → deliver"),
+    ("to_old_receipt", "publish → receipt before 0.7.0"),
 )
 
 
@@ -391,20 +424,25 @@ def _latencies(figures: Figures) -> Iterator[str]:
     whole = next((row for row in figures.percentiles if row["topic"] is None and row["subscriber"] is None), None)
     if whole is None or not figures.bins:
         return
-    yield _section(
-        "Delivery latency",
-        f"{whole['deliveries']:,} first deliveries, from the Kafka record's timestamp to the application.",
-        _stages(whole) + _histogram(figures.bins),
-    )
+
+    part = figures.charted
+    label = dict(_STAGES)[part]
+    text = f"{sum(figures.bins.values()):,} first deliveries, from the Kafka record's timestamp to the application."
+    if whole.get("stamp_to_delivery_p50", 0) < 0:
+        text += " A negative time means that a live subscriber got the event before its stamp."
+    if "to_old_receipt_p50" in whole:
+        text += " Rows from releases before 0.7.0 give only an upper limit, because they can have the stamp's time."
+    yield _section("Delivery latency", text, _stages(whole) + _histogram(figures.bins, label))
+
     for kind in ("topic", "subscriber"):
-        rows = [row for row in figures.percentiles if row[kind] is not None]
-        busiest = sorted(rows, key=lambda row: -row["deliveries"])[:MAX_GROUPS]
+        rows = [row for row in figures.percentiles if row[kind] is not None and f"{part}_p50" in row]
+        busiest = sorted(rows, key=lambda row: -row["deliveries"])[: MAX_GROUPS if kind == "topic" else None]
         note = f"The {len(busiest)} busiest of {len(rows)}. " if len(busiest) < len(rows) else ""
         yield _section(
-            f"Publish → deliver, by {kind}",
+            f"{label.capitalize()}, by {kind}",
             f"{note}Times are in milliseconds. The bar spans the median to the 95th percentile, and the line extends "
             "to the 99th.",
-            _bars(kind, busiest),
+            _bars(kind, busiest, part),
         )
 
 
@@ -415,11 +453,12 @@ def _stages(whole: Mapping[str, Any]) -> str:
         + "".join(f'<td class="number">{whole[f"{stage}_{p}"]:,} ms</td>' for p in ("p50", "p95", "p99"))
         + "</tr>"
         for stage, label in _STAGES
+        if f"{stage}_p50" in whole
     )
     return f'<div class="wide"><table class="stages"><tr><th></th>{head}</tr>{rows}</table></div>'
 
 
-def _histogram(bins: Mapping[int, int]) -> str:
+def _histogram(bins: Mapping[int, int], label: str) -> str:
     low, high = min(bins), max(bins)
     counts = _round_steps(max(bins.values()))
     left = 14 + max(_text_width(f"{count:,}", _SMALL) for count in counts)
@@ -432,7 +471,7 @@ def _histogram(bins: Mapping[int, int]) -> str:
         for number in sorted(bins)
     ]
     content.append(_bin_ticks(low, high, left, width))
-    content.append(f'<text class="tick" x="{left:.1f}" y="{_FLOOR + 36}">{_HISTOGRAM}</text>')
+    content.append(f'<text class="tick" x="{left:.1f}" y="{_FLOOR + 36}">{label} {_HISTOGRAM}</text>')
     return _svg(_FLOOR + 44, "".join(content), "Deliveries by latency")
 
 
@@ -485,20 +524,21 @@ def _edge(number: int) -> str:
     return f"{start:,.0f}" if start >= 10 else f"{start:.1f}"
 
 
-def _bars(kind: str, rows: Sequence[Mapping[str, Any]]) -> str:
-    captions = [" / ".join(f"{row[f'to_delivery_{p}']:,}" for p in ("p50", "p95", "p99")) for row in rows]
+def _bars(kind: str, rows: Sequence[Mapping[str, Any]], part: str) -> str:
+    captions = [" / ".join(f"{row[f'{part}_{p}']:,}" for p in ("p50", "p95", "p99")) for row in rows]
     room = 16 + max((_text_width(text, _SMALL) for text in captions), default=0)
-    maximum = max((row["to_delivery_p99"] for row in rows), default=0)
+    maximum = max((row[f"{part}_p99"] for row in rows), default=0)
     scale = (_WIDTH - _LEFT - room) / max(maximum, 1)
     content = [
-        _bar(kind, row, text, scale, 8 + 24 * at) for at, (row, text) in enumerate(zip(rows, captions, strict=True))
+        _bar(kind, row, part, text, scale, 8 + 24 * at)
+        for at, (row, text) in enumerate(zip(rows, captions, strict=True))
     ]
     content.append(f'<line class="rail" x1="{_LEFT}" x2="{_LEFT}" y1="4" y2="{24 * len(rows) + 4}"/>')
     return _svg(24 * len(rows) + 12, "".join(content), f"Latency by {kind}")
 
 
-def _bar(kind: str, row: Mapping[str, Any], caption: str, scale: float, y: float) -> str:
-    p50, p95, p99 = (_LEFT + scale * max(row[f"to_delivery_{p}"], 0) for p in ("p50", "p95", "p99"))
+def _bar(kind: str, row: Mapping[str, Any], part: str, caption: str, scale: float, y: float) -> str:
+    p50, p95, p99 = (_LEFT + scale * max(row[f"{part}_{p}"], 0) for p in ("p50", "p95", "p99"))
     return (
         f'<text x="{_LEFT - 14}" y="{y + 12}" text-anchor="end">{escape(_short(row[kind]))}'
         f"<title>{escape(row[kind])}</title></text>"
@@ -512,7 +552,7 @@ def _bar(kind: str, row: Mapping[str, Any], caption: str, scale: float, y: float
 
 _HEAD = (
     """<html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">
-<meta name="color-scheme" content="light dark"><title>totalorder audit</title><style>
+<meta name="color-scheme" content="light dark"><style>
 :root{--ground:#fbfbfa;--text:#1d2125;--dim:#687076;--line:#d9dcdf;--card:#fff;--good:#18794e;--bad:#c62a2f;--bar:#4a7bd0;
 --c0:#3b6fd4;--c1:#d9692b;--c2:#2f9e68;--c3:#a24bb5;--c4:#b8860b;--c5:#1797a6;--c6:#c9405f;--c7:#6d7a3a;--c8:#868e96}
 @media(prefers-color-scheme:dark){:root{--ground:#15181b;--text:#e6e8ea;--dim:#9ba1a6;--line:#33393e;--card:#1c2024;
@@ -523,7 +563,8 @@ body{margin:0 auto;max-width:1160px;padding:32px 24px;background:var(--ground);c
 font:15px/1.5 system-ui,sans-serif}h1{margin:0;font-size:30px}h2{margin:0 0 4px;font-size:18px}
 p{margin:4px 0;max-width:85ch}header,section{margin-bottom:24px}
 section{background:var(--card);border:1px solid var(--line);border-radius:8px;padding:16px 20px}
-section>p,header p{color:var(--dim)}.kind{text-transform:uppercase;letter-spacing:.08em;font-size:12px}
+section>p,header p{color:var(--dim)}header .scope{color:var(--text);font-size:17px;overflow-wrap:anywhere}
+.kind{text-transform:uppercase;letter-spacing:.08em;font-size:12px}
 .good{color:var(--good)}.bad{color:var(--bad)}table{border-collapse:collapse;width:100%}
 td,th{padding:6px 12px 6px 0;text-align:left;vertical-align:top;border-bottom:1px solid var(--line)}
 th{color:var(--dim);font-weight:500;font-size:13px}
@@ -549,5 +590,5 @@ text{fill:var(--text)}
 """
     + "".join(f".c{n}{{fill:var(--c{n});background:var(--c{n})}}.s{n}{{stroke:var(--c{n})}}" for n in range(9))
     + """
-</style></head>"""
+</style>"""
 )

@@ -4,12 +4,14 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
 from pyspark.sql import (
+    Column,
     DataFrame,
     SparkSession,
     functions as F,  # noqa: N812
 )
 from pyspark.sql.types import (
     ArrayType,
+    BinaryType,
     CalendarIntervalType,
     DataType,
     DateType,
@@ -40,9 +42,16 @@ from totalorder.sinks.session import INTERPRETED
 SQL_CONF = {"spark.sql.shuffle.partitions": "4"}
 FEW_ROWS = INTERPRETED | {"spark.sql.shuffle.partitions": "1", "spark.sql.adaptive.enabled": "false"}
 """Spark settings for tiny tables, where adaptive replanning and extra tasks cost more than the rows do."""
+STREAMING_CONF = {
+    "spark.sql.files.maxPartitionBytes": "8m",
+    "spark.sql.adaptive.advisoryPartitionSizeInBytes": "8m",
+    "spark.sql.adaptive.coalescePartitions.initialPartitionNum": "512",
+}
+"""Spark settings for `stream` without a limit. They keep the partitions small, which the driver holds in turn."""
 _FEW = 20_000
 """The maximum total number of rows for which FEW_ROWS applies."""
 _FIND_CYCLE = "find_circle"
+_NESTED = (ArrayType, MapType, StructType)
 _CAST_TO_STRING = (
     TimestampType,
     TimestampNTZType,
@@ -168,8 +177,38 @@ class SparkEngine(Engine):
 def _readable(frame: DataFrame) -> DataFrame:
     """Casts types that Python may not represent, such as the year 58881, to strings. Column names may repeat."""
     plain = frame.toDF(*(f"column{at}" for at in range(len(frame.columns))))
-    kinds = [(field.name, field.dataType, _as_text(field.dataType)) for field in plain.schema]
-    return plain.select(*(F.col(name) if kind == now else F.col(name).cast(now) for name, kind, now in kinds))
+    columns = []
+    for field in plain.schema:
+        kind = _as_text(field.dataType)
+        column = F.col(field.name) if kind == field.dataType else F.col(field.name).cast(kind)
+        columns.append(_with_text_keys(column, kind))
+    return plain.select(*columns)
+
+
+def _with_text_keys(column: Column, kind: DataType) -> Column:
+    """Converts the map keys that a Python dictionary may not take: bytes to Base64, and nested values to JSON."""
+    if not _has_such_keys(kind):
+        return column
+    if isinstance(kind, ArrayType):
+        return F.transform(column, lambda item: _with_text_keys(item, kind.elementType))
+    if isinstance(kind, StructType):
+        fields = (_with_text_keys(column[field.name], field.dataType).alias(field.name) for field in kind)
+        return F.when(column.isNotNull(), F.struct(*fields))
+
+    assert isinstance(kind, MapType)
+    if isinstance(kind.keyType, BinaryType):
+        column = F.transform_keys(column, lambda key, _: F.translate(F.base64(key), "\r\n", ""))
+    elif isinstance(kind.keyType, _NESTED):
+        column = F.transform_keys(column, lambda key, _: F.to_json(key))
+    return F.transform_values(column, lambda _, value: _with_text_keys(value, kind.valueType))
+
+
+def _has_such_keys(kind: DataType) -> bool:
+    if isinstance(kind, MapType):
+        return isinstance(kind.keyType, (BinaryType, *_NESTED)) or _has_such_keys(kind.valueType)
+    if isinstance(kind, StructType):
+        return any(_has_such_keys(field.dataType) for field in kind)
+    return isinstance(kind, ArrayType) and _has_such_keys(kind.elementType)
 
 
 def _as_text(kind: DataType) -> DataType:

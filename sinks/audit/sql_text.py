@@ -1,33 +1,116 @@
-"""Scans Spark SQL for its words and parameters, without parsing it."""
+"""Scans Spark SQL for its words, parameters and comments, without parsing it."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
 
 from totalorder.errors import SettingsError
+from totalorder.user_input import decode_text
 
 Value = str | bytes | int | datetime | None
 """The value of a parameter. A time without a zone is in UTC."""
+MAX_SQL_BYTES = 4_000_000
+"""The maximum size of a file with SQL."""
 
-_WORDS = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|--[^\n]*|(?<![:\w]):([A-Za-z_]\w*)|(\w+)""", re.DOTALL)
-_COMMENT = re.compile(r"/\*.*?\*/", re.DOTALL)
+_TOKEN = re.compile(
+    r"""
+    (?P<comment>--(?:\\\n|[^\r\n])*|/\*)
+    | (?P<string>[rR]'[^']*'|[rR]"[^"]*"|'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*")
+    | (?P<quoted>`[^`]*`)
+    | (?P<parameter>(?<![:\w]):[A-Za-z_]\w*)
+    | (?P<word>\w+)
+    | (?P<sign>\S)
+    """,
+    re.DOTALL | re.VERBOSE,
+)
+_COMMENT_MARK = re.compile(r"/\*(?!\+)|\*/")
 _QUERY_KEYWORDS = ("SELECT", "WITH", "FROM", "VALUES", "TABLE")
 _CHANGING = {"INSERT", "DELETE", "UPDATE", "MERGE"}
 
 
+class Token(NamedTuple):
+    """A part of the SQL. `kind` is "comment", "string", "quoted" (a name), "parameter", "word" or "sign"."""
+
+    kind: str
+    text: str
+    start: int
+
+    @property
+    def end(self) -> int:
+        """The index after the token's last character."""
+        return self.start + len(self.text)
+
+
+def tokens_of(sql: str, *, comments: bool = False) -> Iterator[Token]:
+    """Yields the tokens in order, by default without the comments."""
+    end = 0
+    while match := _TOKEN.search(sql, end):
+        end = _comment_end(sql, match.end()) if match[0] == "/*" else match.end()
+        if comments or match.lastgroup != "comment":
+            yield Token(str(match.lastgroup), sql[match.start() : end], match.start())
+
+
+def _comment_end(sql: str, start: int) -> int:
+    """Returns the end of the block comment whose content starts here. Such comments can be nested."""
+    depth = 1
+    for mark in _COMMENT_MARK.finditer(sql, start):
+        depth += 1 if mark[0] == "/*" else -1
+        if not depth:
+            return mark.end()
+    return len(sql)
+
+
 def parameters_of(sql: str) -> tuple[str, ...]:
     """Returns the names of the SQL's parameters, which are written as `:name`."""
-    return tuple(sorted({match[1] for match in _WORDS.finditer(sql) if match[1]}))
+    return tuple(sorted({token.text[1:] for token in tokens_of(sql) if token.kind == "parameter"}))
 
 
 def words_of(sql: str) -> set[str]:
     """Returns every word of the SQL in lower case, which includes all table and view names."""
-    return {match[2].lower() for match in _WORDS.finditer(sql) if match[2]}
+    return {token.text.strip("`").lower() for token in tokens_of(sql) if token.kind in ("word", "quoted")}
+
+
+def decode_sql(content: bytes, where: str) -> str:
+    """Returns the text of a file as editors save it, with line feeds as line ends. Raises SettingsError."""
+    if len(content) > MAX_SQL_BYTES:
+        raise SettingsError(f"Cannot read {where}: it has more than {MAX_SQL_BYTES:,} bytes")
+    try:
+        text = decode_text(content)
+    except UnicodeDecodeError:
+        text = "\0"
+    if "\0" in text:  # UTF-16 without a byte order mark can pass for UTF-8.
+        raise SettingsError(f"Cannot read {where}: it is not UTF-8 text", remedy="Save it as UTF-8")
+    return re.sub(r"\r+\n?", "\n", text.lstrip("\ufeff").removesuffix("\x1a"))
+
+
+def single_statement(sql: str, where: str) -> str:
+    """Returns the SQL without a final semicolon and its comments. Raises SettingsError if a statement follows."""
+    end = None
+    for token in tokens_of(sql):
+        if token.text == ";":
+            end = token.start if end is None else end
+        elif end is not None:
+            raise SettingsError(
+                f"Only one statement is allowed: {where} continues with {token.text[:40]} after a semicolon",
+                remedy="Run each statement by itself",
+            )
+    return sql[:end]
+
+
+def without_comments(sql: str) -> str:
+    """Returns the SQL without its comments, and without the lines that held only a comment."""
+    parts, end = [], 0
+    for token in tokens_of(sql, comments=True):
+        if token.kind == "comment":
+            parts.append(sql[end : token.start].rstrip() + ("" if token.text.startswith("--") else " "))
+            end = token.end
+    return "".join([*parts, sql[end:]]).strip()
 
 
 def check_is_query(sql: str, where: str) -> None:
     """Raises SettingsError unless the SQL is a read-only query. The tables are evidence and must not be changed."""
-    words = [match[2].upper() for match in _WORDS.finditer(_COMMENT.sub(" ", sql)) if match[2]]
+    words = [token.text.upper() for token in tokens_of(sql) if token.kind == "word"]
     changing = sorted(set(words) & _CHANGING) if words[:1] in (["WITH"], ["FROM"]) else []
     if words[:1] and words[0] in _QUERY_KEYWORDS and not changing:
         return
@@ -39,21 +122,25 @@ def check_is_query(sql: str, where: str) -> None:
 
 
 def bound(sql: str, values: Mapping[str, Value]) -> str:
-    """Returns the SQL with a literal in place of each parameter that has a value."""
-    return _WORDS.sub(lambda match: literal(values[match[1]]) if match[1] in values else match[0], sql)
+    """Returns the SQL with a literal for each parameter that has a value. Delta's parser drops Spark's bindings."""
+    parts, end = [], 0
+    for token in tokens_of(sql):
+        if token.kind == "parameter" and token.text[1:] in values:
+            parts += [sql[end : token.start], literal(values[token.text[1:]])]
+            end = token.end
+    return "".join([*parts, sql[end:]])
 
 
 def literal(value: Value) -> str:
     """Returns a value in Spark SQL."""
     if isinstance(value, str):
         text = value.replace("\\", "\\\\").replace("'", "\\'")
-        # Spark would replace ${name} with a setting, even in a string.
-        return f"'{text}'".replace("${", "\\u0024{")
+        return f"'{text}'".replace("${", "\\u0024{")  # Spark would replace ${name} with a setting, even in a string.
     if isinstance(value, bytes):
         return f"X'{value.hex()}'"
     if isinstance(value, datetime):
         return f"timestamp_micros({(in_utc(value) - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)})"
-    return "NULL" if value is None else f"({value})"
+    return "NULL" if value is None else str(value)
 
 
 def in_utc(time: datetime) -> datetime:

@@ -1,11 +1,13 @@
 """Runs audits on an engine, and decides their verdicts."""
 
+import re
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from totalorder.sinks.audit.definitions import Audit, check_values, words_used
+from totalorder.errors import SettingsError
+from totalorder.sinks.audit.definitions import Audit, audits, check_values, words_used
 from totalorder.sinks.audit.engine import Engine, Row, StepReporter
 from totalorder.sinks.audit.sql_text import Value
 from totalorder.sinks.audit.window import Window
@@ -14,6 +16,8 @@ from totalorder.sinks.schema import TABLES
 Verdict = Literal["holds", "violated", "empty", "information"]
 """The outcome of an audit. "empty" means that there was nothing to check."""
 
+_INTEGER_PARAMETERS = {"n"}
+"""The parameters of the built-in reports that are integers."""
 KNOWN = "SELECT through_g, newest_g FROM complete"
 NOT_JUDGED = """
 WITH granted AS (SELECT subscriber, nonce, g FROM subscriptions WHERE kind = 'granted'),
@@ -88,6 +92,10 @@ class AuditRunner:
         """Runs one audit with `values` as its parameters."""
         values = {name: value for name, value in values.items() if name in audit.parameters}
         check_values({f"the audit {audit.name}": audit.parameters}, values)
+        for name in values.keys() & _INTEGER_PARAMETERS if audit in audits() else ():
+            if not re.fullmatch(r"[+-]?[0-9]{1,18}", values[name].strip()):  # DuckDB would round a fraction.
+                raise SettingsError(f"Invalid parameter: --param {name}={values[name]}", remedy="Give an integer")
+
         began = time.monotonic()
         columns, rows = self.query(audit.sql, values, max_rows=max_rows + 1, where=f"the audit {audit.name}")
         seconds = time.monotonic() - began

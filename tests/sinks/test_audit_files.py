@@ -49,3 +49,47 @@ def test_bad_files_are_refused(tmp_path: Path) -> None:
         parse_audit("mine", "-- judges: sometimes\nSELECT 1")
     with pytest.raises(SettingsError, match="subject: nonsense is not a table"):
         parse_audit("mine", "-- subject: nonsense\nSELECT 1")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "\n-- title: Mine\n-- judges: never\nSELECT 1",
+        "-- title: Mine \n-- judges: never \t\nSELECT 1",
+        "-- title: Mine\n\n-- judges: never\n\nSELECT 1\n\n",
+        "  --title:Mine\n\t--judges:never\n  SELECT 1",
+        "--  Title : Mine\n--\tJUDGES :\u00a0Never\nSELECT 1",
+        "\ufeff\r\n-- title: Mine\r\n-- judges: never\r\nSELECT 1;\r\n\x1a",
+        "-- title: Mine\r-- judges: never\rSELECT 1\r",
+        "-- judges: never\n-- It's only a report.\n-- title: Mine\n-- author: Kim\nSELECT 1",
+        "-- title: Mine\n--------\n-- judges: 'never' -- a report\nSELECT 1; -- the end\n",
+        "-- title: Mine\n\n-- Count the rows.\n-- judges: never\nSELECT 1",
+        "/* Copyright: us /* all of us */ */\n-- title: Mine\n-- judges: never\nSELECT 1",
+        "/*\n * title: Mine\n * judges: never\n */\nSELECT 1",
+    ],
+)
+def test_a_header_is_read_as_people_type_it(tmp_path: Path, text: str) -> None:
+    (tmp_path / "mine.sql").write_bytes(text.encode())
+    audit = read_audit(tmp_path / "mine.sql")
+    assert (audit.title, audit.judges, audit.sql) == ("Mine", "never", "SELECT 1")
+
+
+def test_settings_may_have_any_case_and_spacing() -> None:
+    audit = parse_audit("mine", "-- judges: min_subscriptions=1\n-- subject: Events \n-- -- judges: never\nSELECT 1")
+    assert (audit.judges, audit.subject) == ("min_subscriptions = 1", "events")
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b"-- judge: never\nSELECT 1", "judge is not a key"),
+        (b"SELECT 1\n-- judges: never", "comes after the start of the query"),
+        (b"SELECT 1; SELECT 2", "Only one statement"),
+        ("SELECT 1".encode("utf-16-le"), "not UTF-8 text"),
+        pytest.param(b"SELECT 1" + b" " * 4_000_000, "more than 4,000,000 bytes", id="large"),
+    ],
+)
+def test_a_file_that_would_be_misread_is_refused(tmp_path: Path, content: bytes, message: str) -> None:
+    (tmp_path / "mine.sql").write_bytes(content)
+    with pytest.raises(SettingsError, match=message):
+        read_audit(tmp_path / "mine.sql")

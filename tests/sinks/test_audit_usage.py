@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from totalorder.cli import app
-from totalorder.cli.jobs.audit import show_rows
+from totalorder.cli.jobs.rows import show_rows
 from totalorder.errors import SettingsError
 from totalorder.sinks import session
 from totalorder.sinks.audit import auditor as audit

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, cast
 
@@ -84,12 +84,58 @@ def test_a_window_without_rows_does_not_hold(tables: DeltaTables, world: World, 
         assert (code, "The window has no batch" in error) == (2, True)
 
 
+def with_outage(world: World) -> World:
+    """The job is down from 12:00:01 to 13:00. Batches 3 and 4 have the events of 12:10 and 12:20, and 5 of 12:50."""
+    noon = datetime(2026, 11, 1, 12, tzinfo=UTC)
+    for row in (*world["events"], *world["batches"]):
+        if row["batch"] >= 3:
+            row["batch_time"] += timedelta(hours=1)
+            row["stamped_time"] += timedelta(hours=1)
+    for row in world["events"]:
+        if row["batch"] >= 3:
+            row["event_time"] = noon + timedelta(minutes={3: 10, 4: 20, 5: 50, 6: 60}[row["batch"]])
+    world.find("events", g=24)["event_time"] = datetime(2001, 1, 1, tzinfo=UTC)  # a producer with a wrong clock
+    return world
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "expected"),
+    [("12:15", "12:30", (8, 16)), ("12:02", "12:03", (8, 12)), ("11:00", "12:55", (0, 20))],
+)
+def test_a_window_that_ends_in_an_outage_has_the_events_published_in_it(
+    tables: DeltaTables, world: World, audit: Any, first: str, last: str, expected: tuple[int, int]
+) -> None:
+    tables.grow(lacking(with_outage(world), 10))
+    code, verdicts, end = audit("--from", f"2026-11-01T{first}", "--until", f"2026-11-01T{last}", "--only", "gaps")
+    assert (code, verdicts) == (1, {"violated": ["gaps"]})
+    assert covered(end) == expected
+
+
+def test_a_window_in_an_outage_that_has_not_ended_is_empty(tables: DeltaTables, world: World, audit: Any) -> None:
+    tables.grow(world)
+    code, verdicts, end = audit("--from", "2026-11-01T14:00", "--until", "2026-11-01T15:00", "--only", "gaps")
+    assert (code, verdicts, covered(end)) == (0, {"empty": ["gaps"]}, (24, 24))
+    assert "--until is before --from" in audit("--from", "2026-11-01T15:00", "--until", "2026-11-01T14:00")[2]
+
+
 def test_the_report_of_a_window_names_its_start(tables: DeltaTables, world: World, audit: Any, tmp_path: Path) -> None:
     tables.grow(world)
     assert audit("--from", 9, "--only", "gaps", "--html", tmp_path / "page.html")[0] == 0
     page = (tmp_path / "page.html").read_text(encoding="utf-8")
     assert "Checked from position 9 through position 24" in page
     assert "32 first deliveries" in page
+
+
+def test_the_head_of_the_report_names_the_domain_and_the_period(
+    tables: DeltaTables, world: World, audit: Any, tmp_path: Path
+) -> None:
+    tables.grow(with_outage(world))
+    for flags, first in (((), "12:00:00"), (("--from", 9), "13:00:00")):
+        audit(*flags, "--only", "digests", "--html", tmp_path / "page.html")
+        head = (tmp_path / "page.html").read_text(encoding="utf-8").partition("</header>")[0]
+        scope = f"Domain {world['events'][0]['domain']}, from 2026-11-01 {first} to 2026-11-01 13:00:00 UTC"
+        assert f"<title>{scope}" in head
+        assert f">{scope}</p>" in head
 
 
 def test_incremental_runs_are_recorded_and_notice_an_edited_row(tables: DeltaTables, world: World, audit: Any) -> None:

@@ -57,6 +57,7 @@ COMMANDS = (
     "jobs.audit",
     "jobs.trace",
     "jobs.sql",
+    "jobs.catalog",
     "admin.control_key",
     "bench",
 )

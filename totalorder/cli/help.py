@@ -27,7 +27,7 @@ COMMAND_GROUPS = {
         "Run a domain": "check sequence sample status inspect",
         "Connect other systems": "export cdc relay edge sites",
         "Maintain a domain": "topics subscriptions control-key trim recover reshard upgrade",
-        "Audit and measure": "lineage trace audit sql bench",
+        "Audit and measure": "lineage trace audit sql catalog bench",
     },
     "bench": {
         "The sequencer": "job kernel shards partitions growth bytes order start peers",
@@ -54,7 +54,7 @@ _FLAG_GROUPS = {
 _OWN_FLAG_GROUPS = {
     "bench rates": {"Backlog": "events backlog-rate linger-ms"},
     "reshard": {"New layout": "shards stamps-partitions"},
-    "lineage": {"Compaction": "compact retention-days delete-before"},
+    "lineage": {"Compaction": "compact auto-compact retention-days delete-before"},
     "read": {"Relays": "relay token-file"},
     "audit": {"Range": "incremental acknowledge from until"},
     "export": {

@@ -3,25 +3,33 @@
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from totalorder.cli.jobs.tables import Config, Spark, Tables, failures_exit_2, lazy_session, located
+from totalorder.cli.jobs.rows import json_objects, show_rows
+from totalorder.cli.jobs.tables import (
+    Config,
+    Spark,
+    Tables,
+    check_is_text,
+    failures_exit_2,
+    is_given,
+    lazy_session,
+    located,
+)
 from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, pairs
 from totalorder.errors import SettingsError
 from totalorder.text import few
 from totalorder.user_input import expand_home, user_path
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
-    from totalorder.sinks.audit.auditor import Audit, Result
+    from totalorder.sinks.audit.definitions import Audit
     from totalorder.sinks.audit.evidence import Evidence
-    from totalorder.sinks.audit.verdicts import AuditRunner
+    from totalorder.sinks.audit.verdicts import AuditRunner, Result
 
 Parameters = Annotated[
     list[str] | None,
@@ -35,6 +43,8 @@ _SHOWN = {
 }
 _GAP = 2
 _MAX_NAMES = 20
+_REPORT_ROWS = 1_000
+_LATENCY_ROWS = 100_000
 _AGE = re.compile(r"(\d{1,9})([smhd])")
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 _POSITION = re.compile(r"[0-9]{1,18}")
@@ -53,6 +63,7 @@ def register(app: typer.Typer) -> None:
 
 @failures_exit_2()
 def run(
+    context: typer.Context,
     tables: Tables = None,
     federation: Annotated[
         str | None,
@@ -69,7 +80,14 @@ def run(
     ] = None,
     param: Parameters = None,
     max_rows: Annotated[
-        int, typer.Option("--rows", min=0, metavar="N", help="Show at most this many rows per audit.")
+        int,
+        typer.Option(
+            "--rows",
+            min=0,
+            metavar="N",
+            help="Show at most this many rows per audit. Unless it is given, "
+            "`latency` shows all subscribers, and a report that --only names 1,000 rows.",
+        ),
     ] = 10,
     html: Annotated[
         Path | None, typer.Option("--html", metavar="FILE", help="Also write an HTML report to this file.")
@@ -92,7 +110,9 @@ def run(
     ] = None,
     engine: Annotated[
         Literal["auto", "spark"],
-        typer.Option("--engine", help="With auto, built-in audits of up to ten million rows run without Spark."),
+        typer.Option(
+            "--engine", help="With auto, built-in reports, and audits of up to ten million rows, run without Spark."
+        ),
     ] = "auto",
     config: Config = None,
 ) -> None:
@@ -122,7 +142,8 @@ def run(
             "--only and --sql cannot be combined", remedy="Use --only for built-in audits, or --sql for your own"
         )
     points = _point("--from", first), _point("--until", last)
-    from totalorder.sinks.audit.auditor import check_values, choose, read_audit, violated
+    from totalorder.sinks.audit.definitions import check_values, choose, read_audit
+    from totalorder.sinks.audit.verdicts import violated
 
     asked = [read_audit(user_path(path)) for path in sql] if sql else choose(only or ())
     check_values({f"the audit {audit.name}": audit.parameters for audit in asked}, values)
@@ -130,11 +151,39 @@ def run(
         from totalorder.sinks.audit.evidence import Evidence
 
         evidence = Evidence(root, session, on_spark=engine == "spark" or bool(sql), report_step=notice_if_slow)
+        evidence.any_size = all(audit.judges == "never" for audit in asked)
         if incremental:
             results = _audit_new(evidence, max_rows, acknowledge=acknowledge, as_json=as_json)
         else:
-            results = _audit_window(evidence, points, asked, values, max_rows, html, own=bool(sql), as_json=as_json)
+            limits = _RowLimits(rows=max_rows, is_given=is_given(context, "max_rows"), is_named=bool(only))
+            results = _audit_window(evidence, points, asked, values, limits, html, own=bool(sql), as_json=as_json)
     raise typer.Exit(1 if violated(results) else 0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _RowLimits:
+    """Decides how many rows each audit shows. `is_given` refers to --rows, and `is_named` to --only."""
+
+    rows: int
+    is_given: bool
+    is_named: bool
+
+    def ask(self, auditor: "AuditRunner", audit: "Audit", values: Mapping[str, str]) -> "Result":
+        """Runs an audit with its limit."""
+        from totalorder.sinks.audit.definitions import choose
+
+        if self.is_given or audit.judges != "never":
+            return auditor.ask(audit, values, max_rows=self.rows)
+        if [audit] != choose(["latency"]):
+            return auditor.ask(audit, values, max_rows=_REPORT_ROWS if self.is_named else self.rows)
+
+        # The rows of the subscribers have no topic. The limit counts topics, so that each has all its rows.
+        result = auditor.ask(audit, values, max_rows=_LATENCY_ROWS)
+        column = result.columns.index("topic")
+        topics = list(dict.fromkeys(row[column] for row in result.rows if row[column] is not None))
+        hidden = set(topics[_REPORT_ROWS if self.is_named else self.rows :])
+        rows = tuple(row for row in result.rows if row[column] not in hidden)
+        return replace(result, rows=rows, more=result.more or bool(hidden))
 
 
 def _audit_window(
@@ -142,7 +191,7 @@ def _audit_window(
     points: tuple[int | datetime | None, int | datetime | None],
     asked: Sequence["Audit"],
     values: Mapping[str, str],
-    max_rows: int,
+    limits: _RowLimits,
     html: Path | None,
     *,
     own: bool,
@@ -150,8 +199,9 @@ def _audit_window(
 ) -> Sequence["Result"]:
     """Runs the audits on the rows between two points. `own` means that the SQL is the user's."""
     from totalorder.sinks.audit import boundary, report
-    from totalorder.sinks.audit.auditor import KNOWN, NOT_JUDGED, audits
+    from totalorder.sinks.audit.definitions import audits
     from totalorder.sinks.audit.incremental import NO_POSITION
+    from totalorder.sinks.audit.verdicts import KNOWN, NOT_JUDGED
 
     window = evidence.between(*points)
     at_floor = window.after.batch > 0 and window.after == evidence.progress.retained().after
@@ -167,7 +217,7 @@ def _audit_window(
         results = []
         for audit in asked:
             with screen.running(audit.titled(values)):
-                results.append(auditor.ask(audit, values, max_rows=max_rows))
+                results.append(limits.ask(auditor, audit, values))
             screen.show(results[-1])
         if at_floor:
             not_compared += [crossing.what for crossing in boundary.crossings(auditor, NO_POSITION)]
@@ -260,7 +310,10 @@ def _check_report(html: Path | None) -> None:
 
 def parameters(given: list[str] | None) -> dict[str, str]:
     """Parses the values of `--param NAME=VALUE`."""
-    return pairs("--param", given, form="NAME=VALUE")
+    values = pairs("--param", given, form="NAME=VALUE")
+    for name, value in values.items():
+        check_is_text(value, f"--param {name}")
+    return values
 
 
 class _Lines:
@@ -278,7 +331,7 @@ class _Lines:
             verdict=result.verdict,
             rows_examined=result.rows_examined,
             seconds=round(result.seconds, 3),
-            rows=[dict(zip(result.columns, row, strict=True)) for row in result.rows],
+            rows=list(json_objects(result.columns, result.rows)),
             more_rows=result.more,
         )
 
@@ -324,9 +377,9 @@ class _Board:
         from rich.markup import escape
 
         if not_judged:
-            self._console.print(f"\nnot checked (no receipts): {escape(_text(few(not_judged, _MAX_NAMES)))}")
+            self._console.print(f"\nnot checked (no receipts): {escape(escape_controls(few(not_judged, _MAX_NAMES)))}")
         if not_compared:
-            what = escape(_text(few(not_compared, _MAX_NAMES)))
+            what = escape(escape_controls(few(not_compared, _MAX_NAMES)))
             self._console.print(f"\nnot checked (earlier rows are deleted): {what}")
         self.show_violations()
         through_g, newest_g = known
@@ -356,48 +409,3 @@ class _Board:
             line.add_column(width=width, justify="left" if at < 2 else "right")
         line.add_row(*cells)
         self._console.print(line)
-
-
-def show_rows(console: "Console", columns: tuple[str, ...], rows: Any, *, more: bool = False) -> None:
-    """Prints rows as a table, or as one line per value if the table would not fit the console."""
-    from rich.cells import cell_len
-
-    columns = tuple(map(escape_controls, columns))
-    cells = [[_text(value) for value in row] for row in rows]
-    widths = [max(map(cell_len, column)) for column in zip(columns, *cells, strict=True)]
-    if sum(widths) + _GAP * (len(widths) - 1) <= console.width:
-        _show_table(console, columns, cells)
-    else:
-        _show_lines(console, columns, cells)
-    if more:
-        console.print("… and more")
-
-
-def _show_table(console: "Console", columns: Sequence[str], cells: Sequence[Sequence[str]]) -> None:
-    from rich.markup import escape
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(*map(escape, columns), box=None, pad_edge=False, padding=(0, _GAP, 0, 0), header_style="dim")
-    for row in cells:
-        table.add_row(*map(Text, row))
-    console.print(table)
-
-
-def _show_lines(console: "Console", columns: Sequence[str], cells: Sequence[Sequence[str]]) -> None:
-    from rich.table import Table
-    from rich.text import Text
-
-    for at, row in enumerate(cells):
-        if at:
-            console.print()
-        block = Table(box=None, show_header=False, pad_edge=False, padding=(0, _GAP, 0, 0))
-        block.add_column(style="dim", no_wrap=True)
-        block.add_column(overflow="fold")
-        for column, cell in zip(columns, row, strict=True):
-            block.add_row(Text(f"{column}:"), Text(cell))
-        console.print(block)
-
-
-def _text(value: object) -> str:
-    return "" if value is None else escape_controls(str(value))

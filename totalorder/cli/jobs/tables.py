@@ -1,4 +1,4 @@
-"""How `audit` and `sql` find and open the lineage tables, and how they exit if they cannot."""
+"""How the commands that query the lineage tables find and open them, and how they exit if they cannot."""
 
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -46,6 +46,20 @@ def located(config: Path | None, tables: str | None, spark: list[str] | None) ->
     return tables, spark_settings(spark)
 
 
+def is_given(context: typer.Context, name: str) -> bool:
+    """Returns whether the user has set an option, even if to its default."""
+    source = context.get_parameter_source(name)
+    return source is not None and source.name != "DEFAULT"
+
+
+def check_is_text(argument: str, where: str) -> None:
+    """Raises SettingsError if a command-line argument has bytes that are not UTF-8."""
+    try:
+        argument.encode()
+    except UnicodeEncodeError:
+        raise SettingsError(f"{where} is not UTF-8 text", remedy="For other bytes, use unhex() in the SQL") from None
+
+
 @contextmanager
 def failures_exit_2() -> Iterator[None]:
     """Turns every failure into a SettingsError, because the usual exit code, 1, means that an audit is violated."""
@@ -71,19 +85,14 @@ def opened(
 
     DuckDB runs the queries if it can read the tables, unless `on_spark` is set. Otherwise a Spark session is started.
     """
-    from totalorder.jobs.storage.files import LocalStore
-    from totalorder.sinks.audit.duckdb_engine import open_duckdb
-    from totalorder.sinks.audit.progress import ProgressFiles
     from totalorder.sinks.audit.root import check_root
 
     tables = expand_home(tables)
     check_root(tables)
-    if not on_spark and "://" not in tables:
-        window = ProgressFiles(LocalStore(Path(tables))).retained()
-        if (embedded := open_duckdb(tables, sql=sql, window=window)) is not None:
-            with embedded:
-                yield embedded
-            return
+    if not on_spark and (embedded := open_local(tables, sql)) is not None:
+        with embedded:
+            yield embedded
+        return
 
     from totalorder.sinks.audit.auditor import Auditor
 
@@ -92,6 +101,17 @@ def opened(
         with notice_if_slow("Opening the tables …"):
             auditor = Auditor(started, root, sql=sql)
         yield auditor.engine
+
+
+def open_local(root: str, sql: Sequence[str] | None) -> "Engine | None":
+    """Opens the same rows with DuckDB, or returns None if only Spark can read them."""
+    from totalorder.jobs.storage.files import LocalStore
+    from totalorder.sinks.audit.duckdb_engine import open_duckdb
+    from totalorder.sinks.audit.progress import ProgressFiles
+
+    if "://" in root:
+        return None
+    return open_duckdb(root, sql=sql, window=ProgressFiles(LocalStore(Path(root))).retained())
 
 
 @contextmanager
