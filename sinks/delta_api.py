@@ -60,9 +60,9 @@ def upsert(path: str, rows: DataFrame, *, on: str, update_if: str, update: Mappi
     merge.whenMatched(update_if).updateExpr(dict(update)).whenNotMatched().insertAll().execute()
 
 
-def vacuum(spark: SparkSession, path: str, hours: float) -> None:
-    """Deletes the files that no table version of the last `hours` needs."""
-    _at(spark, path).vacuum(float(hours))
+def vacuum(spark: SparkSession, path: str) -> None:
+    """Deletes the files that no table version within the table's retention needs."""
+    _at(spark, path).vacuum()
 
 
 def file_count(spark: SparkSession, path: str) -> int:

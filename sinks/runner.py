@@ -48,6 +48,7 @@ from totalorder.sinks.audit.continuous import ContinuousAudit
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.progress import ProgressFiles
 from totalorder.sinks.bulk.executors import Executors
+from totalorder.sinks.compaction import Compactor, Due
 from totalorder.sinks.decode import LogRecord
 from totalorder.sinks.reading import source
 from totalorder.sinks.reading.damage import AcceptedDamage
@@ -134,6 +135,7 @@ class Lineage:
         self._restart: Callable[[], None] | None = None
         self._refusals = RetryDeadline(_REFUSALS_S, apart_s=_REFUSALS_S)
         self._tables: LineageTables | None = None
+        self._compactor: Compactor | None = None
         self._query: StreamingQuery | None = None
         self._ends = contextlib.ExitStack()
         self._on_abandoned = on_abandoned
@@ -209,6 +211,7 @@ class Lineage:
         opened = LineageTables(spark, settings.root, settings.domain, is_stopping=self._stopping.is_set)
         self._tables = opened
         opened.open()
+        self._compactor = Compactor(spark, settings, opened) if settings.auto_compact else None
         log = EventLog(settings, facts, self._damage)
         executors = Executors(spark, settings, opened, log)
         self._writer = LineageWriter(settings.domain, opened, log.filled, executors, self._damage.located)
@@ -386,6 +389,8 @@ class Lineage:
         """See `watchdog.Watched`. Spark and this process call each other to read and write a batch."""
         if self._tables is not None and self._tables.is_waiting:  # A compaction can take longer than any timeout.
             return None
+        if self._compactor is not None and self._compactor.is_working:
+            return None
         if self._step is not None or status.where is None:
             return self._step
         return "a batch, while reading and writing its records" if status.is_processing else f"a batch, {status.where}"
@@ -407,6 +412,7 @@ class Lineage:
                 return
             try:
                 self._write_records(batch, number)
+                self._compact(batch.sparkSession)
             except Stopped:  # The next run resumes from the tables, as it does after a crash between two commits.
                 return
             except Exception as error:
@@ -431,6 +437,19 @@ class Lineage:
         self.batch_s = time.monotonic() - begun
         took_ms = round(self.batch_s * 1000)
         self._log.info("batch", number=number, records=records, left=backlog.left, **vars(written), took_ms=took_ms)
+
+    def _compact(self, spark: SparkSession) -> None:
+        if self._compactor is None:
+            return
+        done = self._compactor.run()
+
+        # The audits append to `proofs`, so it follows the schedule of a table that grows with every batch.
+        if self.audit is None or Due(table="batches", is_major=True) not in done:
+            return
+        assert self._tables is not None
+        with _evidence(spark, self.settings).locked(self._tables.check_stop):
+            if delta_api.is_table(spark, self._tables.path(PROOFS_NAME)):
+                self._compactor.compact(Due(table=PROOFS_NAME, is_major=True))
 
     def _before_writing(self) -> None:
         try:

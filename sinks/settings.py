@@ -33,8 +33,10 @@ class LineageSettings(BaseSettings):
     """Seconds between micro-batches. Each one adds a file to every table for which it has rows."""
     batch_records: int = Field(default=2_000, ge=1)
     """Approximate maximum number of cuts, stamps, grants and receipts records in one micro-batch."""
+    auto_compact: bool = True
+    """Whether the job merges its small files and deletes expired ones. Otherwise run `--compact` regularly."""
     retention_days: float = Field(default=30.0, ge=1, le=36_500)
-    """Days for which `--compact` keeps replaced files, for time travel and long queries.
+    """Days for which compaction keeps replaced files and the Delta log, for time travel and long queries.
 
     The minimum is one day, because a shorter period could delete files that the job is still writing.
     """

@@ -75,6 +75,8 @@ class LineageTables:
         """The job's last transaction number in each table, or 0."""
         self._versions: dict[str, int] = {}
         """Each table's version when the job opened it or last appended to it."""
+        self.writes: dict[str, int] = {}
+        """Each table's version when the job opened it, plus the job's writes since."""
         self._empty: set[str] = set()
         """Tables that were empty when they were opened, and still are. Any other writer would fence this job."""
 
@@ -85,15 +87,17 @@ class LineageTables:
         table at the same time.
         """
         for name, table in TABLES.items():
-            self._check_stop()
+            self.check_stop()
             if delta_api.is_table(self._spark, self.path(name)):
                 self._open(name, table)
             else:
                 self._create(name, table)
                 self._numbers[name] = self._versions[name] = 0
                 self._empty.add(name)
+        self.writes = dict(self._versions)
 
-    def _check_stop(self) -> None:
+    def check_stop(self) -> None:
+        """Raises Stopped if a stop has been requested."""
         if self._is_stopping():
             raise Stopped
 
@@ -105,7 +109,7 @@ class LineageTables:
             if not self.is_waiting:
                 self.is_waiting = True
                 structlog.get_logger().info("waiting for another writer of the tables", tables=self._root)
-            self._check_stop()
+            self.check_stop()
 
         try:
             with self._lock.held(waiting):
@@ -205,7 +209,7 @@ class LineageTables:
 
     def _query(self, sql: str) -> pa.Table | None:
         """See `resume.Query`."""
-        self._check_stop()
+        self.check_stop()
         names = re.findall(r"\{(\w+)\}", sql)
         if names[0] in self._empty:
             return None
@@ -254,7 +258,7 @@ class LineageTables:
 
     def _in_parts(self, name: str, frame: DataFrame, by: str, row_bytes: str) -> Iterator[pa.Table]:
         """Yields rows in ranges of column `by` that roughly fit in memory. An empty table yields nothing."""
-        self._check_stop()
+        self.check_stop()
         if name in self._empty:
             return
         rows_bytes = _only(frame.selectExpr(f"sum({row_bytes}) as bytes"))["bytes"] or 0
@@ -263,7 +267,7 @@ class LineageTables:
         ends = _only(frame.selectExpr(f"percentile_approx({by}, array({cuts})) as ends"))["ends"] if cuts else []
         edges = [None, *sorted(set(ends)), None] if parts else []
         for after, through in pairwise(edges):
-            self._check_stop()
+            self.check_stop()
             part = frame if after is None else frame.where(F.col(by) > after)
             yield (part if through is None else part.where(F.col(by) <= through)).toArrow()
 
@@ -295,6 +299,7 @@ class LineageTables:
             try:
                 with self.turn():
                     commit()
+                self.writes[name] += 1
                 return
             except DELTA_ERRORS as error:
                 if not any(code in str(error) for code in retried) or attempt == _ATTEMPTS - 1:
@@ -376,15 +381,18 @@ def compact(spark: SparkSession, root: str, retention_days: float) -> Iterator[t
 
 def compact_table(spark: SparkSession, path: str, retention_days: float) -> tuple[int, int]:
     """Compacts one table, whose lock the caller holds. Returns its number of files before and after."""
-    hours = retention_days * 24
-    interval = f"interval {round(hours)} hours"
-    keep = dict.fromkeys(("delta.deletedFileRetentionDuration", "delta.logRetentionDuration"), interval)
-    delta_api.set_properties(spark, path, keep)
+    delta_api.set_properties(spark, path, retention_properties(retention_days))
     before = delta_api.file_count(spark, path)
     if before > 1:
         spark.sql(f"optimize {in_sql(path)}")
-    delta_api.vacuum(spark, path, hours)
+    delta_api.vacuum(spark, path)
     return before, delta_api.file_count(spark, path)
+
+
+def retention_properties(days: float) -> dict[str, str]:
+    """Returns the properties with which a table keeps its replaced files and its log for this long."""
+    interval = f"interval {round(days * 24)} hours"
+    return dict.fromkeys(("delta.deletedFileRetentionDuration", "delta.logRetentionDuration"), interval)
 
 
 def absent(path: str) -> SettingsError:

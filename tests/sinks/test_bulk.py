@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from builders.lineage_log import (
@@ -18,6 +19,7 @@ from builders.lineage_log import (
 )
 
 from totalorder.kafka.block import TIMESTAMP, RecordBlock
+from totalorder.sequencer.wire.receipts import Outcome
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
 from totalorder.sinks.bulk import plan, rows
@@ -141,3 +143,36 @@ def test_a_timestamp_beyond_the_column_is_null() -> None:
         block.table[:, TIMESTAMP] -= 1_700_000_000_000_000_000
     (found,) = rows.event_rows("d", task, far)
     assert (found.column("event_time").null_count, found.column("read_crc32").null_count) == (len(found), 0)
+
+
+def test_outcomes_reach_the_table_and_are_unknown_for_an_old_subscriber() -> None:
+    """The second event came last, so the indexes do not ascend. Its record is then sent again."""
+    world = DomainWorld()
+    world.batch(*(("a", b"%d" % number) for number in range(4)))
+    new = replace(
+        world.deliver("new", "a"),
+        has_outcomes=True,
+        index=np.array([1, 5, 2, 3]),
+        outcome=np.array([Outcome.UNKNOWN, Outcome.ACKNOWLEDGED, Outcome.PARKED, Outcome.FILTERED]),
+        attempts=np.array([0, 1, 4, 0]),
+        error=np.array([0, 0, 1, 0]),
+        errors=("", "KeyError"),
+        inferred=np.arange(4) == 0,
+        redelivered=np.arange(4) == 0,
+        out_of_order=np.arange(4) == 1,
+    )
+    world.report(world.deliver("old", "a", count=1))
+    world.report(new)
+    assert same_as_on_the_driver(world).rows["deliveries"] == 5
+    world.report(new.select(new.out_of_order))
+
+    tables = MemoryTables()
+    run_once(world, tables, size=1)
+    names = ("delivery_index", "tag", "outcome", "attempts", "error", "inferred", "out_of_order", "before_grant")
+    assert [tuple(row.values()) for row in tables.rows("deliveries").select(names).to_pylist()] == [
+        (1, None, None, None, None, None, None, None),
+        (1, None, None, None, None, True, False, False),
+        (5, "out_of_order", "acknowledged", 1, None, False, True, False),
+        (2, None, "parked", 4, "KeyError", False, False, False),
+        (3, None, "filtered", 0, None, False, False, False),
+    ]

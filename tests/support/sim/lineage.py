@@ -35,6 +35,7 @@ _KINDS = {
 }
 _TAGS = {(False, False): None, (True, False): "redelivered", (False, True): "lost", (True, True): "lost again"}
 """The delivery tag, keyed by (redelivered, lost)."""
+_OUTCOME = ("outcome", "attempts", "error", "inferred", "out_of_order", "before_grant")
 
 
 def lineage_of(sim: Simulation) -> MemoryTables:
@@ -112,7 +113,7 @@ def check_lineage(sim: Simulation, truth: Truth) -> None:
     _require_equal("groups", sorted(tables.intervals.items()), sorted(truth.members.items()))
     delivered = [row for slot in sim.slots for row in _receipt_rows(sim.kafka, slot.id)]
     columns = ("subscriber", "nonce", "generation", "delivery_index", "topic", *RECORD_KEY, "n", "g", "tag")
-    _require_equal("deliveries", sorted(_rows(tables, "deliveries", *columns)), sorted(delivered))
+    _require_equal("deliveries", sorted(_rows(tables, "deliveries", *columns, *_OUTCOME)), sorted(delivered))
     check_audits(sim, {name: tables.rows(name) for name in SCHEMAS})
 
 
@@ -195,5 +196,10 @@ def _check_cuts(tables: MemoryTables, sim: Simulation) -> None:
 
 def _receipt_rows(kafka: SimKafka, id: str) -> Iterator[tuple[Any, ...]]:  # noqa: A002
     for one in receipts_of(kafka, id):
-        tag = "compacted" if one.compacted else _TAGS[one.redelivered, one.lost]
-        yield (id, one.nonce, one.generation, one.sequence, one.topic, *one.source, one.offset, one.n, one.g, tag)
+        tag = "compacted" if one.compacted else _TAGS[one.redelivered and not one.inferred, one.lost]
+        yield (
+            *(id, one.nonce, one.generation, one.index, one.topic, *one.source, one.offset, one.n, one.g),
+            tag or ("out_of_order" if one.out_of_order else None),
+            *(one.outcome, one.attempts if one.outcome else None, one.error or None),
+            *(one.inferred, one.out_of_order, one.before_grant),
+        )

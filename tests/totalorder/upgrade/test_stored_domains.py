@@ -164,7 +164,9 @@ def check_live(domain, spark):
         live.confirm(screen)
         live.confirm(ledger)
 
-    with Lineage(LineageSettings(tables=tables, interval_s=0, **where), until_caught_up=True, spark=spark) as lineage:
+    old = read_small(tables, "deliveries").to_pylist()
+    recording = LineageSettings(tables=tables, interval_s=0, headers=True, **where)
+    with Lineage(recording, until_caught_up=True, spark=spark) as lineage:
         lineage.wait()
         lineage.check_caught_up()
     assert lineage.written.unusable == 0
@@ -175,6 +177,9 @@ def check_live(domain, spark):
     assert len(stamped) == len(order)
     for id_ in ("witness", "screen", "ledger"):
         assert {each["g"] for each in deliveries if each["subscriber"] == id_} == stamped, id_
+    assert all(each in deliveries and each["outcome"] is each["inferred"] is None for each in old)
+    assert {each["outcome"] for each in deliveries if each["g"] == max(stamped)} == {"acknowledged"}
+    assert read_small(tables, "events")["headers"].null_count == live.IN_TABLES
     outcome = audit_incrementally(Evidence(tables, spark.newSession))
     assert {each.audit.name: each.rows for each in outcome.results if each.verdict not in ("holds", "empty")} == {}
     assert outcome.proven_g >= max(stamped)

@@ -41,9 +41,13 @@ def run(
     compact: Annotated[
         bool, typer.Option("--compact", help="Merge small files, delete obsolete ones, and exit.")
     ] = False,
+    auto_compact: Annotated[
+        bool | None,
+        typer.Option("--auto-compact/--no-auto-compact", help="Compact the tables while running.  [default: yes]"),
+    ] = None,
     retention_days: Annotated[
         float | None,
-        typer.Option("--retention-days", help="--compact keeps files that are younger than this."),
+        typer.Option("--retention-days", help="Compaction keeps files that are younger than this."),
     ] = None,
     interval_s: Annotated[float | None, typer.Option("--interval-s", help="Interval between micro-batches.")] = None,
     batch_records: Annotated[
