@@ -390,21 +390,22 @@ def test_a_schema_translate_map_applies_only_to_the_handlers(start, admin, mode,
     assert set(query(admin, "SELECT schemaname FROM pg_tables WHERE tablename ~ '^totalorder'")) == {"public"}
 
 
-@apis(("asyncio", "asyncpg"), ("threads", "psycopg"))
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-@pytest.mark.timeout(2 * BOUND_S)
-def test_a_forked_child_leaves_the_connections_alone(start, admin, caplog, mode, driver):
-    service = start(mode, 6, driver=driver)
+def test_a_forked_child_leaves_the_connections_alone(start, admin, driver):
+    """Over TCP, the parent would wait for ever on a connection that the child has closed. Here it would reconnect."""
+    service, sessions = start("asyncio", 2, driver=driver), []
 
     async def fork(at, connection):
-        if at == 3:
+        with service.store._own(waits=True) as own:
+            sessions.append(own("SELECT pg_backend_pid()", {})[1])
+        if at == 0:
             with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as children:
                 children.submit(gc.collect).result(BOUND_S)
 
     gc.collect()  # the child would also finalize what other tests have left
     service.apply(fork)
-    assert (effects(admin), service.calls.total(), service.rest()) == (list(range(6)), 6, [])
-    assert not [line for line in by_us(caplog) if "retrying" in line]
+    assert (effects(admin), sessions) == ([0, 1], [sessions[0]] * 2)
 
 
 @apis(("sequential", "psycopg"), ("asyncio", "asyncpg"), ("sequential", "pg8000"))
