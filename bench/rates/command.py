@@ -7,7 +7,7 @@ from typing import Any
 from totalorder.bench.harness.deployment import SHORT_JOB, deployed
 from totalorder.bench.harness.java_producer import JavaProducer
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
-from totalorder.bench.rates import advances, backlog, burst, narrow, ramp, steady
+from totalorder.bench.rates import advances, backlog, burst, narrow, ramp, releases, sampler, steady
 from totalorder.bench.rates.plan import LIVE_PARTS, PARTS, PLANS, RatesPlan
 
 Columns = Sequence[tuple[str, str, int]]
@@ -57,6 +57,28 @@ _STEADY: Columns = (
     ("p50", "p50_ms", 1),
     ("p99", "p99_ms", 0),
 )
+_RELEASES: Columns = (
+    ("case", "case", 0),
+    ("way", "reading", 0),
+    ("CPU µs", "cpu_us_per_event", 2),
+    ("other", "other_cpu_us_per_event", 2),
+    ("ratio", "cpu_us_per_event_ratio", 2),
+    ("peak MB", "peak_mb", 0),
+    ("other", "other_peak_mb", 0),
+    ("ratio", "peak_mb_ratio", 2),
+)
+_SAMPLER: Columns = (
+    ("sampler", "sampler", 0),
+    ("cores", "cores", 3),
+    ("other", "other_cores", 3),
+    ("ratio", "cores_ratio", 2),
+    ("p50", "p50_ms", 1),
+    ("other", "other_p50_ms", 1),
+    ("ratio", "p50_ms_ratio", 2),
+    ("p99", "p99_ms", 0),
+    ("other", "other_p99_ms", 0),
+    ("ratio", "p99_ms_ratio", 2),
+)
 _LIVE_TRIGGER = ("--trigger-ms", "3000")
 
 
@@ -92,8 +114,15 @@ def run(request: Request) -> Outcome:
         with deployed(narrow.PARTITIONS) as deployment:
             deployment.start_job(*flags, "--topic-by", "key")
             data["narrow"] = [case | row for row in narrow.measure(deployment, plan)]
+    live_flags = [*_LIVE_TRIGGER, *flags] if plan.trigger_ms is None else flags
     if not set(LIVE_PARTS).isdisjoint(plan.parts):
-        data |= _measure_live(plan, [*_LIVE_TRIGGER, *flags] if plan.trigger_ms is None else flags)
+        data |= _measure_live(plan, live_flags)
+    for partitions in plan.partitions if "sampler" in plan.parts else ():
+        progress(f"Starting a broker and the job to measure the samplers: {partitions:,} partitions")
+        data["sampler"] += [{"partitions": partitions} | row for row in sampler.measure(plan, partitions, live_flags)]
+    if "releases" in plan.parts:
+        progress("Starting a broker and the job to compare releases")
+        data["releases"] = [{"partitions": plan.partitions[0]} | row for row in releases.measure(plan, flags)]
     return Outcome(data=data, tables=tables(data))
 
 
@@ -128,6 +157,8 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
         ("Bursts, each with a new live Subscriber, ms", _BURST, data.get("burst")),
         ("Seconds to catch up after a suspension", _SUSPENSION, data.get("suspension")),
         ("A live Subscriber at a steady rate: CPU and ms", _STEADY, data.get("steady")),
+        ("A live Subscriber on a backlog and in an outage, beside another release", _RELEASES, data.get("releases")),
+        ("The sampler's process and live latency in ms, beside another release", _SAMPLER, data.get("sampler")),
     )
     return [_table(title, columns, rows) for title, columns, rows in parts if rows]
 

@@ -10,7 +10,7 @@ from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS
 
 LIVE_PARTS = ("burst", "suspension", "steady")
-PARTS = ("backlog", "latency", "large", "narrow", "advances", *LIVE_PARTS)
+PARTS = ("backlog", "latency", "large", "narrow", "advances", *LIVE_PARTS, "releases", "sampler")
 WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "stamps-subscriber", "export")
 COMPRESSIONS = ("lz4", "none")
 SPARSE_PARTITIONS = 100
@@ -23,11 +23,12 @@ _MAX_VALUES = {"partitions": 10_000, "rates": 1_000_000}
 _MAX_TRIGGER_MS = 30_000
 _ONLY_FOR = {
     "rates": ("latency",),
-    "seconds": ("latency", "narrow", *LIVE_PARTS),
-    "trials": ("backlog", "latency", *LIVE_PARTS),
+    "seconds": ("latency", "narrow", *LIVE_PARTS, "releases", "sampler"),
+    "trials": ("backlog", "latency", *LIVE_PARTS, "releases", "sampler"),
     "burst_rate": LIVE_PARTS,
-    "against": ("steady",),
-    **dict.fromkeys(("events", "backlog_rate", "linger_ms"), ("backlog",)),
+    "against": ("steady", "releases", "sampler"),
+    "linger_ms": ("backlog",),
+    **dict.fromkeys(("events", "backlog_rate"), ("backlog", "releases")),
 }
 
 
