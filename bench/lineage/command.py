@@ -16,7 +16,7 @@ from typing import Any
 
 from totalorder.bench.harness.deployment import DOMAIN, Deployment, deployed
 from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
-from totalorder.bench.lineage import backlog, releases, steady
+from totalorder.bench.lineage import backlog, releases, steady, trace
 from totalorder.bench.lineage.usage import CommandUsage
 from totalorder.config import make_settings
 from totalorder.errors import SettingsError
@@ -68,7 +68,8 @@ def run(request: Request) -> Outcome:
             backlog.order(deployment, events)
             trials = request.size.pick(smoke=1, quick=1, full=3)
             data["releases"] = releases.measure(deployment, against, events=events, trials=trials)
-            shown.append(releases.table(data["releases"]))
+            data["trace"] = trace.measure(deployment, against, events=events, trials=trials)
+            shown += [releases.table(data["releases"]), trace.table(data["trace"])]
     if "steady" in parts:
         data["steady"] = steady.measure(config, request.size.pick(smoke=10, quick=300, full=1_800))
         shown.append(steady.table(data["steady"]))
