@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from totalorder.errors import Defect, Error, Fenced, SettingsError, SubscriptionEnded
+from totalorder.errors import Defect, Error, Fenced, HandlerFailed, SettingsError, SubscriptionEnded
 from totalorder.sites.consumer import FederationMetrics, FederationSource
 from totalorder.sites.core.merge import Delivery, Item, Lane
 from totalorder.sites.core.position import FederationPosition
@@ -239,5 +239,5 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         """See StreamSource."""
         if self._receipts is not None:
             with suppress(Error):
-                self._receipts.finish(waits=failure is None)
+                self._receipts.finish(waits=isinstance(failure, HandlerFailed | None))
         self.subscription.close(saves=not isinstance(failure, Fenced | Interrupted | Defect))

@@ -13,11 +13,13 @@ import pytest
 from federations.network import Network, SimLinks
 
 import totalorder as to
+from totalorder.sequencer.wire.receipts import OUTCOMES
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sites import consumer
 from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.core.membership import Seal, encode_entry
 from totalorder.sites.core.merge import Merge
+from totalorder.sites.session import receipts
 from totalorder.sites.session.runs import TimedRun
 
 
@@ -518,6 +520,40 @@ def test_whole_slices_give_the_same_deliveries_as_single_events(monkeypatch, liv
     by_slices = history()
     monkeypatch.setattr(Merge, "take_more", lambda *_: [])
     assert by_slices == history()
+
+
+def outcomes(site):
+    sent = [decode_receipts(one.value, dict(one.headers)) for one in site.receipts]
+    found = {one.index[at]: (one, at) for one in sent for at in range(len(one))}.values()
+    return [(OUTCOMES[one.outcome[at]], one.attempts[at], one.errors[one.error[at]]) for one, at in found]
+
+
+@pytest.mark.parametrize("live", [False, True])
+@pytest.mark.parametrize("has_store", [False, True])
+def test_receipts_have_the_outcomes(shop, live, has_store, tmp_path):
+    failures = {1: [KeyError], 3: [ValueError] * 2}
+
+    def handle(event, *_):
+        if errors := failures.get(event.sequence):
+            raise errors.pop()
+
+    store = to.SqlitePositions(tmp_path / "shop.db") if has_store else None
+    with shop.subscriber(live=live, positions=store) as subscriber:
+        shop.publish("eu/a", "us/a", "eu/a")
+        shop.rest(10)
+        with pytest.raises(to.HandlerFailed):
+            subscriber.run(handle, retry=to.Retry(times=1))
+    shop.rest(1)
+    assert outcomes(shop.eu) == [("acknowledged", 2, "KeyError"), ("failed", 2, "ValueError")]
+    assert outcomes(shop.us) == [("acknowledged", 1, "")]
+
+
+def test_receipts_wait_for_only_so_many_acknowledgements(shop, monkeypatch):
+    monkeypatch.setattr(receipts, "_MAX_HELD", 2)
+    subscriber = shop.subscriber()
+    shop.publish("eu/a", "eu/a", "eu/a")
+    assert len(drain(subscriber)) == 3
+    assert outcomes(shop.eu) == [(None, 1, "")]
 
 
 def test_batches_end_at_a_position_within_a_slice(shop):

@@ -105,7 +105,8 @@ def test_running_handlers_finish_and_the_position_is_the_finished_prefix(monkeyp
     first = 1 if ending == "error" else 2
     assert (sorted(started), sorted(done)) == ([0, 1, 3], [*range(first), 3])
     if system.sim is not None:
-        assert len(receipts_of(system.sim.kafka, "s")) == first, "no receipt for an event that no handler received"
+        outcomes = ["acknowledged", "failed" if ending == "error" else "acknowledged", "unstarted", "acknowledged"]
+        assert [receipt.outcome for receipt in receipts_of(system.sim.kafka, "s")] == outcomes
     rest = system.rest()
     assert numbers(rest) == list(range(first, 6))
     assert rest[3 - first].tag == "redelivered"

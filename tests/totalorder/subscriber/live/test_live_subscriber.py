@@ -59,7 +59,7 @@ def test_acknowledgement_is_saved_with_receipts_once_the_stamp_arrives(sim):
     sim.running = True
     drain(subscriber)
     assert subscriber.position.g == before.g + 2
-    assert [(receipt.offset, receipt.n) for receipt in receipts_of(sim.kafka, "s")] == [(0, 1), (1, 2), (2, 3)]
+    assert [(receipt.offset, receipt.n) for receipt in receipts_of(sim.kafka, "s")] == [(0, 1), (1, 2)]
     assert [(event.value, event.tag) for event in drain(sim.subscriber("ab"))] == [(b"z", "redelivered")]
 
 
