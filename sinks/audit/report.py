@@ -14,7 +14,7 @@ from typing import Any
 from unicodedata import east_asian_width
 
 from totalorder.errors import SettingsError
-from totalorder.sinks.audit.definitions import choose
+from totalorder.sinks.audit.definitions import audits, choose
 from totalorder.sinks.audit.verdicts import AuditRunner, Result, Verdict
 
 MAX_LANES = 12
@@ -162,6 +162,7 @@ def page(results: Sequence[Result], figures: Figures, *, tables: str, now: datet
         f'<p class="scope">{scope}</p>',
         f"<p>{count['holds']} of {judged} audits hold{empty}.</p>",
         f"<p>Checked{start} through position {through_g:,} of the total order{incomplete_note}.</p>{not_judged}{lost}",
+        *(_behind(result) for result in results if result.audit.name == "behind" and result.audit in audits()),
         f"<p>Tables: <code>{escape(tables)}</code>. Audited on {now:%Y-%m-%d at %H:%M} UTC.</p></header>",
         _section("Verdicts", "", _verdicts(results)),
         *_pictures(figures.received),
@@ -178,6 +179,16 @@ def _scope(figures: Figures) -> str:
         return f"{domain}, no batches"
     first, last = (time.partition(".")[0] for time in figures.period)
     return f"{domain}, from {first} to {last} UTC"
+
+
+def _behind(result: Result) -> str:
+    """Names the subscribers in the report `behind`, whose rows would otherwise stay folded."""
+    names = ", ".join(f"{row['subscriber']} ({row['events']:,})" for row in _as_dicts(result))
+    return (
+        f"<p>Behind, with the number of events: {escape(names)}{' and more' if result.more else ''}.</p>"
+        if names
+        else ""
+    )
 
 
 def _lost(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -284,7 +295,8 @@ def _pictures(received: Sequence[Received]) -> Iterator[str]:
     yield _section(
         "The same deliveries over time",
         "A line joins the deliveries of one event to neighbouring subscribers. Slower subscribers receive events "
-        "later, so the lines slant. Two lines cross only where two subscribers disagree about the order.",
+        "later, so the lines slant. Two lines cross only where two subscribers disagree about the order, or "
+        "where one runs handlers concurrently.",
         f'<div class="legend">{legend}</div>'
         f"{_lanes(received, _by_time(received, first, last), topics, _time_axis(first, last), joined=True)}",
     )

@@ -140,7 +140,9 @@ def literal(value: Value) -> str:
         return f"X'{value.hex()}'"
     if isinstance(value, datetime):
         return f"timestamp_micros({(in_utc(value) - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)})"
-    return "NULL" if value is None else str(value)
+    if value is None:
+        return "NULL"
+    return f"({value})" if value < 0 else str(value)  # After a minus, another one would start a comment.
 
 
 def in_utc(time: datetime) -> datetime:

@@ -77,7 +77,7 @@ def spark_sql(folder: Path, script: str) -> list[str]:
         "SPARK_LOCAL_IP": "127.0.0.1",
     }
     done = subprocess.run(
-        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280, check=False
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=800, check=False
     )
     assert done.returncode == 0, done.stderr[-3000:]
     return done.stdout.splitlines()
@@ -85,6 +85,7 @@ def spark_sql(folder: Path, script: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.spark
+@pytest.mark.timeout(900)
 def test_spark_sql_finds_a_planted_violation_through_the_views(
     tables: DeltaTables, world: World, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -138,6 +138,15 @@ def test_the_head_of_the_report_names_the_domain_and_the_period(
         assert f">{scope}</p>" in head
 
 
+def test_the_head_of_the_report_names_a_stopped_service(
+    tables: DeltaTables, world: World, audit: Any, tmp_path: Path
+) -> None:
+    tables.grow(without(world, "deliveries", lambda row: row["subscriber"] == "r" and row["g"] > 10))
+    audit("--only", "behind", "--html", tmp_path / "page.html")
+    head = (tmp_path / "page.html").read_text(encoding="utf-8").partition("</header>")[0]
+    assert "Behind, with the number of events: r (14)." in head
+
+
 def test_incremental_runs_are_recorded_and_notice_an_edited_row(tables: DeltaTables, world: World, audit: Any) -> None:
     tables.grow(through(world, 3))
     assert covered(audit("--incremental")[2]) == (0, 12)

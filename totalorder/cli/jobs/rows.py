@@ -46,10 +46,15 @@ def _json_value(value: object) -> object:
     if isinstance(value, bytes | bytearray):
         return base64.b64encode(value).decode()
     if isinstance(value, Mapping):
-        return {_as_text(_json_value(key)): _json_value(item) for key, item in value.items()}
+        return {_as_text(_json_value(key)): _json_value(item) for key, item in _in_order(value).items()}
     if isinstance(value, list | tuple):
         return [_json_value(item) for item in value]
     return str(value)
+
+
+def _in_order(entries: Mapping[Any, object]) -> dict[Any, object]:
+    """Sorts a map by its keys, because their order would depend on the engine."""
+    return {key: entries[key] for key in sorted(entries)}
 
 
 def _as_text(json_value: object) -> str:
@@ -138,4 +143,6 @@ def _show_lines(console: "Console", columns: Sequence[str], cells: Sequence[Sequ
 def _text(value: object) -> str:
     if isinstance(value, bytes | bytearray):
         return printable(bytes(value))
+    if isinstance(value, Mapping):
+        value = _in_order(value)
     return "" if value is None else escape_controls(str(value))
