@@ -9,7 +9,7 @@ import contextlib
 import re
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from functools import cached_property, partial
 from itertools import pairwise
 from typing import Any
 
@@ -33,10 +33,12 @@ from totalorder.sinks.delta_api import DELTA_ERRORS, LOG, in_sql
 from totalorder.sinks.groups import Interval
 from totalorder.sinks.local_reader import TableState
 from totalorder.sinks.schema import DOMAIN_PROPERTY, RETENTION, TABLES, VERSION, VERSION_PROPERTY, Table, check_version
+from totalorder.sinks.session import INTERPRETED
 from totalorder.sinks.writer import CHANGE, Marks
 
 APP_ID = "totalorder-lineage"
 _ROWS_PER_FILE = 100_000
+_FEW_ROWS = 20_000
 _PROPERTIES = {
     "delta.enableChangeDataFeed": "true",
     # Each append is a commit, and a checkpoint of the Delta log costs more than several appends.
@@ -308,7 +310,13 @@ class LineageTables:
 
     def _frame_of(self, rows: pa.Table) -> DataFrame:
         files = -(-len(rows) // _ROWS_PER_FILE)
-        return self._spark.createDataFrame(rows).coalesce(files)
+        spark = self._interpreting if len(rows) <= _FEW_ROWS else self._spark
+        return spark.createDataFrame(rows).coalesce(files)
+
+    @cached_property
+    def _interpreting(self) -> SparkSession:
+        """A session for small commits. Delta's queries differ each time, so Spark would compile them for each one."""
+        return isolated(self._spark, INTERPRETED)
 
     def _fenced(self, name: str) -> StateError:
         return StateError(

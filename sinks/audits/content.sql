@@ -14,11 +14,11 @@ WITH differing AS (
   WHERE read_crc32 <> crc32 OR payload_crc32 <> crc32
 )
 SELECT *
-FROM differing AS events
+FROM differing
 WHERE payload_crc32 <> crc32 OR NOT EXISTS (
   SELECT 1 FROM damaged
-  WHERE cause = 'truncated' AND damaged.kafka_topic = events.kafka_topic AND damaged.topic_id = events.topic_id
-    AND damaged.partition = events.partition AND events.offset >= begin_offset AND events.offset < end_offset
-    AND events.g < accepted_g
+  WHERE cause = 'truncated' AND damaged.kafka_topic = differing.kafka_topic AND damaged.topic_id = differing.topic_id
+    AND damaged.partition = differing.partition AND differing.offset >= begin_offset AND differing.offset < end_offset
+    AND differing.g < accepted_g
 )
 ORDER BY g
