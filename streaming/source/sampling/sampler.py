@@ -66,6 +66,7 @@ _LONGEST_THROTTLE_S = 1.0
 """Caps the pause that a broker can request when the client has exceeded its quota."""
 _LOG_AGAIN_S = 10.0
 _NAMED = 5
+_NO_PROBES: frozenset[Probe] = frozenset()
 
 
 class OffsetSampler:
@@ -416,7 +417,7 @@ class OffsetSampler:
     def _awaits_growth(self, now_s: float) -> bool:
         if self._expected is None:
             return False
-        existing, growth = frozenset[Probe](), self._growth
+        existing, growth = _NO_PROBES, self._growth
         for route in self._answered:
             if route.existing:
                 existing |= route.existing

@@ -249,7 +249,7 @@ def test_samples_match_the_reference(seed: int) -> None:
                 since[place] = None
             elif since[place] is None:
                 since[place] = now_s
-        held = [start is not None and now_s - start < TIMEOUT_S for start in since]
+        held = [start is not None and now_s < start + TIMEOUT_S for start in since]
         assert (look is None) == any(held)
         if look is not None:
             for place, (end, epoch) in good.items():
@@ -404,3 +404,10 @@ def test_an_interval_that_slow_brokers_cause_does_not_count_as_requested() -> No
     pace = SampleInterval(0.005)
     assert pace.after(100.0, moved=True, cost_s=1e-4, took_s=0.2) > 0.5
     assert pace.requested_s == IDLE_S
+
+
+def test_a_sample_that_waited_for_a_silent_broker_does_not_change_the_interval() -> None:
+    pace = SampleInterval(0.005)
+    assert pace.after(1.0, moved=True, cost_s=1e-4, took_s=1e-3) == 0.005
+    assert pace.after(1.1, moved=True, cost_s=1e-4, took_s=None) == 0.005
+    assert pace.after(1.2, moved=True, cost_s=1e-4, took_s=0.5) == 0.005

@@ -47,6 +47,7 @@ def sampling(brokers: FakeBrokers, expected=None, **settings) -> Iterator[tuple[
     sampler.start()
     try:
         wait_until(lambda: samples and not samples[-1].silent, "a complete sample")
+        del samples[:-1]
         yield sampler, samples
         assert sampler.failure is None
     finally:
