@@ -307,7 +307,7 @@ def _runs(values: Ints) -> list[int]:
     return flat
 
 
-def _stream(columns: Mapping[str, npt.NDArray[Any]], rows: int, directory: bytes) -> bytes:
+def _stream(columns: Mapping[str, npt.NDArray[Any]], rows: int, directory: bytes) -> memoryview:
     """Returns an Arrow IPC stream with one record batch."""
     schema, arrays, written = _SCHEMA.modify(metadata={METADATA: directory}), [], BytesIO()
     for child, (name, kind) in zip(schema.children, COLUMNS.items(), strict=True):
@@ -315,7 +315,7 @@ def _stream(columns: Mapping[str, npt.NDArray[Any]], rows: int, directory: bytes
         arrays.append(na.c_array_from_buffers(child, rows, [None, values], null_count=0))
     with StreamWriter.from_writable(written) as writer:
         writer.write_array(na.c_array_from_buffers(schema, rows, [None], children=arrays))
-    return written.getvalue()
+    return written.getbuffer()
 
 
 def _steps(values: Ints, group: Ints, groups: int) -> Ints:

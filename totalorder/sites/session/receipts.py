@@ -30,6 +30,7 @@ from totalorder.sites.session.directory import WAIT_S
 from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.event import Lost
 from totalorder.subscriber.receipts.journal import DeliveryJournal
+from totalorder.subscriber.receipts.spans import outcome_columns
 
 _SEND_S = 1.0
 _MAX_RECEIPTS = 200_000
@@ -122,23 +123,23 @@ class SiteReceipts:
         held = [self._held.popleft() for _ in list(takewhile(lambda one: one[1].sequence <= last, self._held))]
         if not held:
             return
-        numbers = np.array([receipt.sequence for _, receipt in held])
-        report = self.journal.report(numbers, acknowledged)
-        self.journal.forget(numbers.item(-1))
+        first, last = held[0][1].sequence, held[-1][1].sequence
+        columns = outcome_columns([self.journal.report(first, last)], [last - first + 1])
+        self.journal.forget(last)
         if not is_final:
-            report.outcome[numbers > acknowledged] = Outcome.UNKNOWN
+            columns["outcome"][max(0, acknowledged - first + 1) :] = Outcome.UNKNOWN
 
-        errors = [report.errors[error] for error in report.error.tolist()]
-        columns = (getattr(report, name).tolist() for name in _Result._fields[1:])
-        for (site, receipt), result in zip(held, map(_Result, errors, *columns), strict=True):
-            self._waiting.setdefault(site, []).append((receipt, result))
+        errors = [columns["errors"][error] for error in columns["error"].tolist()]
+        results = list(map(_Result, errors, *(columns[name].tolist() for name in _Result._fields[1:])))
+        for site, receipt in held:
+            self._waiting.setdefault(site, []).append((receipt, results[receipt.sequence - first]))
 
     def end(self) -> None:
         """Release every delivery with the outcome that it has now. No more will be acknowledged."""
         acknowledged = self._last_acknowledged
         with suppress(Error):  # the outcomes of the last transactions then stay unknown
             acknowledged = self._acknowledged()
-        self._release(max(acknowledged, self.journal.end()), acknowledged, is_final=True)
+        self._release(self.journal.end(acknowledged), acknowledged, is_final=True)
         self._held.clear()
 
     def finish(self, *, waits: bool) -> None:

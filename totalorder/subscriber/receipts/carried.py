@@ -4,17 +4,21 @@ The process still sends them to the receipts topic, in batches. If it is killed 
 """
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
 from totalorder.errors import Error
+from totalorder.kafka.block import Ints
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.receipts import Receipts
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.delivery.rows import Row
+from totalorder.subscriber.receipts.journal import Report
+from totalorder.subscriber.receipts.spans import Span
 
 HEADER = "receipts"
 VERSION = 1
@@ -39,19 +43,24 @@ class CarriedReceipts:
         self._outcomes: list[str] = []
         self._is_before_grant = False
 
-    def add(self, columns: Mapping[str, Any]) -> bool:
-        """Add the fields of `Receipts`. Returns False, and adds nothing, if the rows would need both versions."""
-        kinds = {*columns["before_grant"].tolist(), *([self._is_before_grant] if self._rows else [])}
-        if len(kinds) > 1:
+    def add(self, span: Span, report: Report, granted_after_g: int) -> bool:
+        """Add a span that was delivered by its stamps. Returns False, and adds nothing, if it cannot be carried."""
+        rows = list(map(Row._make, span.table[:, span.start : span.end].T.tolist()))
+        kinds = {row.g <= granted_after_g or row.topic in span.early for row in rows}
+        if self._rows:
+            kinds.add(self._is_before_grant)
+        if span.is_live or len(kinds) > 1:
             return False
         self._is_before_grant = kinds.pop()
 
-        for row in range(len(columns["sequence"])):
-            topic, source = columns["topics"][columns["topic"][row]], columns["sources"][columns["source"][row]]
-            fields = [int(columns[name].item(row)) for name in (*_NUMBERS, *_FLAGS)]
-            self._rows.append(_ENCODE([topic, *source, *fields]))
-            fields = [int(columns[name].item(row)) for name in (*_OUTCOME_NUMBERS, *_OUTCOME_FLAGS)]
-            self._outcomes.append(_ENCODE([columns["errors"][columns["error"][row]], *fields]))
+        columns = (report.delivered_ms, report.outcome, report.attempts, report.inferred)
+        for at, row in enumerate(rows):
+            time_ms, outcome, attempts, is_inferred = (_value_at(column, at) for column in columns)
+            numbers = row.offset, row.n, row.g, span.generation, span.first + at, time_ms
+            flags = map(int, (row.g <= span.delivered_through or is_inferred, span.is_lost, span.is_compacted))
+            self._rows.append(_ENCODE([span.names[row.topic], *span.sources[row.source], *numbers, *flags]))
+            error, is_late = _ENCODE(report.errors.get(at, "")), int(span.is_out_of_order)
+            self._outcomes.append(f"[{error},{span.index + at},{outcome},{attempts},{is_late},{is_inferred}]")
         return True
 
     def clear(self) -> None:
@@ -67,6 +76,10 @@ class CarriedReceipts:
         version = BEFORE_GRANT_VERSION if self._is_before_grant else VERSION
         rows, outcomes = ",".join(self._rows), ",".join(self._outcomes)
         return [(HEADER, f'{{"v":{version},"nonce":{self._nonce},"rows":[{rows}],"outcomes":[{outcomes}]}}'.encode())]
+
+
+def _value_at(column: Ints | int, row: int) -> int:
+    return int(column if isinstance(column, int) else column.item(row if column.ndim else 0))
 
 
 def carried_in(records: Iterable[Record], domain: str, id: str) -> Iterator[Receipts]:  # noqa: A002

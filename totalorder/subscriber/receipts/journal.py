@@ -4,7 +4,8 @@ Everything here is by the application's delivery number, `Event.sequence`. Ordin
 a flag is stored only where it changes, and only an exception has an entry of its own.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
 from typing import NamedTuple
 
 import numpy as np
@@ -33,15 +34,18 @@ _FIRST_ATTEMPT = _Entry(Outcome.UNACKNOWLEDGED)
 
 
 class Report(NamedTuple):
-    """The columns of `Receipts` that the journal knows. `redelivered` covers only live deliveries."""
+    """What is known of consecutive events. Each field has a value for each of them, or one value for all.
 
-    delivered_ms: Ints
-    redelivered: Flags
-    outcome: Ints
-    attempts: Ints
-    error: Ints
-    inferred: Flags
-    errors: tuple[str, ...]
+    The fields are those of `Receipts`, but `redelivered` covers only live deliveries, and `errors` has the class names
+    of the rows that have one.
+    """
+
+    delivered_ms: Ints | int
+    redelivered: Ints | int = 0
+    outcome: Ints | int = Outcome.ACKNOWLEDGED
+    attempts: Ints | int = 1
+    inferred: Ints | int = 0
+    errors: Mapping[int, str] = MappingProxyType({})
 
 
 class DeliveryJournal:
@@ -65,6 +69,8 @@ class DeliveryJournal:
         """The start times of the events in a concurrent `run`'s window, in seconds."""
         self._window_from = 0
         """The first event of that `run`, or 0 if there is none."""
+        self._pending_from = MAX_COUNT
+        """After `end`, the first event that is not finished."""
         self._forgotten = 0
 
     # --- delivery -----------------------------------------------------------------------------------------------------
@@ -75,18 +81,18 @@ class DeliveryJournal:
 
     def note_tag(self, first: int, *, is_redelivered: bool) -> None:
         """Note the tag of the live events from this one on."""
-        self._redelivered.set(first, is_redelivered)
+        self._redelivered.set(first, int(is_redelivered))
 
     def note_passed(self, number: int) -> None:
         """Note that this event has passed the filter, which has dropped those since the last call."""
         self.note_filtered(number - 1)
-        self._filtered.set(number, False)
+        self._filtered.set(number, 0)
         self._judged = self._passed = number
 
     def note_filtered(self, through: int) -> None:
         """Note that the filter has dropped the events after the last one that passed, up to this one."""
         if through > self._judged:
-            self._filtered.set(self._judged + 1, True)
+            self._filtered.set(self._judged + 1, 1)
             self._judged = through
 
     def note_inferred(self, number: int) -> None:
@@ -147,8 +153,9 @@ class DeliveryJournal:
         """Return the number through which the outcomes are final. Filtered events need no acknowledgement."""
         return max(acknowledged, self._judged) if acknowledged >= self._passed else acknowledged
 
-    def end(self) -> int:
+    def end(self, acknowledged: int) -> int:
         """Make every outcome final. Returns the last number to report: no handler has started after it."""
+        self._pending_from = min(self._pending_from, max(acknowledged, self.handled) + 1)
         if not self._window_from:
             return MAX_COUNT
         last = max(self.handled, self._window_from - 1)
@@ -156,60 +163,52 @@ class DeliveryJournal:
         for last, started_s in sorted(self._running.copy().items()):
             self._started_ms.set(last, int(started_s * 1000))
             self._started_ms.set(last + 1, 0)
-        return last
+        return max(last, self.finished_through(acknowledged))
 
-    def report(self, numbers: Ints, acknowledged: Ints | int) -> Report:
-        """Return what is known of these events. Each is acknowledged if its number is at most `acknowledged`."""
-        first, last = int(numbers.min()), int(numbers.max())
-        is_run = last - first + 1 == len(numbers) and bool((numbers[1:] > numbers[:-1]).all())
-
-        def read(log: StepLog) -> Ints | int:
-            values = log.between(first, last)
-            return values if is_run or isinstance(values, int) else values[numbers - first]
-
-        report = Report(
-            delivered_ms=np.full(len(numbers), read(self._taken_ms)),
-            redelivered=np.full(len(numbers), read(self._redelivered), np.bool_),
-            outcome=np.full(len(numbers), Outcome.ACKNOWLEDGED.value),
-            attempts=np.ones(len(numbers), np.int64),
-            error=np.zeros(len(numbers), np.int64),
-            inferred=np.zeros(len(numbers), np.bool_),
-            errors=("",),
-        )
-        started_ms = read(self._started_ms)
-        if (is_pending := numbers > np.maximum(acknowledged, self.handled)).any():
-            self._add_pending(report, numbers, is_pending, started_ms)
-        if self._judged:
-            is_filtered = np.full(len(numbers), read(self._filtered), np.bool_)
-            report.outcome[is_filtered], report.attempts[is_filtered] = Outcome.FILTERED, 0
+    def report(self, first: int, last: int) -> Report:
+        """Return what is known of these events, whose outcomes must be final."""
+        report = Report(self._taken_ms.between(first, last), self._redelivered.between(first, last))
+        started_ms, is_filtered = self._started_ms.between(first, last), self._filtered.between(first, last)
+        if last >= self._pending_from:
+            report = self._with_pending(report, np.arange(first, last + 1), started_ms)
+        if _is_any(is_filtered):
+            report = _with_undelivered(report, is_filtered, Outcome.FILTERED)
         if self._entries:
-            report = self._with_entries(report, numbers, is_pending)
+            report = self._with_entries(report, range(first, last + 1))
 
-        if not isinstance(started_ms, int) or started_ms:
-            np.copyto(report.delivered_ms, started_ms, where=(started_ms > 0) & (report.attempts > 0))
+        if _is_any(started_ms):
+            is_started = (started_ms > 0) & (report.attempts > 0)
+            report = report._replace(delivered_ms=np.where(is_started, started_ms, report.delivered_ms))
         return report
 
-    def _add_pending(self, report: Report, numbers: Ints, is_pending: Flags, started_ms: Ints | int) -> None:
-        report.outcome[is_pending] = Outcome.UNACKNOWLEDGED
-        report.outcome[is_pending & (numbers <= self.written)] = Outcome.UNKNOWN
-        if self._window_from:
-            is_unstarted = is_pending & (numbers >= self._window_from) & (started_ms == 0)
-            report.outcome[is_unstarted], report.attempts[is_unstarted] = Outcome.UNSTARTED, 0
+    def _with_pending(self, report: Report, numbers: Ints, started_ms: Ints | int) -> Report:
+        is_pending = numbers >= self._pending_from
+        pending = np.where(numbers <= self.written, Outcome.UNKNOWN, Outcome.UNACKNOWLEDGED)
+        report = report._replace(outcome=np.where(is_pending, pending, report.outcome))
+        if not self._window_from:
+            return report
+        is_unstarted = is_pending & (numbers >= self._window_from) & (started_ms == 0)
+        return _with_undelivered(report, is_unstarted, Outcome.UNSTARTED)
 
-    def _with_entries(self, report: Report, numbers: Ints, is_pending: Flags) -> Report:
-        errors, entries = {"": 0}, self._entries
-        if len(entries) < len(numbers):
-            rows = np.flatnonzero(np.isin(numbers, list(entries))).tolist()
-        else:
-            rows = [row for row, number in enumerate(numbers.tolist()) if number in entries]
+    def _with_entries(self, report: Report, numbers: range) -> Report:
+        if not (found := self._entries_in(numbers)):
+            return report
+        outcome, attempts, inferred = (np.full(len(numbers), each) for each in (report.outcome, report.attempts, 0))
+        errors = {}
+        for number in found:
+            entry, row = self._entries[number], number - numbers.start
+            is_replaced = entry.outcome in _PENDING and number < self._pending_from
+            outcome[row] = Outcome.ACKNOWLEDGED if is_replaced else entry.outcome
+            attempts[row], inferred[row] = entry.attempts, entry is _INFERRED
+            if entry.error:
+                errors[row] = entry.error
+        return report._replace(outcome=outcome, attempts=attempts, inferred=inferred, errors=errors)
 
-        for row in rows:
-            entry = entries[numbers.item(row)]
-            is_replaced = entry.outcome in _PENDING and not is_pending[row]
-            report.outcome[row] = Outcome.ACKNOWLEDGED if is_replaced else entry.outcome
-            report.attempts[row], report.inferred[row] = entry.attempts, entry is _INFERRED
-            report.error[row] = errors.setdefault(entry.error, len(errors))
-        return report._replace(errors=tuple(errors))
+    def _entries_in(self, numbers: range) -> list[int]:
+        entries = self._entries
+        if len(numbers) <= len(entries):
+            return [number for number in numbers if number in entries]
+        return [number for number in list(entries) if number in numbers]  # a handler's thread may add one
 
     def forget(self, through: int) -> None:
         """Free what is known of the events up to this one."""
@@ -218,6 +217,13 @@ class DeliveryJournal:
         numbers, self._forgotten = range(self._forgotten + 1, through + 1), through
         for log in (self._taken_ms, self._started_ms, self._redelivered, self._filtered):
             log.forget(through)
-        for number in numbers if len(numbers) <= len(self._entries) else list(self._entries):
-            if number <= through:
-                self._entries.pop(number, None)
+        for number in self._entries_in(numbers):
+            del self._entries[number]
+
+
+def _is_any(values: Ints | int) -> bool:
+    return not isinstance(values, int) or values != 0
+
+
+def _with_undelivered(report: Report, rows: Flags | Ints | int, outcome: Outcome) -> Report:
+    return report._replace(outcome=np.where(rows, outcome, report.outcome), attempts=np.where(rows, 0, report.attempts))

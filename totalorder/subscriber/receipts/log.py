@@ -16,7 +16,7 @@ from totalorder.subscriber.delivery.columns import EventPlaces
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost
 from totalorder.subscriber.receipts import carried
 from totalorder.subscriber.receipts.journal import DeliveryJournal
-from totalorder.subscriber.receipts.spans import Item, Span, columns_of
+from totalorder.subscriber.receipts.spans import Item, Span, columns_of, report_of
 from totalorder.subscriber.receipts.step_log import StepLog
 
 _SEND_AFTER_S = 1.0
@@ -133,22 +133,22 @@ class ReceiptLog:
 
     # --- outcomes -----------------------------------------------------------------------------------------------------
 
+    def _last_acknowledged(self) -> int:
+        return self._acknowledged() if self.live is None else self.live.acknowledged
+
     def _release(self) -> None:
         """Release the deliveries whose outcomes are final, until the buffer is full."""
         if self._held:
-            acknowledged = self._acknowledged() if self.live is None else self.live.acknowledged
-            self._release_through(self.journal.finished_through(acknowledged), acknowledged, _MAX_RECEIPTS)
+            self._release_through(self.journal.finished_through(self._last_acknowledged()), _MAX_RECEIPTS)
         self._count = self._released_count
 
     def end(self) -> None:
         """Release every delivery with the outcome that it has now. No more will be acknowledged."""
-        acknowledged = self._acknowledged() if self.live is None else self.live.acknowledged
-        last = max(self.journal.end(), self.journal.finished_through(acknowledged))
-        self._release_through(last, acknowledged, None)
+        self._release_through(self.journal.end(self._last_acknowledged()), None)
         self._held.clear()
         self._newest, self._count = None, self._released_count
 
-    def _release_through(self, last: int, acknowledged: int, limit: int | None) -> None:
+    def _release_through(self, last: int, limit: int | None) -> None:
         held = self._held
         while held and (number := held[0].number) is not None and (limit is None or self._released_count < limit):
             span, count = held[0], len(held[0])
@@ -163,7 +163,6 @@ class ReceiptLog:
                 self._newest = None
             if is_replayed:
                 span.noted_ms, span.is_inferred = self._now_ms(), True
-            span.acknowledged = acknowledged
             if not self._released:
                 self._send_at = self._clock() + _SEND_AFTER_S
             self._add_released(span, number)
@@ -201,9 +200,10 @@ class ReceiptLog:
         self._release()
         if self.full or self._count > carried.MAX_RECEIPTS:
             return False
-        if (spans := self._released[self._carried_spans :]) and not self._carried.add(self._columns(spans)):
-            return False
-        self._carried_spans = len(self._released)
+        for span in self._released[self._carried_spans :]:
+            if not self._carried.add(span, report_of(span, len(span), self.journal), self.after_g):
+                return False
+            self._carried_spans += 1
         return True
 
     @property
@@ -224,7 +224,8 @@ class ReceiptLog:
         while self._partition is not None and self._released:
             spans = self._next_spans()
             try:
-                receipts = Receipts(domain=self._domain, id=self._id, nonce=self._nonce, **self._columns(spans))
+                columns = columns_of(spans, self.journal, self.after_g)
+                receipts = Receipts(domain=self._domain, id=self._id, nonce=self._nonce, **columns)
                 self.forward(receipts, self._partition, timeout_s)
                 self._forget(spans)
                 self._release()
@@ -239,9 +240,6 @@ class ReceiptLog:
                 return self._released[:at]
             count += len(span)
         return self._released[:]
-
-    def _columns(self, spans: list[Span]) -> dict[str, Any]:
-        return columns_of(spans, self.journal, self.after_g)
 
     def _forget(self, sent: list[Span]) -> None:
         del self._released[: len(sent)]

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
+from itertools import accumulate, groupby
 from typing import Any, Generic, TypeVar
 
 import numpy as np
@@ -15,10 +15,18 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventPlaces
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost
 from totalorder.subscriber.delivery.rows import OFFSET, SOURCE, TOPIC, G, N, Row, renumber
-from totalorder.subscriber.receipts.journal import DeliveryJournal, Flags
+from totalorder.subscriber.receipts.journal import DeliveryJournal, Report
 
 T = TypeVar("T")
 Item = Deliveries | DeliverCompacted | DeliverLost
+_REPORTED = {
+    "delivered_ms": np.int64,
+    "redelivered": np.bool_,
+    "outcome": np.int8,
+    "attempts": np.int32,
+    "inferred": np.bool_,
+}
+"""The columns of a Report. Narrow types save a subscriber with a backlog several percent of its time."""
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -29,7 +37,6 @@ class Span:
         first: The first one's number in the stamped session.
         number: Its number in the application, or None while that is unknown.
         index: Its `Receipts.index`, once the span is released.
-        acknowledged: The application's last acknowledged number at that moment.
         early: The ids of the topics that are not granted at these positions.
         noted_ms: For events that the application never got, when they were passed. Otherwise None.
         is_live: Whether the application got them before their stamps.
@@ -45,7 +52,6 @@ class Span:
     first: int
     number: int | None = None
     index: int = 0
-    acknowledged: int = 0
     delivered_through: int = 0
     early: frozenset[int] = frozenset()
     noted_ms: int | None = None
@@ -107,74 +113,94 @@ class Span:
         return self.table[field, self.start : self.end]
 
 
+def report_of(span: Span, count: int, journal: DeliveryJournal) -> Report:
+    """Return what became of `count` deliveries from the span's first one on."""
+    if span.noted_ms is not None:
+        outcome = Outcome.UNKNOWN if span.is_inferred else Outcome.SKIPPED
+        return Report(span.noted_ms, outcome=outcome, attempts=0, inferred=int(span.is_inferred))
+    assert span.number is not None, "a span was released without its number"
+    return journal.report(span.number, span.number + count - 1)
+
+
+def outcome_columns(reports: Sequence[Report], sizes: Sequence[int]) -> dict[str, Any]:
+    """Join reports of these sizes into fields of `Receipts`."""
+    error, errors = np.zeros(sum(sizes), np.int32), {"": 0}
+    for report, start in zip(reports, accumulate(sizes, initial=0), strict=False):
+        for row, name in report.errors.items():
+            error[start + row] = errors.setdefault(name, len(errors))
+    columns = {name: _joined([getattr(one, name) for one in reports], sizes, kind) for name, kind in _REPORTED.items()}
+    return columns | {"has_outcomes": True, "error": error, "errors": tuple(errors)}
+
+
 def columns_of(spans: Sequence[Span], journal: DeliveryJournal, granted_after_g: int) -> dict[str, Any]:
     """Return the fields of `Receipts` for released spans, except those that name the process."""
-    sizes = np.array([len(span) for span in spans])
-    starts, rows = sizes.cumsum() - sizes, np.arange(sizes.sum())
+    sizes = [len(span) for span in spans]
+    starts = list(accumulate(sizes[:-1], initial=0))
+    runs = _runs(spans)
+    columns = outcome_columns([report_of(span, count, journal) for span, count in runs], [count for _, count in runs])
 
-    def each(values: list[Any]) -> Any:
-        """Return a column from one value for each span."""
-        return np.full(len(rows), values[0]) if len(set(values)) == 1 else np.array(values).repeat(sizes)
+    def each(field: str, kind: type = np.bool_) -> Any:
+        return _joined([getattr(span, field) for span in spans], sizes, kind)
 
-    def counted(firsts: list[Any]) -> Ints:
-        """Return a column from each span's first number."""
-        shifts = (np.array(firsts) - starts).tolist()
-        return rows + (shifts[0] if len(set(shifts)) == 1 else np.array(shifts).repeat(sizes))  # type: ignore[no-any-return]
+    def counted(field: str) -> Ints:
+        numbers = np.arange(sum(sizes))
+        numbers += _joined([getattr(span, field) - at for span, at in zip(spans, starts, strict=True)], sizes, np.int64)
+        return numbers
 
     topics, sources = _Directory[str](), _Directory[Source]()
     n, g, offset = (np.concatenate([span.column(field) for span in spans]) for field in (N, G, OFFSET))
-    sequence = counted([span.first for span in spans])
-    is_in_step = all(span.index == span.first for span in spans)
-    columns = {
+    sequence = counted("first")
+    columns |= {
         "topic": topics.indexes((span.column(TOPIC), span.names) for span in spans),
         "source": sources.indexes((span.column(SOURCE), (span.records or span).sources) for span in spans),
         "topics": topics.values,
         "sources": sources.values,
-        "generation": each([span.generation for span in spans]),
+        "generation": each("generation", np.int64),
         "sequence": sequence,
-        "index": sequence if is_in_step else counted([span.index for span in spans]),
+        "index": sequence if all(span.index == span.first for span in spans) else counted("index"),
         "n": n,
         "g": g,
         "offset": offset,
-        "lost": each([span.is_lost for span in spans]),
-        "compacted": each([span.is_compacted for span in spans]),
-        "out_of_order": each([span.is_out_of_order for span in spans]),
+        "lost": each("is_lost"),
+        "compacted": each("is_compacted"),
+        "out_of_order": each("is_out_of_order"),
         "before_grant": g <= granted_after_g,
-        "has_outcomes": True,
     }
-    for span, start in zip(spans, starts.tolist(), strict=True):
-        if span.early:
-            columns["before_grant"][start : start + len(span)] |= np.isin(span.column(TOPIC), list(span.early))
-
-    numbers, acknowledged = counted([span.number for span in spans]), each([span.acknowledged for span in spans])
-    if all(span.noted_ms is None for span in spans):
-        columns |= journal.report(numbers, acknowledged)._asdict()
-    else:
-        columns |= _passed(each([span.noted_ms or 0 for span in spans]), each([span.is_inferred for span in spans]))
-        if (is_given := each([span.noted_ms is None for span in spans])).any():
-            report = journal.report(numbers[is_given], acknowledged[is_given])._asdict()
-            columns["errors"] = report.pop("errors")
-            for name, values in report.items():
-                columns[name][is_given] = values
 
     # A live event has the tag that the application saw, which depends on the slice log and not on g.
-    is_tagged = columns["redelivered"] & each([span.is_live for span in spans])
-    is_tagged |= g <= each([0 if span.is_live else span.delivered_through for span in spans])
-    columns["redelivered"] = is_tagged | columns["inferred"]
+    redelivered = columns["redelivered"]
+    for span, start in zip(spans, starts, strict=True):
+        rows = slice(start, start + len(span))
+        if not span.is_live:
+            redelivered[rows] = span.delivered_through and g[rows] <= span.delivered_through
+        if span.early:
+            columns["before_grant"][rows] |= np.isin(span.column(TOPIC), list(span.early))
+    redelivered |= columns["inferred"]
     return columns
 
 
-def _passed(noted_ms: Ints, is_inferred: Flags) -> dict[str, Any]:
-    """Return the columns of a `Report` for events that were inferred or compacted."""
-    return {
-        "delivered_ms": noted_ms,
-        "redelivered": np.zeros(len(noted_ms), np.bool_),
-        "outcome": np.where(is_inferred, Outcome.UNKNOWN.value, Outcome.SKIPPED.value),
-        "attempts": np.zeros(len(noted_ms), np.int64),
-        "error": np.zeros(len(noted_ms), np.int64),
-        "inferred": is_inferred,
-        "errors": ("",),
-    }
+def _runs(spans: Iterable[Span]) -> list[tuple[Span, int]]:
+    """Return the first span and the size of each run of deliveries that the application has numbered consecutively."""
+    runs: list[tuple[Span, int]] = []
+    following = None
+    for span in spans:
+        if span.noted_ms is None and span.number == following:
+            runs[-1] = runs[-1][0], runs[-1][1] + len(span)
+        else:
+            runs.append((span, len(span)))
+        following = None if span.noted_ms is not None or span.number is None else span.number + len(span)
+    return runs
+
+
+def _joined(parts: Sequence[Any], sizes: Sequence[int], kind: type) -> Any:
+    """Return a new column from parts of these sizes, each of which is an array or one value."""
+    column: Any = np.empty(sum(sizes), kind)
+    if all(isinstance(part, int) for part in parts) and len(set(parts)) == 1:
+        column.fill(parts[0])
+        return column
+    for part, start, size in zip(parts, accumulate(sizes, initial=0), sizes, strict=False):
+        column[start : start + size] = part
+    return column
 
 
 class _Directory(Generic[T]):

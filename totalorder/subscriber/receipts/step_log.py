@@ -20,10 +20,11 @@ class StepLog:
         last: The newest value.
     """
 
-    __slots__ = ("_newest", "_numbers", "_packed", "_values", "last")
+    __slots__ = ("_newest", "_numbers", "_packed", "_since", "_values", "last")
 
     def __init__(self) -> None:
-        self.last = 0
+        self.last, self._since = 0, _BEFORE_ALL
+        """The newest change."""
         self._numbers, self._values = np.array([_BEFORE_ALL]), np.zeros(1, np.int64)
         """The oldest changes, which have been read."""
         self._packed: deque[tuple[int, bytes]] = deque()
@@ -35,7 +36,7 @@ class StepLog:
         """Give this value to `number` and all later numbers. It replaces one that was set for the same number."""
         if value == self.last:
             return
-        self.last, newest = value, self._newest
+        self.last, self._since, newest = value, number, self._newest
         if newest and newest[-2] == number:
             newest[-1] = value
             return
@@ -52,11 +53,11 @@ class StepLog:
 
     def between(self, first: int, last: int) -> Ints | int:
         """Return the values of the numbers from `first` through `last`, or one value if they all have it."""
+        if self._since <= first:
+            return self.last
+
         self._unpack_through(last)
         numbers, values = self._numbers, self._values
-        if numbers.item(-1) <= first:
-            return int(values.item(-1))
-
         begin, end = numbers.searchsorted((first, last), side="right").tolist()
         assert begin, "a forgotten value was read"
         if begin == end:
@@ -76,7 +77,11 @@ class StepLog:
 
     def forget(self, through: int) -> None:
         """Free the values up to this number, as far as they have been read."""
-        if len(self._numbers) > 1:
+        if _BEFORE_ALL < self._since <= through + 1:
+            self._numbers, self._values, self._since = np.array([_BEFORE_ALL]), np.array([self.last]), _BEFORE_ALL
+            self._packed.clear()
+            del self._newest[:]
+        elif len(self._numbers) > 1:
             keep = max(0, int(self._numbers.searchsorted(through + 1, side="right")) - 1)
             self._numbers, self._values = self._numbers[keep:], self._values[keep:]
 

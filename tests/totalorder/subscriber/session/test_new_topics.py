@@ -129,7 +129,7 @@ def test_on_change_precedes_the_first_event_and_never_drops_a_new_topic():
 
 
 @pytest.mark.parametrize("in_batches", [False, True])
-def test_audits_pass_and_cover_a_new_topic_from_its_grant(in_batches):
+def test_audits_pass_and_mark_the_events_of_a_new_topic_before_its_grant(in_batches):
     shop = Shop()
     shop.open().close()
     shop.write("a", "new1", "a", "new1", "a")
@@ -139,8 +139,8 @@ def test_audits_pass_and_cover_a_new_topic_from_its_grant(in_batches):
             subscriber.ack(got)
     job = shop.sequencer
     tables = lineage_of(SimpleNamespace(kafka=shop.kafka, domain=job.domain, names=job.names, seed=0))
-    receipts = sorted((row["topic"], row["n"]) for row in tables.rows("deliveries").to_pylist())
-    assert receipts == [("a", 1), ("a", 2), ("a", 3), ("a", 4), ("new1", 3)]
+    receipts = sorted((row["topic"], row["n"], row["before_grant"]) for row in tables.rows("deliveries").to_pylist())
+    assert receipts == [*(("a", n, False) for n in range(1, 5)), *(("new1", n, n < 3) for n in range(1, 4))]
     with DuckAuditor({name: tables.rows(name) for name in TABLES}) as auditor:
         assert [result.audit.name for result in ask_all(auditor) if result.verdict == "violated"] == []
 

@@ -107,8 +107,8 @@ def test_killed_subscriber_resumes_from_its_saved_position(count: int) -> None:
     assert summary(got + rest) == summary([event for event in everything(sim, "ab") if event.g > known[8].g])
     granted = first.granted_g
     second.close()
-    receipted = sorted(receipt.g for receipt in receipts_of(sim.kafka, "s"))
-    assert receipted == [event.g for event in got + rest if event.g > granted]
+    receipted = sorted((receipt.g, receipt.before_grant) for receipt in receipts_of(sim.kafka, "s"))
+    assert receipted == [(event.g, event.g <= granted) for event in got + rest]
 
 
 @pytest.mark.slow
