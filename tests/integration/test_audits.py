@@ -559,7 +559,7 @@ def test_query_opens_only_the_tables_that_it_uses(
         return local_reader.read_small(root, name)
 
     monkeypatch.setattr(spark_engine, "read_small", spied)
-    assert run("sql", "--tables", delta, "SELECT count(*) FROM Events -- not batches", "--json") == 0
+    assert run("sql", "--tables", delta, "SELECT count(*) FROM Events -- not batches", "--json", "--engine", "spark") == 0
     assert json.loads(capfd.readouterr().out) == {"count(1)": 48}
     assert opened == ["events"]
     opened.clear()
@@ -638,7 +638,7 @@ def test_a_relative_root_with_a_colon_is_no_uri(
     shutil.copytree(delta, tmp_path / "a:b")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(local_reader, "SMALL_BYTES", -1)
-    assert run("sql", "--tables", "a:b", "SELECT count(*) AS n FROM events", "--json") == 0
+    assert run("sql", "--tables", "a:b", "SELECT count(*) AS n FROM events", "--json", "--engine", "spark") == 0
     assert json.loads(capfd.readouterr().out) == {"n": 48}
 
 

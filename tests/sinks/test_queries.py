@@ -20,7 +20,9 @@ from deltalake import write_deltalake
 from models.reference import change, events
 
 from totalorder.cli import app
+from totalorder.cli.jobs.rows import csv_lines
 from totalorder.sinks import session
+from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.schema import TABLES
 
 SUBSCRIBERS = [f"s{number:02}" for number in range(12)]
@@ -150,8 +152,6 @@ def test_csv_keeps_text_from_becoming_a_formula(run: Run) -> None:
 
 
 def test_csv_keeps_numbers_and_rows_with_one_null() -> None:
-    from totalorder.cli.jobs.rows import csv_lines
-
     rows = [(-1,), (-0.5,), (Decimal("-0E-8"),), (True,), (None,), ({"=": [b"a"]},)]
     assert list(csv_lines(["=a"], rows)) == [
         '"\'=a"',
@@ -171,8 +171,7 @@ def test_a_terminal_gets_bytes_as_text(run: Run) -> None:
 
 @pytest.mark.parametrize("flag", ["--csv", "--json"])
 def test_rows_are_streamed(root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
-    from totalorder.sinks.decode import SCHEMAS
-
+    monkeypatch.setattr(session, "start_delta_session", lambda *_, **__: no_spark())
     row = honest_world([change("r", "a"), *events("a")])["events"][0] | {"payload": b"x" * 2_000}
     for name, schema in SCHEMAS.items():
         write_deltalake(tmp_path / name, pa.Table.from_pylist([row] * 10_000 if name == "events" else [], schema))
@@ -180,7 +179,8 @@ def test_rows_are_streamed(root: Path, tmp_path: Path, monkeypatch: pytest.Monke
     with (tmp_path / "out").open("w") as out:
         monkeypatch.setattr(sys, "stdout", out)
         for tables in (root, tmp_path):  # The first run imports the modules.
-            tracemalloc.start() if tables == tmp_path else None
+            if tables == tmp_path:
+                tracemalloc.start()
             with pytest.raises(SystemExit):
                 app.main(["sql", "--tables", str(tables), "SELECT payload FROM events", flag])
         _, peak = tracemalloc.get_traced_memory()
