@@ -93,7 +93,7 @@ def test_nothing_is_found_in_honest_tables(on_spark: Engine) -> None:
     results = ask(on_spark, honest_world(history(11)), *ASKED)
     assert {r.audit.name: r.rows for r in results if r.verdict == "violated"} == {}
     assert {r.audit.name for r in results if r.verdict == "information"} == {
-        "compacted", "given-up", "latency", "losses", "not-stamped-yet"
+        "behind", "compacted", "given-up", "latency", "losses", "not-stamped-yet", "out-of-order"
     }  # fmt: skip
     assert {r.audit.name: r.rows for r in results if r.audit.name == "not-stamped-yet"} == {"not-stamped-yet": ()}
     assert all(result.rows_examined for result in results)
@@ -379,7 +379,7 @@ def test_discarded_events_and_subscriber_histories_are_listed(on_spark: Engine) 
     told = [(row["g"], row["kind"], row["deliveries"]) for row in rows(history_of_r)]
     assert told == [(1, "granted", None), (3, "received", 2), (7, "granted", None), (8, "received", 2)]
     assert [row["reason"] for row in rows(history_of_r)] == [
-        "not judged before g 1, whatever the start position",
+        "gaps are not checked before g 1",
         *[None] * 3,
     ]
     assert who.title == "Who received event 3 of topic a"
