@@ -30,7 +30,7 @@ _INTEGER = re.compile(r"-?[0-9]{1,18}")
 _TIME = re.compile(r"[12][0-9]{3}-[0-9]{2}-[0-9]{2}([ T][0-9]{2}:[0-9]{2}:[0-9]{2}(\.[0-9]{1,6})?)?")
 _NUMBERS = ("INT", "BIGINT")
 _SCALARS = (*_NUMBERS, "STRING", "BOOLEAN", "TIMESTAMP", "BINARY")
-_AGGREGATES = {
+_AGGREGATES: Mapping[type[exp.Expr], tuple[str, ...]] = {
     exp.Count: _SCALARS,
     exp.Sum: _NUMBERS,
     exp.Min: (*_NUMBERS, "STRING", "TIMESTAMP"),
