@@ -52,6 +52,11 @@ RELEASED["0.5.0"] = RELEASED["0.4.0"] | {
     "streaming/checkpoint/offset_log.py": 3,
 }
 RELEASED["0.6.0"] = RELEASED["0.5.0"]
+RELEASED["0.7.0"] = RELEASED["0.6.0"] | {
+    "sequencer/wire/receipts.py BEFORE_GRANT_VERSION": 4,
+    "sinks/schema.py": 4,
+    "subscriber/receipts/carried.py BEFORE_GRANT_VERSION": 2,
+}
 
 
 def in_code():
