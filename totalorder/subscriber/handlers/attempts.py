@@ -19,7 +19,7 @@ from totalorder.subscriber.handlers.host import Host, Item
 from totalorder.subscriber.handlers.policy import RULES, End, FailurePolicy, Kind, kind_of
 from totalorder.subscriber.handlers.retries import Retries
 from totalorder.subscriber.monitoring.reporter import LOG
-from totalorder.subscriber.monitoring.tracing import handler_span
+from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
 from totalorder.subscriber.positions.failures import Cause, cause_of
 from totalorder.subscriber.positions.store import StoreConnections
 
@@ -146,11 +146,14 @@ class Attempts:
         if attempt > 1 and self._journal is not None:
             self._journal.note_retry(event.sequence, attempt)
         try:
-            with handler_span(event, id=self._host.id, attempt=attempt):
+            if self._is_async or TRACING_MODULE in sys.modules:
+                with handler_span(event, id=self._host.id, attempt=attempt):
+                    given = self._handler(event, *connection)
+                    if self._is_async and inspect.isawaitable(given):
+                        await given
+                        return None
+            else:  # even an empty span is a large part of the cost of a quick handler
                 given = self._handler(event, *connection)
-                if self._is_async and inspect.isawaitable(given):
-                    await given
-                    return None
         except Exception as error:
             return self._judge(error, in_handler=True)
         except asyncio.CancelledError as cancelled:

@@ -8,6 +8,8 @@ from typing import Any
 from totalorder.errors import Error
 from totalorder.subscriber.event import Event, Lost
 
+TRACING_MODULE = "opentelemetry.trace"
+"""An application that traces has imported this module to set up its provider. Others pay for one lookup."""
 _NOTHING = nullcontext()
 
 
@@ -29,8 +31,7 @@ def handler_span(event: Event | Lost, *, id: str, attempt: int = 1) -> AbstractC
     Returns:
         A context manager that yields the span, or None if the application does not use OpenTelemetry.
     """
-    # An application that traces has imported this module to set up its provider. Others pay for one lookup.
-    if "opentelemetry.trace" not in sys.modules or isinstance(event, Lost):
+    if TRACING_MODULE not in sys.modules or isinstance(event, Lost):
         return _NOTHING
     from opentelemetry import propagate, trace
 
