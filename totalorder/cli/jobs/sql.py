@@ -177,7 +177,7 @@ def _answered(
 def _as_on_spark(outputs: Sequence["Output"], rows: Iterator["Row"]) -> Iterator["Row"]:
     """Turns the structs in DuckDB's rows, which are dictionaries, into named tuples like Spark's."""
     structs = {
-        at: namedtuple("Row", re.findall(r"(\w+):", output.type))  # type: ignore[misc]
+        at: namedtuple("Row", re.findall(r"(\w+):", output.type))
         for at, output in enumerate(outputs)
         if output.type.startswith("ARRAY<STRUCT<")
     }
