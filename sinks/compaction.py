@@ -49,8 +49,6 @@ class Compactor:
     def __init__(self, spark: SparkSession, settings: LineageSettings, tables: LineageTables) -> None:
         self._spark, self._settings, self._tables = spark, settings, tables
         self._writes = dict(tables.writes)
-        self.is_working = False
-        """Whether a compaction is running. The watchdog's thread reads this."""
 
     def run(self) -> list[Due]:
         """Runs and returns the compactions that are due. Raises Stopped on a stop request between two tables."""
@@ -64,7 +62,6 @@ class Compactor:
         """Compacts a table. A failure is only logged, because it loses nothing and the next one does the work."""
         log, began = structlog.get_logger().bind(table=one.table), time.monotonic()
         self._tables.check_stop()
-        self.is_working = True
         try:
             with self._tables.turn():
                 self._compact(self._tables.path(one.table), is_major=one.is_major)
@@ -72,8 +69,6 @@ class Compactor:
             log.warning("compaction failed", reason=text_of(error).strip().partition("\n")[0][:300])
         else:
             log.info("compacted", major=one.is_major, took_ms=round((time.monotonic() - began) * 1000))
-        finally:
-            self.is_working = False
 
     def _compact(self, path: str, *, is_major: bool) -> None:
         session = isolated(self._spark, {_KEPT_FROM: str(_FINAL_BYTES if is_major else 1)})

@@ -136,6 +136,7 @@ class Lineage:
         self._refusals = RetryDeadline(_REFUSALS_S, apart_s=_REFUSALS_S)
         self._tables: LineageTables | None = None
         self._compactor: Compactor | None = None
+        self._is_compacting = False
         self._query: StreamingQuery | None = None
         self._ends = contextlib.ExitStack()
         self._on_abandoned = on_abandoned
@@ -387,9 +388,8 @@ class Lineage:
 
     def step(self, status: Status) -> str | None:
         """See `watchdog.Watched`. Spark and this process call each other to read and write a batch."""
-        if self._tables is not None and self._tables.is_waiting:  # A compaction can take longer than any timeout.
-            return None
-        if self._compactor is not None and self._compactor.is_working:
+        # A compaction, by this process or another, can take longer than any timeout.
+        if self._is_compacting or (self._tables is not None and self._tables.is_waiting):
             return None
         if self._step is not None or status.where is None:
             return self._step
@@ -412,6 +412,7 @@ class Lineage:
                 return
             try:
                 self._write_records(batch, number)
+                self._is_compacting = True
                 self._compact(batch.sparkSession)
             except Stopped:  # The next run resumes from the tables, as it does after a crash between two commits.
                 return
@@ -421,6 +422,8 @@ class Lineage:
                 if type(failure) is Error and isinstance(error, PySparkException | Py4JError):  # an unknown cause
                     log_trace(self._log, text_of(error))
                 self._failure = failure
+            finally:
+                self._is_compacting = False
 
     def _write_records(self, batch: DataFrame, number: int) -> None:
         begun = time.monotonic()
@@ -447,7 +450,7 @@ class Lineage:
         if self.audit is None or Due(table="batches", is_major=True) not in done:
             return
         assert self._tables is not None
-        with _evidence(spark, self.settings).locked(self._tables.check_stop):
+        with self.audit.paused():
             if delta_api.is_table(spark, self._tables.path(PROOFS_NAME)):
                 self._compactor.compact(Due(table=PROOFS_NAME, is_major=True))
 

@@ -69,7 +69,7 @@ def _serve(deployment: Deployment, events: int, seconds: int) -> None:
 
 
 def _rows(root: Path) -> int:
-    return min(DeltaTable(root / name).to_pyarrow_dataset().count_rows() for name in ("events", "deliveries"))
+    return min(int(DeltaTable(root / name).to_pyarrow_dataset().count_rows()) for name in ("events", "deliveries"))
 
 
 def _appends(table: Path) -> Iterator[tuple[int, float]]:

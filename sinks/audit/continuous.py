@@ -1,7 +1,9 @@
 """Runs the incremental audits beside the lineage job, in a thread of its own."""
 
+import contextlib
 import threading
 import time
+from collections.abc import Iterator
 
 import structlog
 
@@ -86,6 +88,12 @@ class ContinuousAudit:
             self.outcome, self._commits, self._unproven_since_s = outcome, changes.commits, outcome.unproven_since_s
             self._report(outcome, time.time() - began_s)
             return outcome
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keeps this thread and other processes from writing to the table `proofs` during the block."""
+        with self._running, self._evidence.locked(self._check_stop):
+            yield
 
     def _check_stop(self) -> None:
         if self._stopping.is_set():

@@ -6,12 +6,13 @@ from pathlib import Path
 import pytest
 from builders.lineage_log import MemoryTables, busy_world, run_once
 from deltalake import DeltaTable
-from harness.lineage_kafka import KafkaWorld, assert_complete, created_topics
+from harness.lineage_kafka import KafkaWorld, created_topics, stored
 from structlog.testing import capture_logs
 
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sinks import compaction
 from totalorder.sinks.compaction import Compactor, Due, due
+from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables, compact_table
 
@@ -72,15 +73,19 @@ def test_the_schedule_continues_across_restarts(broker, kafka_admin, unique_name
     monkeypatch.setattr(compaction, "MINOR_WRITES", 2)
     monkeypatch.setattr(compaction, "MAJOR_WRITES", 2)
     world = busy_world(**created_topics(kafka_admin, unique_name("compacting")))
+    world.logs["receipts"].clear()  # They are invented, and would violate the audits.
     files = []
     with kafka_clients.producer(broker.bootstrap_servers) as producer:
         kafka = KafkaWorld(world, broker.bootstrap_servers, tmp_path, producer)
         for auto_compact in (True, True, False):
             world.batch(("a", b"9"))
             kafka.push()
-            with capture_logs() as logs:
-                kafka.run(spark, auto_compact=auto_compact, audit=True)
+            settings = kafka.settings.model_copy(update={"auto_compact": auto_compact, "audit": True})
+            with capture_logs() as logs, Lineage(settings, until_caught_up=True, spark=spark) as lineage:
+                lineage.wait()
+                lineage.check_audits()
             assert not [line for line in logs if line["event"] == "compaction failed"]
             files.append(len(DeltaTable(tmp_path / "events").file_uris()))
     assert files == [1, 1, 2]
-    assert_complete(kafka)
+    assert LOG_RETENTION in DeltaTable(tmp_path / "proofs").metadata().configuration, "it was compacted too"
+    assert len(stored(str(tmp_path), "events")) == 11

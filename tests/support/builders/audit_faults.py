@@ -383,8 +383,8 @@ FAULTS: list[tuple[str, Planted]] = [
     ("digests", forged_digest),
     ("entries", wrong_entry),
     ("missing-entries", missing_entries),
-    ("content", other_content),
     ("content", edited_payload),
+    ("content", other_content),
     ("stamp-order", swap_that_all_subscribers_share),
     ("duplicates", repeat_after_a_retry),
 ]
