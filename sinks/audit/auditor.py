@@ -7,11 +7,11 @@ from pyspark.sql import SparkSession
 
 from totalorder.jobs.storage.files import files_of
 from totalorder.sinks.audit.definitions import Audit, audits, check_values, choose, parse_audit, read_audit, words_used
-from totalorder.sinks.audit.engine import StepReporter
 from totalorder.sinks.audit.progress import ProgressFiles
-from totalorder.sinks.audit.root import READ_ORDER, check_root
-from totalorder.sinks.audit.spark_engine import FEW_ROWS, SQL_CONF, SparkEngine, open_table
-from totalorder.sinks.audit.sql_text import check_is_query, parameters_of, words_of
+from totalorder.sinks.audit.query.engine import StepReporter
+from totalorder.sinks.audit.query.root import READ_ORDER, check_root
+from totalorder.sinks.audit.query.spark_engine import FEW_ROWS, SQL_CONF, SparkEngine, open_table
+from totalorder.sinks.audit.query.sql_text import check_is_query, parameters_of, words_of
 from totalorder.sinks.audit.verdicts import KNOWN, NOT_JUDGED, AuditRunner, Result, Verdict, violated
 from totalorder.sinks.audit.window import WHOLE, Window
 

@@ -15,7 +15,7 @@ from importlib.resources import files
 from pathlib import Path
 
 from totalorder.errors import SettingsError
-from totalorder.sinks.audit.sql_text import (
+from totalorder.sinks.audit.query.sql_text import (
     MAX_SQL_BYTES,
     check_is_query,
     decode_sql,

@@ -5,7 +5,7 @@ from typing import Self
 
 import pyarrow as pa
 
-from totalorder.sinks.audit.duckdb_engine import DuckDBEngine
+from totalorder.sinks.audit.query.duckdb_engine import DuckDBEngine
 from totalorder.sinks.audit.verdicts import AuditRunner
 from totalorder.sinks.audit.window import WHOLE, Window
 

@@ -17,12 +17,12 @@ from totalorder.jobs.storage.commit_lock import LOCK_FILE, CommitLock, FileLock,
 from totalorder.jobs.storage.files import HadoopStore, LocalStore, files_of
 from totalorder.sinks.audit import auditor as auditors, boundary
 from totalorder.sinks.audit.definitions import words_used
-from totalorder.sinks.audit.duckdb_engine import DuckDBEngine, open_duckdb
-from totalorder.sinks.audit.engine import StepReporter
 from totalorder.sinks.audit.failures import spark_errors
 from totalorder.sinks.audit.progress import FOLDER, ProgressFiles
-from totalorder.sinks.audit.root import READ_ORDER
-from totalorder.sinks.audit.spark_engine import open_table
+from totalorder.sinks.audit.query.duckdb_engine import DuckDBEngine, open_duckdb
+from totalorder.sinks.audit.query.engine import StepReporter
+from totalorder.sinks.audit.query.root import READ_ORDER
+from totalorder.sinks.audit.query.spark_engine import open_table
 from totalorder.sinks.audit.verdicts import AuditRunner
 from totalorder.sinks.audit.window import Boundary, Window
 from totalorder.sinks.schema import TABLES

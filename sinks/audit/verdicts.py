@@ -8,8 +8,8 @@ from typing import Any, Literal
 
 from totalorder.errors import SettingsError
 from totalorder.sinks.audit.definitions import Audit, audits, check_values, words_used
-from totalorder.sinks.audit.engine import Engine, Row, StepReporter
-from totalorder.sinks.audit.sql_text import Value
+from totalorder.sinks.audit.query.engine import Engine, Row, StepReporter
+from totalorder.sinks.audit.query.sql_text import Value
 from totalorder.sinks.audit.window import Window
 from totalorder.sinks.schema import TABLES
 

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from totalorder.sinks.audit.engine import Engine
-from totalorder.sinks.audit.sql_text import Value
+from totalorder.sinks.audit.query.engine import Engine
+from totalorder.sinks.audit.query.sql_text import Value
 from totalorder.sinks.trace.search import Search
 from totalorder.sinks.trace.timeline import Change, Coverage, Delivery, EventTrace, Progress, Subscribers, Trace
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from totalorder.errors import SettingsError
-from totalorder.sinks.audit.sql_text import Value
+from totalorder.sinks.audit.query.sql_text import Value
 
 _CONDITIONS = {
     "key": "key = :key",

@@ -32,8 +32,9 @@ from totalorder.cli import app
 from totalorder.cli.jobs.audit import show_rows
 from totalorder.errors import SettingsError
 from totalorder.sinks import chunking, local_reader, session
-from totalorder.sinks.audit import evidence, spark_engine
+from totalorder.sinks.audit import evidence
 from totalorder.sinks.audit.auditor import FEW_ROWS, SQL_CONF, Auditor, Result, audits, parse_audit
+from totalorder.sinks.audit.query import spark_engine
 from totalorder.sinks.audit.report import LATENCIES
 from totalorder.sinks.schema import TABLES
 
@@ -559,7 +560,9 @@ def test_query_opens_only_the_tables_that_it_uses(
         return local_reader.read_small(root, name)
 
     monkeypatch.setattr(spark_engine, "read_small", spied)
-    assert run("sql", "--tables", delta, "SELECT count(*) FROM Events -- not batches", "--json", "--engine", "spark") == 0
+    assert (
+        run("sql", "--tables", delta, "SELECT count(*) FROM Events -- not batches", "--json", "--engine", "spark") == 0
+    )
     assert json.loads(capfd.readouterr().out) == {"count(1)": 48}
     assert opened == ["events"]
     opened.clear()

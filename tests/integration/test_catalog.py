@@ -16,9 +16,10 @@ from totalorder.cli import app
 from totalorder.local.jars import jar_paths, spark_home
 from totalorder.local.java import SHORT_RUN, find_java
 from totalorder.sinks import session
-from totalorder.sinks.audit import catalog, retention
+from totalorder.sinks.audit import retention
 from totalorder.sinks.audit.auditor import FEW_ROWS, audits
 from totalorder.sinks.audit.evidence import Evidence
+from totalorder.sinks.audit.query import catalog
 
 VIEWS = [audit for audit in audits() if catalog.obstacle(audit) is None]
 

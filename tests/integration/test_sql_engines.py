@@ -15,9 +15,9 @@ from totalorder.cli import app
 from totalorder.sinks import session
 from totalorder.sinks.audit.auditor import Auditor
 from totalorder.sinks.audit.definitions import audits
-from totalorder.sinks.audit.duckdb_engine import open_duckdb
-from totalorder.sinks.audit.portable import portable_outputs
-from totalorder.sinks.audit.sql_text import parameters_of
+from totalorder.sinks.audit.query.duckdb_engine import open_duckdb
+from totalorder.sinks.audit.query.portable import portable_outputs
+from totalorder.sinks.audit.query.sql_text import parameters_of
 
 TEXTS = ["", "A", "a ", "ä", "a\u0308", "\U0001f600", "\uffee", "a%b", "a\nb", "o'x\\", "10", "9", "${java:user.name}"]
 KEYS = [None, b"", b"4711", b"\x00", b"\x7f", b"\x80", b"\xff\x00", "ü".encode()]

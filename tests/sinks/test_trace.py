@@ -14,7 +14,7 @@ from models.reference import Change, Event, change
 from totalorder.cli import app
 from totalorder.cli.jobs import trace as command
 from totalorder.sinks.audit.auditor import Auditor
-from totalorder.sinks.audit.duckdb_engine import open_duckdb
+from totalorder.sinks.audit.query.duckdb_engine import open_duckdb
 from totalorder.sinks.trace import lookup
 from totalorder.sinks.trace.search import Search
 

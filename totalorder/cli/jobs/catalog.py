@@ -38,9 +38,9 @@ def run(
     config: Config = None,
 ) -> None:
     """Prints the statements."""
-    from totalorder.sinks.audit import catalog
     from totalorder.sinks.audit.definitions import audits
     from totalorder.sinks.audit.evidence import Evidence
+    from totalorder.sinks.audit.query import catalog
     from totalorder.sinks.schema import PROOFS_NAME
 
     if schema is not None and not _SCHEMA.fullmatch(schema):
@@ -62,7 +62,7 @@ def run(
 
 def _check_migrated(evidence: "Evidence") -> None:
     """Raises SettingsError if a table lacks a column. A view could not show it as null and also notice its arrival."""
-    from totalorder.sinks.audit.root import table_path
+    from totalorder.sinks.audit.query.root import table_path
     from totalorder.sinks.delta_files import data_files
     from totalorder.sinks.schema import TABLES
 

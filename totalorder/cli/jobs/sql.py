@@ -30,8 +30,8 @@ from totalorder.errors import SettingsError
 from totalorder.user_input import expand_home
 
 if TYPE_CHECKING:
-    from totalorder.sinks.audit.engine import Row
-    from totalorder.sinks.audit.portable import Output
+    from totalorder.sinks.audit.query.engine import Row
+    from totalorder.sinks.audit.query.portable import Output
 
 _HELP = """Query the lineage tables with Spark SQL. SHOW TABLES lists them, and DESCRIBE explains their columns.
 
@@ -86,7 +86,7 @@ def run(
 ) -> None:
     """Prints what the query returns."""
     from totalorder.sinks.audit.definitions import check_values
-    from totalorder.sinks.audit.sql_text import parameters_of, single_statement
+    from totalorder.sinks.audit.query.sql_text import parameters_of, single_statement
 
     if as_json and as_csv:
         raise SettingsError("--json and --csv cannot be combined")
@@ -113,7 +113,7 @@ def run(
 
 def _text_of(query: str | None, file: Path | None) -> str:
     """Returns the SQL from the argument, the file or standard input."""
-    from totalorder.sinks.audit.sql_text import MAX_SQL_BYTES, decode_sql
+    from totalorder.sinks.audit.query.sql_text import MAX_SQL_BYTES, decode_sql
 
     if query is not None and file is not None:
         raise SettingsError("A query and --file cannot be combined", remedy="Give only one of them")
@@ -139,10 +139,10 @@ def _answered(
     root: str, conf: Mapping[str, str], sql: str, values: Mapping[str, str], max_rows: int | None, *, on_spark: bool
 ) -> Iterator[_Answer]:
     """Yields the columns and rows of a statement: from the schema or DuckDB if possible, or else from Spark."""
-    from totalorder.sinks.audit import metadata
-    from totalorder.sinks.audit.portable import portable_outputs
-    from totalorder.sinks.audit.root import check_root
-    from totalorder.sinks.audit.sql_text import check_is_query, without_comments
+    from totalorder.sinks.audit.query import metadata
+    from totalorder.sinks.audit.query.portable import portable_outputs
+    from totalorder.sinks.audit.query.root import check_root
+    from totalorder.sinks.audit.query.sql_text import check_is_query, without_comments
 
     root, is_metadata = expand_home(root), metadata.is_metadata(sql)
     if not is_metadata:
@@ -164,7 +164,7 @@ def _answered(
                 yield [output.name for output in outputs], _as_on_spark(outputs, rows)
                 return
 
-    from totalorder.sinks.audit.spark_engine import STREAMING_CONF
+    from totalorder.sinks.audit.query.spark_engine import STREAMING_CONF
 
     conf = conf if max_rows is not None else STREAMING_CONF | dict(conf)
     with opened(root, conf, None if is_metadata else [sql], on_spark=True) as engine:

@@ -19,7 +19,7 @@ from totalorder.user_input import expand_home
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
-    from totalorder.sinks.audit.engine import Engine
+    from totalorder.sinks.audit.query.engine import Engine
 
 Tables = Annotated[
     str | None, typer.Option("--tables", "-t", metavar="DIR", help="Root of the lineage tables: a directory, or a URI.")
@@ -85,7 +85,7 @@ def opened(
 
     DuckDB runs the queries if it can read the tables, unless `on_spark` is set. Otherwise a Spark session is started.
     """
-    from totalorder.sinks.audit.root import check_root
+    from totalorder.sinks.audit.query.root import check_root
 
     tables = expand_home(tables)
     check_root(tables)
@@ -106,8 +106,8 @@ def opened(
 def open_local(root: str, sql: Sequence[str] | None) -> "Engine | None":
     """Opens the same rows with DuckDB, or returns None if only Spark can read them."""
     from totalorder.jobs.storage.files import LocalStore
-    from totalorder.sinks.audit.duckdb_engine import open_duckdb
     from totalorder.sinks.audit.progress import ProgressFiles
+    from totalorder.sinks.audit.query.duckdb_engine import open_duckdb
 
     if "://" in root:
         return None

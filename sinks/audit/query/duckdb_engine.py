@@ -19,10 +19,10 @@ from sqlglot.errors import SqlglotError
 from totalorder.errors import LimitExceeded, SettingsError
 from totalorder.sinks.audit.cycles import CycleFinder
 from totalorder.sinks.audit.definitions import audits, words_used
-from totalorder.sinks.audit.engine import Engine, Row, StepReporter
-from totalorder.sinks.audit.root import READ_ORDER
-from totalorder.sinks.audit.sql_text import Value, in_utc, parameters_of
-from totalorder.sinks.audit.translation import duckdb_type, translated
+from totalorder.sinks.audit.query.engine import Engine, Row, StepReporter
+from totalorder.sinks.audit.query.root import READ_ORDER
+from totalorder.sinks.audit.query.sql_text import Value, in_utc, parameters_of
+from totalorder.sinks.audit.query.translation import duckdb_type, translated
 from totalorder.sinks.audit.window import BASELINE_TYPES, WHOLE, Window
 from totalorder.sinks.delta_files import DataFiles, data_files
 from totalorder.sinks.schema import TABLES

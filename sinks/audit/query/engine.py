@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Self
 
-from totalorder.sinks.audit.sql_text import Value
+from totalorder.sinks.audit.query.sql_text import Value
 
 Row = tuple[Any, ...]
 StepReporter = Callable[[str], AbstractContextManager[None]]

@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterator
 
 from totalorder.sinks.audit.definitions import Audit, audits
-from totalorder.sinks.audit.root import table_path
-from totalorder.sinks.audit.sql_text import literal, without_comments, words_of
+from totalorder.sinks.audit.query.root import table_path
+from totalorder.sinks.audit.query.sql_text import literal, without_comments, words_of
 from totalorder.sinks.audit.window import BASELINE_TYPES, Window
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
 

@@ -29,10 +29,10 @@ from pyspark.sql.udtf import UserDefinedTableFunction
 from totalorder.jobs.storage.files import files_of
 from totalorder.sinks.audit.cycles import CycleFinder
 from totalorder.sinks.audit.definitions import audits, words_used
-from totalorder.sinks.audit.engine import Engine, Row, StepReporter
 from totalorder.sinks.audit.failures import spark_errors
-from totalorder.sinks.audit.root import READ_ORDER, check_columns, no_table, table_path
-from totalorder.sinks.audit.sql_text import Value, bound
+from totalorder.sinks.audit.query.engine import Engine, Row, StepReporter
+from totalorder.sinks.audit.query.root import READ_ORDER, check_columns, no_table, table_path
+from totalorder.sinks.audit.query.sql_text import Value, bound
 from totalorder.sinks.audit.window import Window
 from totalorder.sinks.delta_api import is_table
 from totalorder.sinks.local_reader import read_small

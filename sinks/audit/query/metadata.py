@@ -3,9 +3,9 @@
 import os
 
 from totalorder.sinks.audit.definitions import audits
-from totalorder.sinks.audit.engine import Row
-from totalorder.sinks.audit.root import table_path
-from totalorder.sinks.audit.sql_text import tokens_of
+from totalorder.sinks.audit.query.engine import Row
+from totalorder.sinks.audit.query.root import table_path
+from totalorder.sinks.audit.query.sql_text import tokens_of
 from totalorder.sinks.schema import PROOFS, PROOFS_NAME, TABLES
 
 

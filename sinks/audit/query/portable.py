@@ -14,7 +14,7 @@ from itertools import pairwise
 import sqlglot
 from sqlglot import exp
 
-from totalorder.sinks.audit.sql_text import tokens_of, without_comments
+from totalorder.sinks.audit.query.sql_text import tokens_of, without_comments
 from totalorder.sinks.schema import TABLES
 
 _MAX_TOKENS = 2_000
