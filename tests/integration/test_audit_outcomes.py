@@ -14,6 +14,7 @@ from sim.audits import DuckAuditor, rows_of
 from totalorder.sinks.audit import proofs
 from totalorder.sinks.audit.auditor import FEW_ROWS, Auditor, choose
 from totalorder.sinks.audit.incremental import audit_incrementally
+from totalorder.sinks.audit.verdicts import KNOWN
 
 Rows = list[dict[str, Any]]
 Ask = Callable[..., dict[str, Rows]]
@@ -32,7 +33,7 @@ def ask(request: pytest.FixtureRequest) -> Iterator[Ask]:
             for key, value in FEW_ROWS.items():
                 spark.conf.set(key, value)
             world.register(spark)
-            auditor = Auditor.of_views(spark, sql=[audit.sql for audit in chosen])
+            auditor = Auditor.of_views(spark, sql=[KNOWN, *(audit.sql for audit in chosen)])
             ends.callback(auditor.close)
         else:
             auditor = ends.enter_context(DuckAuditor(world.arrow()))
