@@ -374,8 +374,8 @@ class OffsetSampler:
         if known is None or not self._is_routed:
             return False
 
-        topics = {sources[index].topic for index in silent}
-        request = partial(metadata_request, topics, client_id=self._metadata.client_id)
+        names = {sources[index].topic for index in silent}
+        request = partial(metadata_request, names, client_id=self._metadata.client_id)
         for reported in self._ask_all(METADATA, request, self._read_metadata):
             found = merged(known, reported)
             if elected(sources, silent, known, found):
