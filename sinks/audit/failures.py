@@ -22,6 +22,11 @@ def spark_errors(where: str) -> Iterator[None]:
         yield
     except BrokenPipeError:  # from printing results
         raise
+    except EOFError as error:  # from reading results
+        raise Error(
+            f"Spark's JVM has exited during {where}, probably for lack of memory. The output is incomplete",
+            remedy="Give it more, such as --spark spark.driver.memory=8g, or select fewer columns",
+        ) from error
     except (Py4JError, OSError) as error:
         raise _failed(error, where) from error
     except PySparkException as error:

@@ -95,6 +95,8 @@ def test_without_deliveries_there_is_no_latency() -> None:
 
 def test_ctrl_c_during_a_query_stays_an_interrupt() -> None:
     with DuckAuditor({}) as auditor:
-        auditor.engine._duck = Mock(wraps=auditor.engine._duck, **{"execute.side_effect": RuntimeError("Query interrupted")})
+        auditor.engine._duck = Mock(
+            wraps=auditor.engine._duck, **{"execute.side_effect": RuntimeError("Query interrupted")}
+        )
         with pytest.raises(KeyboardInterrupt):
             auditor.query("SELECT 1")

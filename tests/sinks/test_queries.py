@@ -21,7 +21,9 @@ from models.reference import change, events
 
 from totalorder.cli import app
 from totalorder.cli.jobs.rows import csv_lines
+from totalorder.errors import Error
 from totalorder.sinks import session
+from totalorder.sinks.audit.failures import spark_errors
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.schema import TABLES
 
@@ -221,3 +223,9 @@ def test_the_default_report_has_the_latency_of_every_subscriber(run: Run) -> Non
     assert [row["subscriber"] for row in delivered if row["topic"] is None] == [None, *SUBSCRIBERS]
     assert ([row["topic"] for row in delivered if row["topic"]], latency["more_rows"]) == (list("abcdefghij"), True)
     assert len(run("audit", "--only", "latency", "--json", "--rows", 10).objects[0]["rows"]) == 10
+
+
+def test_a_jvm_that_exits_while_it_returns_rows_is_explained():
+    with pytest.raises(Error, match="The output is incomplete") as raised, spark_errors("the query"):
+        raise EOFError
+    assert "spark.driver.memory" in raised.value.remedy

@@ -3,12 +3,11 @@
 from collections.abc import Sequence
 
 import numpy as np
-from kafka.errors import TopicAuthorizationFailedError
 
-from totalorder.kafka.connection.protocol import UNKNOWN_TOPIC, Address, Offsets, OffsetsRequest
+from totalorder.kafka.connection.protocol import TOPIC_DENIED, UNKNOWN_TOPIC, Address, Offsets, OffsetsRequest
 from totalorder.streaming.source.sampling.growth import Probe
 
-_ABSENT = (UNKNOWN_TOPIC, TopicAuthorizationFailedError.errno)
+_ABSENT = (UNKNOWN_TOPIC, TOPIC_DENIED)
 """The domain cannot admit a topic that it may not describe."""
 
 

@@ -31,7 +31,8 @@ Config = Annotated[
     ),
 ]
 Spark = Annotated[list[str] | None, typer.Option("--spark", metavar="KEY=VALUE", help="A Spark setting. Repeatable.")]
-_JAVA = {"spark.driver.memory": "2g", "spark.driver.extraJavaOptions": SHORT_RUN}
+_JAVA = {"spark.driver.memory": "2g", "spark.driver.extraJavaOptions": f"{SHORT_RUN} -XX:+ExitOnOutOfMemoryError"}
+"""A JVM that survives running out of memory can lose the thread that returns the rows, and the command would hang."""
 
 
 def located(config: Path | None, tables: str | None, spark: list[str] | None) -> tuple[str, dict[str, str]]:

@@ -21,9 +21,9 @@ def register(app: typer.Typer) -> None:
     """Add the command."""
     app.command(
         "trace",
-        help="Show what happened to the events with a key, a header or an offset.\n\n"
-        "It reads the lineage tables, and prints when each event was published and ordered, and what each subscriber "
-        "did with it. The exit code is 1 if no event matches.",
+        help="Show what happened to an event.\n\n"
+        "It finds events in the lineage tables by key, header or offset. It prints when each was published and "
+        "ordered, and what each subscriber did with it. The exit code is 1 if no event matches.",
     )(run)
 
 

@@ -39,7 +39,7 @@ RENEW_EPOCH = Api("InitProducerId", 22, 3, 3)
 LATEST, EARLIEST = -1, -2
 """Special timestamps that request the last stable offset and the log start offset."""
 MAX_ANSWER_BYTES = 1 << 26
-UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC = -1, 3
+UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC, TOPIC_DENIED = -1, 3, 29
 CLIENT_ID = "totalorder-look"
 """The client id unless the user sets `client.id`."""
 
