@@ -42,7 +42,6 @@ def kafka(broker, kafka_admin, unique_name, tmp_path):
     [
         ("executors", ("keys", "headers")),
         pytest.param("executors", ("keys",), marks=pytest.mark.long),
-        pytest.param("too large", ("keys", "headers"), marks=pytest.mark.long),
         ("driver", ("keys", "headers", "payload")),
         pytest.param("driver", ("headers",), marks=pytest.mark.long),
     ],
@@ -50,13 +49,11 @@ def kafka(broker, kafka_admin, unique_name, tmp_path):
 def test_the_chosen_contents_are_stored(kafka, spark, monkeypatch, path, options):
     """On the driver, two of the records are too large for the first pass."""
     monkeypatch.setattr(chunking, "AT_ONCE_BYTES", 100_000)
-    if path != "driver":
+    if path == "executors":
         monkeypatch.setattr(plan, "BULK_BYTES", 1)
-    if path == "too large":
-        monkeypatch.setattr(plan, "CONTENTS_BYTES", 1_000)
     with capture_logs() as logs:
         kafka.run(spark, **dict.fromkeys(options, True))
-    assert any(line["event"] == "building the rows on the driver" for line in logs) == (path == "too large")
+    assert "building the rows on the driver" not in [line["event"] for line in logs]
 
     rows = sorted(stored(kafka.settings.tables, "events"), key=lambda row: (row["offset"], row["kafka_topic"]))
     assert [row["key"] for row in rows] == [key if "keys" in options else None for key, _ in RECORDS]

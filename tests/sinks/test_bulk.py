@@ -18,7 +18,8 @@ from builders.lineage_log import (
     world_made_anew,
 )
 
-from totalorder.kafka.block import TIMESTAMP, RecordBlock
+from totalorder.errors import Error
+from totalorder.kafka.block import KEY_SIZE, TIMESTAMP, RecordBlock
 from totalorder.sequencer.wire.receipts import Outcome
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
@@ -143,6 +144,19 @@ def test_a_timestamp_beyond_the_column_is_null() -> None:
         block.table[:, TIMESTAMP] -= 1_700_000_000_000_000_000
     (found,) = rows.event_rows("d", task, far)
     assert (found.column("event_time").null_count, found.column("read_crc32").null_count) == (len(found), 0)
+
+
+def test_a_task_refuses_more_keys_than_it_may_hold() -> None:
+    """The driver then takes over, as after any failed task."""
+    world, tables = busy_world(), MemoryTables()
+    tasks = Tasks(world, tables)
+    run_once(world, tables, bulk=tasks)
+    blocks = list(tasks._records(tasks.tasks[0]))
+    for _, block in blocks:
+        block.table[:, KEY_SIZE] = plan.CONTENTS_BYTES + 1
+    assert list(rows.event_rows("d", tasks.tasks[0], blocks))
+    with pytest.raises(Error, match="The keys and headers of one task exceed"):
+        rows.event_rows("d", tasks.tasks[0], blocks, ["key"])
 
 
 def test_outcomes_reach_the_table_and_are_unknown_for_an_old_subscriber() -> None:
