@@ -1,6 +1,7 @@
 """What the sources of one domain share: their Kafka clients, and filtered delivery from a session."""
 
 from abc import abstractmethod
+from collections.abc import Callable
 from typing import Any
 
 from totalorder.errors import Error
@@ -66,14 +67,15 @@ class DomainSource(StreamSource):
             return None
         first = self._next_number()
         try:
-            return self._delivery.deliver_next() if self.selection is None else self._next_passing(self.selection)
+            deliver = self._delivery.deliver_next
+            return deliver() if self.selection is None else self._next_passing(self.selection, deliver)
         finally:
             self._note_taken(first)
 
-    def _next_passing(self, selection: Selection) -> Event | Lost | None:
+    def _next_passing(self, selection: Selection, deliver: Callable[[], Event | Lost | None]) -> Event | Lost | None:
         try:
             for _ in range(self._delivery.available):
-                if (event := self._delivery.deliver_next()) is None:
+                if (event := deliver()) is None:
                     break
                 if selection.passes(event):
                     if self.journal is not None:

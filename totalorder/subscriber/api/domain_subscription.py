@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 from totalorder.errors import (
@@ -93,8 +94,11 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
                 if self.selection is None and options.positions is None:
                     self.acknowledge_at_once = self._live.acknowledge_newest
             self._tracker = SubscriptionTracker(self.session, self._live, options, self._last_returned)
-            self.has_fast_path = self.selection is None
-            self.take_at_once = self._delivery.at_once  # type: ignore[method-assign]
+            at_once: Callable[[], Any] = self._delivery.at_once
+            if self.selection is not None:
+                at_once = partial(self._next_passing, self.selection, at_once)
+            self.has_fast_path = True
+            self.take_at_once = at_once  # type: ignore[method-assign]
             self.session.start(choice)
             self._warn_of_unseen()
             if self._turn is not None:
