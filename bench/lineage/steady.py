@@ -34,7 +34,7 @@ def measure(config: Path | None, seconds: int) -> dict[str, Any]:
     progress("Starting a broker and the jobs")
     with deployed(backlog.PARTITIONS) as deployment:
         root = deployment.processes.folder / "tables"
-        deployment.start_job()
+        deployment.start_job("--trigger-ms", "auto")
         deployment.subscribe(backlog.SUBSCRIBER)
         job = deployment.start("lineage", READY, "--tables", str(root), *(("--config", str(config)) if config else ()))
 
