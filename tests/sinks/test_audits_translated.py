@@ -66,24 +66,33 @@ def test_first_batch_without_positions_is_not_a_gap(first: int) -> None:
 
 
 def test_gap_is_excused_only_if_a_process_without_receipts_delivered_the_event() -> None:
-    sim, tables, gaps = next(filter(None, map(with_gaps, (86, *range(1000)))))
+    sim, tables, gap = next(filter(None, map(with_planted_gap, range(10))))
+    with pytest.raises(AssertionError, match="the audit gaps finds"):
+        check_audits(sim, tables)
+
+    sim.by_nonce[gap["nonce"]].receipts = False
     check_audits(sim, tables)
+
     for process in sim.by_nonce.values():
-        process.deliveries = [delivery for delivery in process.deliveries if delivery.event.g != gaps[0]["g"]]
+        process.deliveries = [delivery for delivery in process.deliveries if delivery.event.g != gap["g"]]
     with pytest.raises(AssertionError, match="the audit gaps finds"):
         check_audits(sim, tables)
 
 
-def with_gaps(seed: int) -> tuple[Simulation, dict[str, pa.Table], list[dict[str, Any]]] | None:
-    """Returns a simulation run, its tables and any rows from `gaps`. One seed in fifty has some, such as 86."""
+def with_planted_gap(seed: int) -> tuple[Simulation, dict[str, pa.Table], dict[str, Any]] | None:
+    """Returns a simulation run, its tables without one delivery, and that row, if `gaps` finds just that."""
     with Simulation(seed, without=("live",)) as sim:
         sim.run(STEPS)
         sim.heal()
     lineage = lineage_of(sim)
     tables = {name: lineage.rows(name) for name in TABLES}
-    with DuckAuditor(tables) as auditor:
-        gaps = rows_of(ask_all(auditor, ["gaps"])[0])
-    return (sim, tables, gaps) if gaps else None
+    rows = tables["deliveries"].to_pylist()
+    for at in [at for at, row in enumerate(rows) if row["outcome"] == "acknowledged" and row["tag"] is None][1:6]:
+        planted = tables | {"deliveries": tables["deliveries"].filter([other != at for other in range(len(rows))])}
+        with DuckAuditor(planted) as auditor:
+            if [gap["g"] for gap in rows_of(ask_all(auditor, ["gaps"])[0])] == [rows[at]["g"]]:
+                return sim, planted, rows[at]
+    return None
 
 
 def test_without_deliveries_there_is_no_latency() -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import threading
+from dataclasses import replace
 from types import SimpleNamespace
 from uuid import UUID
 
@@ -14,6 +15,7 @@ from totalorder.config import Settings
 from totalorder.errors import StateError
 from totalorder.jobs.storage.files import LocalStore
 from totalorder.streaming.driver.truncation_guard import FILE, TruncationGuard
+from totalorder.streaming.source.sampling.settings import FOR_TRUNCATIONS
 
 TOPICS = ("orders", "shop.stamps", "shop.grants", "shop.control")
 
@@ -21,7 +23,9 @@ TOPICS = ("orders", "shop.stamps", "shop.grants", "shop.control")
 @pytest.fixture
 def brokers(monkeypatch):
     monkeypatch.setattr("totalorder.streaming.source.sampling.policy.FALL_S", 0.1)
-    monkeypatch.setattr("totalorder.streaming.driver.truncation_guard._SAMPLE_MS", 20)
+    monkeypatch.setattr(
+        "totalorder.streaming.driver.truncation_guard.FOR_TRUNCATIONS", replace(FOR_TRUNCATIONS, look_ms=20)
+    )
     with contextlib.closing(FakeBrokers(2)) as made:
         for number, topic in enumerate(TOPICS, 1):
             made.ids[topic], made.leaders[topic, 0], made.ends[topic, 0] = UUID(int=number), 0, 100

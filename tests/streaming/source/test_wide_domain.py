@@ -34,6 +34,7 @@ class Domain:
         monkeypatch.setattr(coordinator, "LogWriter", lambda *_: self)
         monkeypatch.setattr(slice_feed, "SharedLog", lambda *_, **__: self.log)
         monkeypatch.setattr(slice_feed, "OffsetSampler", self.sampler)
+        monkeypatch.setattr(slice_feed, "TopicDiscovery", lambda *_: self)
         topics = [EventTopic(name=name, topic_id=f"{name}-id") for name in SETTINGS.topics]
         SourceMailbox(folder).give_record(
             DomainRecord.begin(SETTINGS, topics=topics, own_ids={"d.control": "d.control-id"})
@@ -54,7 +55,7 @@ class Domain:
         self.on_look = on_look
         return self
 
-    def watch(self, sources, _known):
+    def watch(self, sources, *_):
         self.sources = sources
 
     def advance(self, indexes, counts):
@@ -72,7 +73,8 @@ class Domain:
     def send(self, value, headers):
         self.cuts.append((value, dict(headers)))
 
-    start = stop = close = await_acknowledged = lambda *_: None
+    is_growing, covered = False, frozenset()
+    start = stop = close = await_acknowledged = expect = follow = lambda *_: None
 
 
 def advances_in(plans):

@@ -140,9 +140,8 @@ def test_paths_in_the_home_directory(publish, tmp_path, monkeypatch):
 @pytest.mark.parametrize(("as_json", "padding"), [(False, ""), (False, " x" * 200), (True, "")])
 def test_sql_escapes_control_characters(monkeypatch, capsys, as_json, padding):
     column, value = "c\x1b[1m", f"ä\x1b[2J\x9b\x7f\u202e{padding}"
-    auditor = SimpleNamespace(check=lambda *_: None, query=lambda *_, **__: ((column,), [(value,)]))
-    monkeypatch.setattr(sql, "opened", lambda *_: nullcontext(auditor))
-    sql.run("SELECT 1", "tables", as_json=as_json)
+    monkeypatch.setattr(sql, "_answered", lambda *_, **__: nullcontext(((column,), iter([(value,)]))))
+    APP(["sql", "SELECT 1", "--tables", "tables", *(["--json"] if as_json else [])], standalone_mode=False)
     out = capsys.readouterr().out
     assert not set(out) & set("\x1b\x9b\x7f\u202e")
     assert json.loads(out) == {column: value} if as_json else r"ä\x1b[2J\x9b\x7f\u202e" in out
