@@ -91,6 +91,13 @@ def readme_block(language: str, word: str) -> str:
     return found
 
 
+def trace_steps(text: str) -> set[tuple[str, str]]:
+    """Return each event's topic with each line of its timeline, without the times."""
+    events = re.findall(r"^(\w+), partition .*, key 4711\n((?:  .*\n)+)", text, re.MULTILINE)
+    assert len(events) == 2, text
+    return {(topic, line.rpartition("  ")[2]) for topic, lines in events for line in lines.splitlines()}
+
+
 @contextmanager
 def terminal(python: FreshPython, name: str, *command: str) -> Iterator[Callable[[str], str]]:
     """Run a command until Ctrl-C. Yield a function that waits for a text, and returns all output so far."""
@@ -144,6 +151,5 @@ def test_the_three_uses_of_the_readme_run_as_written(source: str, tmp_path: Path
         python.run("sh", "-ec", readme_block("sh", "totalorder publish"))
         assert """orders b'{"order": 1}'\npayments b'{"paid": 5}'\n""" in program("payments b")
 
-        output = python.run("sh", "-ec", readme_block("sh", "totalorder sql"))
-    expected = readme_block("text", "subscriber").splitlines()
-    assert [line.rstrip() for line in output.splitlines()[-len(expected) :]] == expected, output
+        output = python.run("sh", "-ec", readme_block("sh", "totalorder trace"))
+    assert trace_steps(readme_block("text", "published")) <= trace_steps(output), output
