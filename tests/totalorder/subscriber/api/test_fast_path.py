@@ -67,9 +67,10 @@ def test_fast_path_matches_the_slow_path(seed: int, m: int, monkeypatch: pytest.
     assert len(receipts) > 20
 
 
-def test_most_events_take_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("where", "topics"), [(None, "abc"), ("_topic <> 'b'", "ac")])
+def test_most_events_take_the_fast_path(where: str | None, topics: str, monkeypatch: pytest.MonkeyPatch) -> None:
     sim = Simulation()
-    subscriber = sim.subscriber("abc")
+    subscriber = sim.subscriber("abc", where=where)
     for at in range(30):
         sim.publish("abc"[at % 3])
     await_ready(subscriber, 30)
@@ -81,7 +82,8 @@ def test_most_events_take_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None
         return deliver_next(session)
 
     monkeypatch.setattr(Session, "deliver_next", counting)
-    events = take(subscriber, 30)
+    events = take(subscriber, 10 * len(topics))
+    assert sorted(event.topic for event in events) == sorted(topics * 10)
     assert [event.g for event in events] == sorted({event.g for event in events})
     assert len(slow_calls) < 15
 
