@@ -98,7 +98,9 @@ def test_a_broker_that_lags_ends_nothing(
     brokers.stale[1 - lagging], _ = told(brokers, **ids), brokers.stale.pop(lagging)
     brokers.ends["orders", 0] = 9
     assert orders(cutter.end_after(end, 100, WAIT_S)) == (9, 2)
-    assert not handover.take_topics_changed()
+    assert not cutter._gone
+    # A topic that is missing and then responds may have been recreated, so the driver may be asked to check it.
+    assert not ids or not handover.take_topics_changed()
 
 
 @pytest.mark.parametrize("ids", [{}, {"orders": FORMER}])

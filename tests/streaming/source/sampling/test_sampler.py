@@ -333,7 +333,8 @@ def test_frozen_broker_delays_samples_and_is_then_omitted(own: LocalBroker) -> N
             # Use the last outage. A broker that accepts the connection slowly causes an earlier one.
             *_, (whole, first) = (pair for pair in pairwise(looks) if pair[1].silent and not pair[0].silent)
             assert first.ended_s - whole.ended_s >= PATIENCE_MS / 1000
-            assert looker.figures().longest_ms >= PATIENCE_MS * 0.9
+            # The slow sample is repeated, so the wait lies between the starts of two samples.
+            assert looker.figures().longest_period_ms >= PATIENCE_MS * 0.9
             seen = len(looks)
             wait_until(lambda: len(looks) > seen + 3, "more samples without it")
         publish(own.bootstrap_servers, {("orders", 1): 1})
