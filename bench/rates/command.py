@@ -7,7 +7,7 @@ from typing import Any
 from totalorder.bench.harness.deployment import SHORT_JOB, deployed
 from totalorder.bench.harness.java_producer import JavaProducer
 from totalorder.bench.harness.outcome import Outcome, Request, Size, Table, cell, progress
-from totalorder.bench.rates import advances, backlog, burst, narrow, ramp, releases, sampler, steady
+from totalorder.bench.rates import advances, backlog, burst, narrow, neighbour, quiet, ramp, releases, sampler, steady
 from totalorder.bench.rates.plan import LIVE_PARTS, PARTS, PLANS, RatesPlan
 
 Columns = Sequence[tuple[str, str, int]]
@@ -79,7 +79,41 @@ _SAMPLER: Columns = (
     ("other", "other_p99_ms", 0),
     ("ratio", "p99_ms_ratio", 2),
 )
+_QUIET: Columns = (
+    ("service", "service", 0),
+    ("own + other events/s", "case", 0),
+    ("cores", "cores", 4),
+    ("other", "other_cores", 4),
+    ("ratio", "cores_ratio", 2),
+    ("plain", "plain_cores", 4),
+    ("requests/s", "requests_per_s", 1),
+    ("other", "other_requests_per_s", 1),
+    ("ratio", "requests_per_s_ratio", 2),
+    ("plain", "plain_requests_per_s", 1),
+    ("p50", "p50_ms", 1),
+    ("other", "other_p50_ms", 1),
+    ("ratio", "p50_ms_ratio", 2),
+    ("plain", "plain_p50_ms", 1),
+)
+_FIFTY: Columns = (
+    ("services", "services", 0),
+    ("p50", "p50_ms", 1),
+    ("p99", "p99_ms", 0),
+    ("cores of all", "cores", 3),
+    ("MB of each", "resident_mb", 0),
+    ("broker's cores", "broker_cores", 3),
+    ("without services", "broker_alone_cores", 3),
+)
+_NEIGHBOUR: Columns = (
+    ("events", "events", 0),
+    ("pause", "pause_s", 2),
+    ("plain", "plain_pause_s", 2),
+    ("other", "other_pause_s", 2),
+    ("plain beside it", "other_plain_pause_s", 2),
+    ("ratio", "pause_s_ratio", 2),
+)
 _LIVE_TRIGGER = ("--trigger-ms", "3000")
+_QUIET_TRIGGER = ("--trigger-ms", "auto")
 
 
 def run(request: Request) -> Outcome:
@@ -123,6 +157,11 @@ def run(request: Request) -> Outcome:
     if "releases" in plan.parts:
         progress("Starting a broker and the job to compare releases")
         data["releases"] = [{"partitions": plan.partitions[0]} | row for row in releases.measure(plan, flags)]
+    quiet_flags = [*_QUIET_TRIGGER, *flags] if plan.trigger_ms is None else flags
+    if not {"quiet", "kinds", "fifty"}.isdisjoint(plan.parts):
+        data |= quiet.measure(plan, quiet_flags)
+    if "neighbour" in plan.parts:
+        data["neighbour"] = [neighbour.measure(plan, quiet_flags)]
     return Outcome(data=data, tables=tables(data))
 
 
@@ -159,6 +198,10 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
         ("A live Subscriber at a steady rate: CPU and ms", _STEADY, data.get("steady")),
         ("A live Subscriber on a backlog and in an outage, beside another release", _RELEASES, data.get("releases")),
         ("The sampler's process and live latency in ms, beside another release", _SAMPLER, data.get("sampler")),
+        ("A quiet service's CPU, requests and latency in ms, beside another release", _QUIET, data.get("quiet")),
+        ("The same for other kinds of service", _QUIET, data.get("kinds")),
+        ("Many services with 1 event/s beside 500, which agree: latency in ms and cost", _FIFTY, data.get("fifty")),
+        ("The longest pause in seconds when a transaction commits in another topic", _NEIGHBOUR, data.get("neighbour")),
     )
     return [_table(title, columns, rows) for title, columns, rows in parts if rows]
 

@@ -10,7 +10,8 @@ from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS
 
 LIVE_PARTS = ("burst", "suspension", "steady")
-PARTS = ("backlog", "latency", "large", "narrow", "advances", *LIVE_PARTS, "releases", "sampler")
+QUIET_PARTS = ("quiet", "kinds", "fifty", "neighbour")
+PARTS = ("backlog", "latency", "large", "narrow", "advances", *LIVE_PARTS, "releases", "sampler", *QUIET_PARTS)
 WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "stamps-subscriber", "export")
 COMPRESSIONS = ("lz4", "none")
 SPARSE_PARTITIONS = 100
@@ -23,10 +24,10 @@ _MAX_VALUES = {"partitions": 10_000, "rates": 1_000_000}
 _MAX_TRIGGER_MS = 30_000
 _ONLY_FOR = {
     "rates": ("latency",),
-    "seconds": ("latency", "narrow", *LIVE_PARTS, "releases", "sampler"),
-    "trials": ("backlog", "latency", *LIVE_PARTS, "releases", "sampler"),
+    "seconds": ("latency", "narrow", *LIVE_PARTS, "releases", "sampler", "quiet", "kinds", "fifty"),
+    "trials": ("backlog", "latency", *LIVE_PARTS, "releases", "sampler", *QUIET_PARTS),
     "burst_rate": LIVE_PARTS,
-    "against": ("steady", "releases", "sampler"),
+    "against": ("steady", "releases", "sampler", "quiet", "kinds", "neighbour"),
     "linger_ms": ("backlog",),
     **dict.fromkeys(("events", "backlog_rate"), ("backlog", "releases")),
 }
@@ -34,13 +35,17 @@ _ONLY_FOR = {
 
 @dataclass(frozen=True, kw_only=True)
 class RatesPlan:
-    """The size of a run. The fields after the first five are the command's flags."""
+    """The size of a run. The fields from `seconds` on are the command's flags."""
 
     warm_up_s: float
     backlog_s: float
     """The time for which a backlog of the default size and rate is published."""
     large_events: int = 5_600
     advances: int = 1_800_000
+    services: int = 50
+    transaction_events: int = 600_000
+    idle_s: float = 11.0
+    """The time without events after which a service counts as idle."""
     ramps: int = 1
     """How often the rate is raised for each way. `--trials` sets it too."""
     seconds: float
@@ -91,6 +96,9 @@ PLANS = {
         burst_rate=1_000,
         large_events=80,
         advances=20_000,
+        services=3,
+        transaction_events=2_000,
+        idle_s=0.5,
         seconds=1,
         rates=(200,),
     ),

@@ -148,7 +148,8 @@ def _rates(
         typer.Option(
             "--parts",
             metavar="NAME,…",
-            help="Any of backlog, latency, large, narrow, advances, burst, suspension, steady, releases and sampler.",
+            help="Any of backlog, latency, large, narrow, advances, burst, suspension, steady, releases, sampler, "
+            "quiet, kinds, fifty and neighbour.",
         ),
     ] = None,
     ways: Annotated[
@@ -182,7 +183,7 @@ def _rates(
     ] = None,
     against: Annotated[
         Path | None,
-        typer.Option("--against", metavar="DIR", help="Compare steady, releases and sampler with the release in DIR."),
+        typer.Option("--against", metavar="DIR", help="Compare with the release in DIR, in the parts that can."),
     ] = None,
     backlog_rate: Annotated[
         int | None,

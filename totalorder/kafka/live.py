@@ -5,9 +5,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from statistics import median_low
+from typing import Protocol, runtime_checkable
 
 from totalorder.errors import EventsLost
-from totalorder.kafka.transport import Record
+from totalorder.kafka.transport import Partition, Record
 
 AT_ONCE = {"fetch.min.bytes": "1", "fetch.max.wait.ms": "200"}
 """The broker responds as soon as there is a record. The wait only delays partitions that were just assigned."""
@@ -29,6 +30,34 @@ _MUCH_BYTES, _RECORD_BYTES = 1 << 16, 100
 _RECENT, _REMEMBERED = 9, 1_000
 """The numbers of round trips from which the current and the best response time are taken."""
 _ACTIVE_S = 1.0
+NEAR_S = 0.01
+"""The longest round trip for which the slice log may rest. An event's slice is then fetched only after the event."""
+GAP_S = 0.1
+"""No rest begins for this long after a fetch has passed offsets without a record, so that their slice is read."""
+
+
+@runtime_checkable
+class RestingTransport(Protocol):
+    """A Transport that can stop fetching the slice log, and continue without delay (see docs/adr/0074)."""
+
+    def try_rest(self, log: Partition) -> bool:
+        """Pauses a partition if it was just read to its end and `resume` will be quick. Returns whether it did.
+
+        The transport may resume it by itself, if another partition advances without returning a record.
+        """
+        ...
+
+
+@runtime_checkable
+class HoleReporter(Protocol):
+    """A Transport that can tell records that compaction has removed from transaction markers and aborted records."""
+
+    def take_holes(self) -> Mapping[Partition, int]:
+        """Returns the offset after each partition's last fetch that lacked records, if that was since the last call.
+
+        Such a fetch is reported before any of its records are returned, and before the position passes them.
+        """
+        ...
 
 
 def truncated_by(lost: EventsLost) -> Collection[tuple[str, int]]:

@@ -75,6 +75,11 @@ class TopicIdGuard:
         return self._ids.get(name, "")
 
     @property
+    def is_waiting(self) -> bool:
+        """Whether any partition waits for its topic id to be confirmed."""
+        return bool(self._waiting)
+
+    @property
     def due(self) -> set[str]:
         """The topics with waiting partitions, if it is time to request their ids."""
         return {at.topic for at in self._waiting} if self._waiting and self._clock() >= self._ask_at else set()

@@ -1,8 +1,12 @@
 """In-memory Kafka for simulations: partition logs, and a Transport whose polls are unfair in a seeded way."""
 
 import random
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
+
+import numpy as np
 
 from totalorder.errors import Error, EventsLost
 from totalorder.kafka.transport import Partition, Record
@@ -125,6 +129,11 @@ class SimKafka:
         id_ = partition.topic_id or self.ids.get(partition.topic, "")
         return self.history.get(partition._replace(topic_id=id_), [])
 
+    def offsets_at(self, asked: Sequence[tuple[str, int]], time_ms: int) -> np.ndarray:
+        """Return each partition's first offset with at least this timestamp, or -1. Open transactions count."""
+        logs = [self.logs.get(Partition(*at), []) for at in asked]
+        return np.array([next((one.offset for one in log if one.timestamp_ms >= time_ms), -1) for log in logs])
+
     def records(self, partition: Partition, offset: int, count: int) -> list[Record]:
         """Up to `count` records from `offset` on."""
         log = self.logs.get(_named(partition), []) if self.has(partition) else []
@@ -172,6 +181,7 @@ class SimTransport:
         self.positions: dict[Partition, int] = {}
         self.paused: set[Partition] = set()
         self.gone: list[Partition] = []
+        self.holes: dict[Partition, int] = {}
         self.closed = False
         self.crash_in: int | None = None
         self.refused: Mapping[str, Error] = {}
@@ -210,6 +220,11 @@ class SimTransport:
         assert partition in self.positions, f"{partition} is resumed but not assigned"
         self.paused.discard(partition)
 
+    def try_rest(self, log: Partition) -> bool:
+        if is_at_end := self.kafka.has(log) and self.positions[log] == self.kafka.end(log):
+            self.pause(log)
+        return is_at_end
+
     def position(self, partition: Partition) -> int:
         return self.positions[partition]
 
@@ -245,7 +260,15 @@ class SimTransport:
         records = self.kafka.records(partition, position, count)
         # A consumer also skips a gap at the end of the log.
         self.positions[partition] = records[-1].offset + 1 if len(records) == count else end
+        if len(records) < (reached := self.positions[partition]) - position:
+            ever = self.kafka.ever(partition)
+            first, last = (bisect_left(ever, offset, key=attrgetter("offset")) for offset in (position, reached))
+            self.holes |= {partition: reached} if last - first > len(records) else {}
         return [record._replace(topic_id=partition.topic_id) for record in records]
+
+    def take_holes(self) -> dict[Partition, int]:
+        found, self.holes = self.holes, {}
+        return found
 
     def vanished(self) -> list[Partition]:
         found, self.gone = self.gone, []

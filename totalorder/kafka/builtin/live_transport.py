@@ -7,7 +7,10 @@ from typing import Any
 
 from totalorder.kafka.builtin.transport import BuiltinTransport
 from totalorder.kafka.config import plain_names
+from totalorder.kafka.fetching.resting import RestingFetcher
 from totalorder.kafka.live import AT_ONCE, BACKOFF, TRUST_S, IdChecks
+from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.kafka.transport import Partition
 
 _PAUSE_S, _SLICE_DUE_PAUSE_S = 0.0055, 0.003
 """See FetchLimits. The next slice takes at least a sample's interval, so fetching sooner would only cost CPU time."""
@@ -20,6 +23,33 @@ class BuiltinLiveTransport(BuiltinTransport):
         super().__init__(bootstrap_servers, {**(kafka or {}), **AT_ONCE}, **limits)
         self._checks = IdChecks()
         self._limit = sys.maxsize  # A slice needs its records at once, and dividing a block would copy them.
+
+    def _events_fetcher(self, *arguments: Any) -> RestingFetcher:
+        self._fetcher = RestingFetcher(*arguments)
+        return self._fetcher
+
+    def try_rest(self, log: Partition) -> bool:
+        """See RestingTransport."""
+        return self._fetcher.try_rest(NamedPartition.of(log), time.monotonic())
+
+    def resume(self, partition: Partition) -> None:
+        """See Transport."""
+        self._end_rest(partition)
+        super().resume(partition)
+
+    def stop(self, partition: Partition) -> None:
+        """See Transport."""
+        self._end_rest(partition)
+        super().stop(partition)
+
+    def _end_rest(self, partition: Partition) -> None:
+        if self._fetcher.resting == partition[:2]:
+            self._fetcher.end_rest(time.monotonic())
+
+    def take_holes(self) -> Mapping[Partition, int]:
+        """See HoleReporter."""
+        found, self._others.holes_below = self._others.holes_below, {}
+        return found
 
     def _pacing(self, kafka: Mapping[str, str]) -> dict[str, Any]:
         if (fixed_ms := plain_names(kafka).get(BACKOFF)) is not None:

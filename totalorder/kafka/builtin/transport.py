@@ -40,6 +40,8 @@ from totalorder.kafka.transport import Partition, Record
 _POLL_RECORDS, _BLOCK_RECORDS = 1_000, 8_000
 _BLOCKS_BYTES, _RECORDS_BYTES = 8 << 20, 4 << 20
 """The most bytes of events that a poll returns as blocks and as records, unless a single record is larger."""
+_LONGEST_WAIT_S = 0.5
+"""How often a poll checks for silent brokers."""
 
 
 class BuiltinTransport(KafkaTransport):
@@ -73,7 +75,7 @@ class BuiltinTransport(KafkaTransport):
         self._first, self._others = Buffers(lambda _topic: ""), Buffers(lambda topic: self._by_id.id_of(topic))
         self._fetchers = (
             Fetcher(self._first, at_once, self._leaders, connector, lambda _topics: True),
-            Fetcher(self._others, leisurely, self._leaders, connector, self._confirm),
+            self._events_fetcher(self._others, leisurely, self._leaders, connector, self._confirm),
         )
         self._limit = max_poll_records
         self._received_at, self._others_asked, self._check_at = time.monotonic(), -math.inf, -math.inf
@@ -93,6 +95,9 @@ class BuiltinTransport(KafkaTransport):
             others=self._others,
         )
         self._closed = False
+
+    def _events_fetcher(self, *arguments: Any) -> Fetcher:
+        return Fetcher(*arguments)
 
     def _pacing(self, _kafka: Mapping[str, str], /) -> dict[str, Any]:
         """Returns further FetchLimits for the fetches of events."""
@@ -164,7 +169,8 @@ class BuiltinTransport(KafkaTransport):
                 fetcher.reset()
         self._is_interrupted = True
         now = time.monotonic()
-        until = now + min(timeout_s, RECHECK_S)
+        is_checking = self._by_id.is_waiting or any(fetcher.missing for fetcher in self._fetchers)
+        until = now + min(timeout_s, RECHECK_S if is_checking else _LONGEST_WAIT_S)
         active = [fetcher for fetcher in self._fetchers if fetcher.buffers.flows or fetcher.buffers.changed]
         while True:
             due_at = min(self._step(active, now), self._leaders.step(now), until)

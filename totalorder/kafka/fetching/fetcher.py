@@ -75,6 +75,8 @@ class Fetcher:
         """The partitions that may have a backlog. They share the budget."""
         self._budget = limits.fetch_max_bytes
         self._joined_at = -math.inf
+        self.has_passed_gap = False
+        """Set when a partition has advanced without a record, as at the end of an aborted transaction."""
 
     def _list_connections(self) -> None:
         self.connections = [each for link in self.links.values() for each in (link, link.second) if each is not None]
@@ -268,14 +270,15 @@ class Fetcher:
                 filled.append(reply)
                 record_bytes += size
                 has_whole_batch = has_whole_batch or batch_size(answer, reply.begin) <= size
-        if link.wire is not None:
-            link.stagger.note(link.wire.took_s, record_bytes)
+        link.note_response(record_bytes)
         if filled and link.session.version == BY_NAME:
             if not self._confirm({reply.at.topic for reply in filled}):
                 return
             self._apply_changes(now)
         served = [reply for reply in replies if self._is_served(link, reply, now)]
         if not served:
+            if link is not self.links.get(link.address) and any(one.error or one.replica >= 0 for one in replies):
+                link.note_refusal(now)
             return
         first = served[0]
         # A broker sends at least one whole batch, whatever the limits.
@@ -286,7 +289,10 @@ class Fetcher:
         elif self._behind:
             self._widen_skipped(link, filled, self._response_bytes - len(answer))
         if not self._keep(answer, served) and len(answer) < MANY_BYTES:
-            link.pause(now, has_slice=any(reply.at.topic.endswith(_SLICE_LOG) for reply in served))
+            self._pause(link, now, has_slice=any(reply.at.topic.endswith(_SLICE_LOG) for reply in served))
+
+    def _pause(self, link: Link, now: float, *, has_slice: bool) -> None:
+        link.pause(now, has_slice=has_slice)
 
     def _is_served(self, link: Link, reply: Reply, now: float) -> bool:
         """Returns whether the reply has batches to decode, and handles it otherwise."""
@@ -329,7 +335,7 @@ class Fetcher:
             reply, damage_end = replies[number], 0
             if decoded.fault:
                 decoded, damage_end = self._isolate(bytes(answer), parts[number])
-            whole, offset, epoch, fault = decoded
+            whole, offset, epoch, fault, has_holes = decoded
             flow, block = self._known[reply.at], whole
             if offset < flow.fetched:
                 continue
@@ -344,6 +350,9 @@ class Fetcher:
             if offset > flow.fetched:
                 flow.epoch, flow.checked_epoch = epoch, reply.entry.leader_epoch
                 self.buffers.keep(flow, block, offset)
+                if has_holes:
+                    self.buffers.holes_below[flow.partition] = offset
+                self.has_passed_gap |= block is None
             if block is not None:
                 size += len(block.data)
             if fault:

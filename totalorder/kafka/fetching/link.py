@@ -1,6 +1,7 @@
 """A consumer's connection to one broker. It never blocks, and reconnects after a failure or before its login ends."""
 
 import math
+from collections.abc import Mapping
 from concurrent.futures import Future
 
 from totalorder.errors import BrokerUnavailable, SettingsError
@@ -8,7 +9,7 @@ from totalorder.kafka.connection.broker import BrokerConnection, Connector
 from totalorder.kafka.connection.protocol import EPOCH_END, FETCH, Address, Api, EpochQuery, epochs_request
 from totalorder.kafka.fetching.background import Background
 from totalorder.kafka.fetching.limits import FetchLimits
-from totalorder.kafka.fetching.session import BY_ID, BY_NAME, FetchSession
+from totalorder.kafka.fetching.session import BY_ID, BY_NAME, Entry, FetchSession
 from totalorder.kafka.fetching.staggering import SMALL_BYTES, Stagger
 from totalorder.kafka.topic_ids import NamedPartition
 
@@ -16,6 +17,7 @@ _FETCH = Api("Fetch", FETCH, BY_NAME, BY_ID)
 _CONNECT_S = 10.0
 _UNUSED_S = 1.0
 """A connection that was unused for longer is tested before the next request."""
+_REFUSED_S = 0.05
 
 
 class Link:
@@ -42,9 +44,12 @@ class Link:
         self.expected_at = math.inf
         """From when the broker counts as silent."""
         self.failures, self.reason = 0, ""
+        self.round_trip_s = math.inf
+        """The shortest time that a fetch has taken, not counting a wait that the broker has used up."""
+        self._wait_s = 0.0
         self.stagger = Stagger()
         self.second: Link | None = None
-        """The connection for staggered fetches. Its failures are ignored, because this one gets the same records."""
+        """The connection for `repeat` and `supplement`. Its failures are ignored: this one gets the same records."""
         self._opening: Background[BrokerConnection] | None = None
         self._has_version = self._is_closed = False
 
@@ -53,11 +58,27 @@ class Link:
         """Whether a request is in flight."""
         return self.wire is not None and self.wire.is_in_flight
 
-    def pause(self, now: float, *, has_slice: bool) -> None:
+    def awaits(self, at: NamedPartition) -> bool:
+        """Returns whether a fetch of this partition is in flight, or its response has not been handled."""
+        return (self.is_in_flight or self.answer is not None) and at in self.session.sent
+
+    def note_response(self, record_bytes: int) -> None:
+        """Times the response to a fetch."""
+        if self.wire is not None:
+            took_s = self.wire.took_s
+            has_expired = not record_bytes and took_s >= self._wait_s
+            self.round_trip_s = min(self.round_trip_s, took_s - self._wait_s * has_expired)
+            self.stagger.note(took_s, record_bytes)
+
+    def note_refusal(self, now: float) -> None:
+        """Delays the next request, because the broker would respond to it at once in the same way."""
+        self.ready_at = max(self.ready_at, now + _REFUSED_S)
+
+    def pause(self, now: float, *, has_slice: bool, at_most_s: float = math.inf) -> None:
         """Delays the next request after a fetch that brought few records."""
         self._serves_slices |= has_slice
         pause_s = self._limits.slice_due_pause_s if self._serves_slices and not has_slice else None
-        self.ready_at = max(self.ready_at, now + (self._limits.pause_s if pause_s is None else pause_s))
+        self.ready_at = max(self.ready_at, now + min(at_most_s, self._limits.pause_s if pause_s is None else pause_s))
 
     def prepare(self, now: float) -> float | None:
         """Connects if necessary. Returns None if a request can be sent, and otherwise when to call again."""
@@ -94,6 +115,7 @@ class Link:
             self.session.version = BY_ID if self.wire.version(_FETCH) == BY_ID else BY_NAME
             self._has_version = True
         self.queries, self.asked_at, self.expected_at = list(self.unchecked.values()), now, now + wait_ms / 1000
+        self._wait_s = wait_ms / 1000
         if self.queries:
             self.wire.send_request(epochs_request(self.queries, self.wire.version(EPOCH_END), self._limits.client_id))
         else:
@@ -105,15 +127,26 @@ class Link:
             return math.inf
         if now < (due_at := self.asked_at + self.stagger.delay_s):
             return due_at
+        if self.second is not None and self.second.asked_at > self.asked_at:
+            return math.inf
+        return self._send_second(now, self.session.wanted, round(1000 * self.stagger.delay_s), 2 * SMALL_BYTES)
+
+    def supplement(self, at: NamedPartition, now: float, wait_ms: int, max_bytes: int) -> float:
+        """Fetches a partition on the second connection if the fetch in flight lacks it. Returns when to call again."""
+        if not self.is_in_flight or self.queries or at in self.session.sent or at not in self.session.wanted:
+            return math.inf
+        return self._send_second(now, {at: self.session.wanted[at]}, wait_ms, max_bytes)
+
+    def _send_second(self, now: float, wanted: Mapping[NamedPartition, Entry], wait_ms: int, max_bytes: int) -> float:
         second = self.second = self.second or Link(self.address, self._connector, self._limits)
-        if second.is_in_flight or second.answer is not None or second.asked_at > self.asked_at:
+        if second.is_in_flight or second.answer is not None:
             return math.inf
         try:
             if (later := second.prepare(now)) is not None:
                 return later
-            for at in [*second.session.wanted, *self.session.wanted]:
-                second.session.want(at, self.session.wanted.get(at))
-            second.send_request(now, round(1000 * self.stagger.delay_s), 1, 2 * SMALL_BYTES)
+            for at in [*second.session.wanted, *wanted]:
+                second.session.want(at, wanted.get(at))
+            second.send_request(now, wait_ms, 1, max_bytes)
         except BrokerUnavailable as error:
             second.fail(now, error.what)
         return math.inf

@@ -123,6 +123,11 @@ class DomainReadingSource(DomainSource, ReadingSource):
         """See StreamSource."""
         return self.frontier if self.live is None else (self.live.frontier, self.session.frontier_g)
 
+    def watch_progress(self, *, is_watched: bool) -> None:
+        """See StreamSource."""
+        if self.live is not None:
+            self.live.is_watched = is_watched
+
     @property
     def finished(self) -> bool:
         """See StreamSource."""

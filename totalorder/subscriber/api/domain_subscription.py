@@ -94,6 +94,8 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
                 if self.selection is None and options.positions is None:
                     self.acknowledge_at_once = self._live.acknowledge_newest
             self._tracker = SubscriptionTracker(self.session, self._live, options, self._last_returned)
+            if self._live is not None:
+                self._live.before_rest(self._tracker.before_rest)
             at_once: Callable[[], Any] = self._delivery.at_once
             if self.selection is not None:
                 at_once = partial(self._next_passing, self.selection, at_once)
@@ -157,6 +159,9 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         """See StreamSource. Before it sleeps, it records its progress for calls of `sync` that have yet to begin."""
         if self._tracker.horizon.is_used:
             self._tracker.polls(is_idle=True)
+        if self._live is not None:
+            self._live.is_watched = bool(self._tracker.requests)
+            self._live.follows_topics = self.session.subscription.selector.pattern is not None
         self._delivery.pump(timeout_s)
 
     def check_successor(self) -> None:

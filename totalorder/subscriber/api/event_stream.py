@@ -123,6 +123,7 @@ class EventStream(ABC, Generic[Handed]):
         check_count("max_events", max_events)
         check_timeout(timeout_s)
         source = self._source
+        source.watch_progress(is_watched=progress)
         take = partial((source.marked_filter or source).take_batch, max_events)
         found = self._await(take, timeout_s, (lambda: source.progress) if progress else None) or source.empty_batch()
         return found if self._deserializer is None else found.with_deserializer(self._deserializer)

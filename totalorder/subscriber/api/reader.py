@@ -164,7 +164,8 @@ class Reader(EventStream[Handed]):
     def live_frontier(self) -> LivePosition | None:
         """Like `frontier`, but it follows live delivery and the slice log instead of the stamps.
 
-        It is None without `live`, in a federation, and with `max_wait_ms` or `max_buffered_events`.
+        While the topics are idle it may lag by a second, unless you poll with `progress`. It is None without `live`, in
+        a federation, and with `max_wait_ms` or `max_buffered_events`.
         """
         return self._source.live_frontier
 

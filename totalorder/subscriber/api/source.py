@@ -85,6 +85,9 @@ class StreamSource(ABC):
         """A value that changes when `poll_batch(progress=True)` should return."""
         return None
 
+    def watch_progress(self, *, is_watched: bool) -> None:  # noqa: B027
+        """Note whether the next polls wait for `progress`. Otherwise it may lag by a second or two."""
+
     @property
     def filtered(self) -> int:
         """The number of events that the filter has dropped."""

@@ -23,6 +23,8 @@ from totalorder.subscriber.monitoring.reporter import LOG
 T = TypeVar("T")
 _BUSY_S, _IDLE_S = 0.02, 0.1
 """The longest wait of the polling thread while handlers run, and while none does."""
+_EMPTY_S = 0.5
+"""The same once everything is acknowledged, unless an event loop may need that thread."""
 _MIN_READY = 1_000
 """Events are taken only while fewer than this many, or twice the concurrency, are ready to start."""
 
@@ -96,7 +98,8 @@ class ConcurrentLoop:
         room = self._room(status)
         if status.is_idle:
             until_retry_s = max(0.0, status.retry_at - self._host.source.clock())
-            await self._step(status, room, 0.0 if is_held else min(_IDLE_S, until_retry_s), is_held=is_held)
+            longest_s = _EMPTY_S if self._feeder.is_empty and not self._host.is_async else _IDLE_S
+            await self._step(status, room, 0.0 if is_held else min(longest_s, until_retry_s), is_held=is_held)
         elif room and not is_held:
             await self._step(status, room, _BUSY_S, is_held=False)
         else:

@@ -1,12 +1,12 @@
 """Reads the slice log, the control topic and the event partitions for a live machine."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from totalorder.errors import Error, EventsLost
 from totalorder.kafka.block import EMPTY, Fetched, RecordBlock, poll_blocks
 from totalorder.kafka.compacted import unread_yet
-from totalorder.kafka.live import truncated_by
+from totalorder.kafka.live import HoleReporter, RestingTransport, truncated_by
 from totalorder.kafka.losses import CorruptRecords
 from totalorder.kafka.scan import read_range
 from totalorder.kafka.transport import Partition, Record, Transport
@@ -21,6 +21,7 @@ from totalorder.subscriber.fetch.shared import FetchedEvents
 from totalorder.subscriber.fetch.tails import LAST_RECORDS, is_from_standby
 from totalorder.subscriber.live.ordering.checkpoints import CONTROL
 from totalorder.subscriber.live.ordering.machine import LiveMachine
+from totalorder.subscriber.live.schedule import LogSchedule
 from totalorder.subscriber.options import Options
 
 _LOG = logging.getLogger("totalorder.subscriber")
@@ -39,12 +40,21 @@ class LiveFeed:
         """The event and control partitions that have been read."""
         self._log: Partition | None = None
         self._is_log_paused = False
+        """Whether the log is paused because too many slices are queued."""
+        self._try_rest = transport.try_rest if isinstance(transport, RestingTransport) else lambda _: False
+        self._unsliced: set[Source] = set()
+        """The partitions whose fetched records may lie beyond the slices that have been read."""
+        self.schedule = LogSchedule(self._clock())
+        self.before_rest: Callable[[], None] = lambda: None
+        """Called in `pump` when a rest begins."""
         self._reads_control = True
         self._open_at = 0.0
         self._invalid = 0
         self._last_slices = EMPTY
         self._warned = ""
         self._damage: set[Damage] = set()
+        self._holes = transport if isinstance(transport, HoleReporter) else None
+        machine.buffers.holes_below = None if self._holes is None else {}
         self.fetched = FetchedEvents(self._clock, machine.buffers.max_buffered)
         """The fetched events, for the stamped session."""
         self.restarts = 0
@@ -123,6 +133,7 @@ class LiveFeed:
         """Stop reading and restart the machine."""
         if self._log is not None:
             self._transport.stop(self._log)
+        self.schedule.end_rest(self._clock())
         self._log, self.restarts = None, self.restarts + 1
         self._machine.restart()
         self._apply_reads()
@@ -139,21 +150,20 @@ class LiveFeed:
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def pump(self, timeout_s: float, *, is_searching: bool = False) -> int:
+    def pump(self, timeout_s: float, *, is_searching: bool = False, may_rest: bool = False) -> int:
         """Pass new records to the machine, waiting up to `timeout_s` for some. Returns their number.
 
-        With `is_searching`, the log is read however many slices are queued.
+        With `is_searching`, the log is read however many slices are queued. With `may_rest`, it is read only now and
+        then while the machine has no use for it. See LogSchedule.
         """
         deadline = self._clock() + timeout_s
-        count, slices = self._fetch(timeout_s, is_searching=is_searching)
+        count, slices = self._fetch(timeout_s, is_searching=is_searching, may_rest=may_rest)
         more = count
         while more and not slices and self._machine.needs_slice and (left_s := deadline - self._clock()) > 0:
             more, slices = self._fetch(left_s, is_searching=is_searching)  # Events usually arrive before their slice.
             count += more
-        for records in slices:
-            self._machine.log_records(records)
-            self._last_slices = records
-            self._report_invalid()
+        if slices:
+            self._give_slices(slices)
         self._machine.advance()
         for partition in self._transport.vanished():
             if partition == self._log:
@@ -169,26 +179,71 @@ class LiveFeed:
             self._machine.set_compacted(doubted, is_compacted=self._may_have_holes(doubted))
         return count
 
-    def _fetch(self, timeout_s: float, *, is_searching: bool) -> tuple[int, list[RecordBlock]]:
+    def _give_slices(self, slices: list[RecordBlock]) -> None:
+        queue, work = self._machine.queue, self._machine.queue.work
+        for records in slices:
+            queue.knows_own = self._machine.selection.is_applied
+            self._machine.log_records(records)
+            self._last_slices = records
+            self._report_invalid()
+
+        self._end_rest()  # if the transport has ended it
+        self.schedule.note_slices(queue.work - work)
+
+    def _fetch(self, timeout_s: float, *, is_searching: bool, may_rest: bool = False) -> tuple[int, list[RecordBlock]]:
         """Poll once. Return the number of records, and those of the log, which the machine has not got yet."""
         assert self._log is not None
         self._machine.regulate()
         self._apply_reads()
+        now = self._clock()
+        if may_rest and not self._is_log_paused and self.schedule.may_rest(now) and not self._needs_log():
+            self._begin_rest(now)
+            timeout_s = min(timeout_s, self.schedule.due_at - now)
+        else:
+            self._end_rest()
         if (is_full := self._machine.queue.is_full and not is_searching) != self._is_log_paused:
             self._is_log_paused = is_full
             (self._transport.pause if is_full else self._transport.resume)(self._log)
+
         fetched, count, slices = self._poll(timeout_s), 0, list[RecordBlock]()
+        self._note_holes()
         for at, records in fetched:
             count += records.count
             if (source := self._sources.get(at)) is not None:
+                self._unsliced.add(source)
                 self.fetched.add(source, records)
                 self._machine.records(source, records)
                 if source == CONTROL:
                     self._machine.selection.note_requests(records)
             elif at.topic == self._names.slices:
                 slices.append(records)
+        if len(fetched) > len(slices):
+            self.schedule.note_own(self._clock())
         fetched.clear()  # see DomainFetcher.pump
         return count, slices
+
+    def _needs_log(self) -> bool:
+        """Return whether the machine is looking for its place, has work left, or has a record without a slice."""
+        machine = self._machine
+        if not machine.is_following or not machine.needs_slice:
+            return True
+        while self._unsliced:
+            buffer = machine.buffers.get(source := self._unsliced.pop())
+            if buffer is not None and not machine.lookup.has_read(source, buffer.position - 1):
+                self._unsliced.add(source)
+                return True
+        return False
+
+    def _begin_rest(self, now: float) -> None:
+        assert self._log is not None
+        if not self.schedule.is_resting and self._try_rest(self._log):
+            self.schedule.begin_rest(now)
+            self.before_rest()
+
+    def _end_rest(self) -> None:
+        if self.schedule.is_resting and self._log is not None:
+            self._transport.resume(self._log)
+            self.schedule.end_rest(self._clock())
 
     def _pass_gaps(self) -> None:
         """Report the positions of the awaited partitions, as no record shows a gap at the end of a range."""
@@ -291,6 +346,12 @@ class LiveFeed:
             self._damage.add(damage)
             self._machine.note_damage(damage.source, damage.end)
             self._apply_reads()
+
+    def _note_holes(self) -> None:
+        if self._holes is not None and (holes := self._holes.take_holes()):
+            self._machine.buffers.note_holes(
+                {self._sources[at]: end for at, end in holes.items() if at in self._sources}
+            )
 
     def is_damaged(self, source: Source, offset: int) -> bool:
         """Return whether a repair has accepted the loss of this offset."""

@@ -41,7 +41,7 @@ class LiveMonitor:
         self._late_since = self._late_at = math.inf
         self._warned_at = -math.inf
         self._has_warned = self._is_limit_reported = False
-        self._awaited_slice: int | None = None
+        self._awaited_slice: tuple[int, int] | None = None
         self._awaited_until = math.inf
 
     def _count(self, now: float) -> _Count:
@@ -106,11 +106,11 @@ class LiveMonitor:
                 pending,
             )
 
-    def _check_records(self, now: float, waiting: int | None) -> None:
+    def _check_records(self, now: float, waiting: tuple[int, int] | None) -> None:
         if waiting != self._awaited_slice:
             self._awaited_slice = waiting
             self._awaited_until = math.inf if waiting is None else now + self._options.stalled_after_s
-        elif now >= self._awaited_until:
+        elif waiting is not None and now >= self._awaited_until:
             self._awaited_until = math.inf
             source = next(iter(self._machine.builder.awaited))
             _LOG.warning(
@@ -118,5 +118,5 @@ class LiveMonitor:
                 "returned them: the partition is unavailable, or that record is forged",
                 source.topic or f"{self._options.domain}.control",
                 source.partition,
-                waiting,
+                waiting[0],
             )

@@ -89,6 +89,7 @@ class TimedReading(LiveReading):
 
     reach = None
     gives_positions = False  # a federation has its own
+    is_watched = True  # the other sites' events wait for this one's slices
     _search_end: int | None = None
     """An end offset of the log from after the next event was stamped, so its slice lies before it."""
     _is_rewound = False

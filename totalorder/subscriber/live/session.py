@@ -3,7 +3,7 @@
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
@@ -67,6 +67,10 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     reach: int | None = _REACH
     gives_positions = True
+    is_watched = False
+    """Whether a caller waits for delivery to advance, even without events. The log is then read without a rest."""
+    follows_topics = False
+    """Whether the stamped session must notice new topics soon, to subscribe to them."""
 
     def __init__(self, stamped: S, transport: Transport, options: Options) -> None:
         self._options, self._clock = options, options.clock
@@ -253,10 +257,24 @@ class LiveSession(Observer, ABC, Generic[S]):
         if self._state.current not in _WAITING_FOR_LOG:
             received = self._live_feed.pump(0.0)
             return received + self._read_stamps(0.0 if received else min(timeout_s, _STAMPS_WAIT_S))
+
+        may_rest = not self.is_watched and not self._is_replaying
+        if not self._is_idle(now):
+            self._schedule.end_idling()
         if self._schedule.is_due(now):
             received = self._read_some_stamps(is_last=self._schedule.is_overdue(now))
-            return received + (self._live_feed.pump(0.0) if self._live_feed.is_open else 0)
-        return self._live_feed.pump(min(timeout_s, self._schedule.due_at - now))
+            return received + (self._live_feed.pump(0.0, may_rest=may_rest) if self._live_feed.is_open else 0)
+        return self._live_feed.pump(min(timeout_s, self._schedule.due_at - now), may_rest=may_rest)
+
+    def _is_idle(self, now: float) -> bool:
+        """Return whether nothing is expected from the stamps. Only they show the events outside `kafka_topics`."""
+        if self.is_watched or self.follows_topics or self._options.kafka_topics is not None:
+            return False
+        return self._live_feed.schedule.is_idle(now) and self.machine.needs_slice and not self.ledger.pending
+
+    def before_rest(self, callback: Callable[[], None]) -> None:
+        """Have `pump` call this before it stops reading the log for a while."""
+        self._live_feed.before_rest = callback
 
     def _check_named(self) -> None:
         """Raise SettingsError if `_unnamed` is next. Call it only where no item is on its way to the application."""
@@ -334,7 +352,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._after_stamps()
         self._confirm()
         now = self._clock()
-        self._schedule.note_read(now)
+        self._schedule.note_read(now, is_idle=self._is_idle(now))
         self._search_further()
         self._choose_side()
         if not self._is_replaying:

@@ -84,6 +84,11 @@ class SubscriptionTracker(EndTracker):
         self.polled_at = time.monotonic()
         self.observe(reads_store=True, is_idle=is_idle)
 
+    def before_rest(self) -> None:
+        """Observe for the first call, which would otherwise have to wait until the polling thread wakes up."""
+        if not self.horizon.is_used:
+            self.observe(reads_store=False)
+
     def note_finished(self, sequence: int) -> None:
         """See SubscriptionSource."""
         self._finished = max(self._finished, sequence)

@@ -1,20 +1,23 @@
 """`SliceQueue`: the slices that have been read from the log, and that neither delivery nor the stamps have passed."""
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
 from totalorder.kafka.block import Ints, RecordBlock
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import SliceLog
-from totalorder.sequencer.wire.slices.records import Layout
+from totalorder.sequencer.wire.slices.merging import LogRecord, merge_foreign
+from totalorder.sequencer.wire.slices.records import Layout, is_key
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.live.ordering.checkpoints import CONTROL, Checkpoint
 from totalorder.subscriber.live.ordering.floors import Floors
 from totalorder.subscriber.live.ordering.slices import CONTROL_NUMBER, PartitionTable, QueuedSlice
 
 _MAX_SLICES = 20_000
+_FEW_RECORDS = 3
+_MERGED_WORK = 0.1
 
 
 class SliceQueue:
@@ -24,9 +27,12 @@ class SliceQueue:
         landmarks: The newest landmarks of a checkpoint, and `landmarks_g` that checkpoint's position.
         is_located: Whether a landmark was found in the log.
         is_behind: Whether the stamps have covered slices that have not been read yet.
+        retiring: The ids of other readers' topics whose retirement was requested. Their records may get no stamps.
         offsets: The number of offsets in all slices so far, which measures the domain's rate.
         positions: The most positions that the queued slices can take.
         passed_g: An upper bound on the position before the first slice, not counting lease expiries.
+        knows_own: Whether `partitions.is_own` is current. Set it before each `add`, which may then merge slices.
+        work: What the records so far have cost, in units of a record that was not merged.
     """
 
     def __init__(self, domain: str, floors: Floors, on_pop: Callable[[QueuedSlice], None]) -> None:
@@ -36,7 +42,9 @@ class SliceQueue:
         self.partitions = PartitionTable()
         self.landmarks: Mapping[Source, int] = {}
         self.landmarks_g = -1
-        self.offsets = 0
+        self.retiring: set[str] = set()
+        self.offsets, self.work = 0, 0.0
+        self.knows_own = False
         self.restart()
 
     def restart(self) -> None:
@@ -81,11 +89,12 @@ class SliceQueue:
         """The arguments of `PositionIssuer.progress`, except that the bound on g does not count lease expiries."""
         if (queued := self._unstamped) is None:
             return self._passed_ms, None, self.passed_g
-        if queued.is_backlog:
-            return None, None, 0
-        number, begin, _ = queued.table[:, int(queued.numbers[0] == CONTROL_NUMBER)].tolist()
-        source = self.partitions.sources[number]
-        return self._passed_ms, (source.topic_id, source.partition, begin), self.passed_g
+        for column in range(0 if queued.is_backlog else len(queued.numbers)):
+            number, begin, _ = queued.table[:, column].tolist()
+            source = self.partitions.sources[number]
+            if number != CONTROL_NUMBER and source.topic_id not in self.retiring:
+                return self._passed_ms, (source.topic_id, source.partition, begin), self.passed_g
+        return None, None, 0
 
     # --- the log ------------------------------------------------------------------------------------------------------
 
@@ -95,8 +104,32 @@ class SliceQueue:
 
     def add(self, records: RecordBlock) -> None:
         """Process the next records of the slice log."""
+        listed = list(zip(records.offsets.tolist(), records.values(), strict=True))
+        if self.knows_own and self.log.layout is not None and not self.slices and len(listed) >= _FEW_RECORDS:
+            listed = listed[self._add_foreign(listed) :]
+        self.knows_own = False
+        self._add(listed)
+
+    def _add_foreign(self, records: Sequence[LogRecord]) -> int:
+        """Add the first records as far as they hold nothing for the reader, merged. Return their number.
+
+        No slice may be queued before them. It could hold a request that makes their partitions the reader's own.
+        """
+        layout, start = self.log.layout, 0
+        numbers, is_own = self._numbers.data, self.partitions.is_own.data
+        while self.log.layout is layout:
+            merged, stop = merge_foreign(self.log, records, start, lambda place: is_own[numbers[place]])
+            self.work += _MERGED_WORK * (stop - start)
+            self._add(merged)
+            if stop == len(records) or not is_key(records[stop][1]):
+                return stop
+            self._add(records[stop : (start := stop + 1)])
+        return start
+
+    def _add(self, records: Sequence[LogRecord]) -> None:
         has_stamped, layout = False, self.log.layout
-        for pieces in self.log.add_all(zip(records.offsets.tolist(), records.values(), strict=True)):
+        self.work += len(records)
+        for pieces in self.log.add_all(records):
             if self.log.layout is not layout and self.log.layout is not None:
                 self._change_layout(layout := self.log.layout)
             for piece in pieces:
