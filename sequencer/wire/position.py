@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -149,6 +150,8 @@ class SavedPosition:
     """The newest batch that the process had seen. One that runs through a restore may save after it."""
     ahead: Ahead | None = None
     """What a live subscriber without a store has acknowledged after `position`."""
+    finished: Mapping[Source, int] | None = None
+    """The offsets beyond `position` below which a live subscriber has finished its events. Only monitoring uses it."""
 
     def __post_init__(self) -> None:
         if self.anew and not self.stored:
@@ -194,9 +197,26 @@ def encode_saved(saved: SavedPosition) -> bytes:
         record["witness"] = saved.witness
     if saved.ahead is not None:
         record["ahead"] = saved.ahead
+    if saved.finished is not None:
+        record["finished"] = _by_topic(saved.finished)
     if position.patterns:
         record["patterns"] = sorted(position.patterns.items())
     return json.dumps(record, separators=(",", ":"), sort_keys=True).encode()
+
+
+def _by_topic(offsets: Mapping[Source, int]) -> list[tuple[str, str, list[tuple[int, int]]]]:
+    topics = defaultdict[tuple[str, str], list[tuple[int, int]]](list)
+    for (topic, topic_id, partition), offset in sorted(offsets.items()):
+        topics[topic, topic_id].append((partition, offset))
+    return [(*topic, partitions) for topic, partitions in topics.items()]
+
+
+def _by_source(topics: Any) -> dict[Source, int]:
+    return {
+        Source(text(topic), text(topic_id), number(partition)): number(offset)
+        for topic, topic_id, partitions in topics
+        for partition, offset in partitions
+    }
 
 
 def decode_saved(value: bytes) -> SavedPosition:
@@ -267,4 +287,5 @@ def _saved(record: Mapping[str, Any]) -> SavedPosition:
         witness=text(record.get("witness", "")),
         anew="anew" in record,
         ahead=Ahead._make(map(number, record["ahead"])) if "ahead" in record else None,
+        finished=_by_source(record["finished"]) if "finished" in record else None,
     )

@@ -297,7 +297,7 @@ def _target(transport: "Transport", parked: "ParkedEvent", to: str | None) -> "P
 
 
 def _event(about: "DeadLetterHeader") -> str:
-    return _shown(f"{about.topic}#{about.n} ({about.kafka_topic}[{about.partition}]@{about.offset}, g {about.g})")
+    return _shown(about.label)
 
 
 def _text_line(where: str, about: "DeadLetterHeader") -> str:

@@ -56,9 +56,11 @@ def park(
     headers: Headers = (),
     kafka_topic: str = "orders",
     error: str = "ValueError: no",
+    is_stamped: bool = True,
 ) -> None:
+    g, n = (offset + 2, offset + 1) if is_stamped else (0, 0)
     about = DeadLetterHeader(
-        domain="d", id="billing", g=offset + 2, n=offset + 1, topic="orders", kafka_topic=kafka_topic, topic_id="i",
+        domain="d", id="billing", g=g, n=n, topic="orders", kafka_topic=kafka_topic, topic_id="i",
         partition=1, offset=offset, timestamp_ms=5, attempts=3, error=error, parked_ms=1_700_000_000_000,
     )  # fmt: skip
     written, all_headers = ParkedEvent(about=about, key=b"k%d" % offset, value=value, headers=headers).written()
@@ -85,6 +87,15 @@ def test_list_shows_each_parked_event_once(kafka: SimKafka, run: Run) -> None:
     told = json.loads(out.splitlines()[1])
     assert told["headers"] == [{"name": "h", "value_base64": "/w=="}]
     assert (told["at"], told["value"], told["key"], told["offset"]) == ("1@0", None, "k7", 7)
+
+
+def test_an_event_that_was_parked_before_its_stamp_is_named_by_its_record(kafka: SimKafka, run: Run) -> None:
+    park(kafka, 4, is_stamped=False)
+    assert run("list", PARKING)[1].startswith("     0@0  orders (orders[1]@4)  by billing")
+    listed = json.loads(run("list", PARKING, "--json")[1])
+    assert (listed["g"], listed["n"], listed["offset"]) == (0, 0, 4)
+    assert run("replay", PARKING, "--all")[1].startswith("0@0: orders (orders[1]@4) is published again")
+    assert places(run) == []
 
 
 def test_replay_publishes_a_new_event_and_takes_the_parked_one_back(kafka: SimKafka, run: Run) -> None:

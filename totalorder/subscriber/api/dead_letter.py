@@ -13,7 +13,7 @@ from totalorder.errors import BrokerUnavailable, Error, SettingsError, WireError
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
-from totalorder.subscriber.event import Event, Lost, describe_error, event_label
+from totalorder.subscriber.event import Event, Lost, describe_error
 from totalorder.subscriber.monitoring.reporter import LOG
 
 VERSION = 1
@@ -28,6 +28,7 @@ class DeadLetterHeader:
     """The metadata of a parked event.
 
     `id` is the subscriber id, the location fields are as in Event, and times are milliseconds since the Unix epoch.
+    `g` and `n` are 0 if the event was parked before its stamp.
     """
 
     domain: str
@@ -48,6 +49,12 @@ class DeadLetterHeader:
     def key(self) -> bytes:
         """The key of the dead-letter record and of its tombstone."""
         return _key(self.id, self)
+
+    @property
+    def label(self) -> str:
+        """The event's location, as `event_label` describes it."""
+        record = f"{self.kafka_topic}[{self.partition}]@{self.offset}"
+        return f"{self.topic}#{self.n} ({record}, g {self.g})" if self.g else f"{self.topic} ({record})"
 
 
 def _key(subscriber: str, event: DeadLetterHeader | Event) -> bytes:
@@ -199,7 +206,7 @@ class DeadLetterWriter:
             raise
         except Error as refused:
             raise Error(
-                f"Cannot park {event_label(event)} on {self._at.topic}: {refused.what}",
+                f"Cannot park {about.label} on {self._at.topic}: {refused.what}",
                 remedy="The event is not acknowledged. A parked record can be a few kB larger than its event, so "
                 "increase the topic's max.message.bytes",
             ) from refused

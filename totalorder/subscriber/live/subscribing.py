@@ -1,19 +1,21 @@
 """Live delivery for a Subscriber: acknowledgements and changes of the subscription."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 
-from totalorder.errors import BrokerUnavailable, Fenced, SequencerUnavailable, SettingsError
+from totalorder.errors import BrokerUnavailable, Fenced, SettingsError
 from totalorder.kafka.transport import Transport
+from totalorder.sequencer.wire.control import Answer, Retired
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Ahead
-from totalorder.sequencer.wire.stamps import StampedBatch
+from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.delivery.ack_tracker import MAX_UNACKNOWLEDGED
 from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.fetch.tails import JOB_WAIT_S
+from totalorder.subscriber.live.finished import FinishedOffsets
 from totalorder.subscriber.live.ordering.checkpoints import CONTROL
 from totalorder.subscriber.live.ordering.obstacles import Obstacle
 from totalorder.subscriber.live.output.subscription_gate import SubscriptionGate
@@ -23,6 +25,7 @@ from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.deadline import WAIT_S, WARN_S
+from totalorder.subscriber.session.offline import no_response
 from totalorder.subscriber.session.resume.early_start import Resumption
 from totalorder.subscriber.session.session import Session
 
@@ -32,7 +35,7 @@ _QUIET_S = 0.5
 """If the job seems to be down, `close` waits only until no batch has come for this long."""
 _SAVE_AHEAD_S = 1.0
 """Acknowledgements of unstamped events are saved within this time."""
-_NEEDS_BATCH = (Obstacle.LARGE_SLICE, Obstacle.MISSING_RECORDS, Obstacle.UNCONFIRMED)
+_NEEDS_BATCH = (Obstacle.BACKLOG, Obstacle.MISSING_RECORDS, Obstacle.UNCONFIRMED)
 _FOLLOW_S = 5.0
 """How long live delivery waits for a pattern to request new topics."""
 
@@ -50,6 +53,11 @@ class LiveSubscription(LiveSession[Session]):
         """When this process first saw the unanswered request of a successor."""
         self._stamped_at = -math.inf
         """When a batch last arrived, or no delivery awaited one."""
+        self._overdue = -math.inf
+        """The number of the last delivery whose stamp did not come in time for parking it."""
+        self._retired_g: dict[str, int] = {}
+        """The g of the last retirement of each Kafka topic."""
+        self._finished = FinishedOffsets(self.machine, self.ledger)
         if stamped.stored is not None:
             stamped.stored.confirm = self._confirm_committed
 
@@ -70,6 +78,12 @@ class LiveSubscription(LiveSession[Session]):
             self.machine.delivered(early.position.sources, early.done.g)
             self._deliverer.positions.passed(early.done.g)
             self.gate.from_g = early.done.g
+
+    def take_answer(self, answer: Answer, /) -> None:
+        """See Observer."""
+        super().take_answer(answer)
+        if isinstance(answer, Retired):
+            self._retired_g[answer.topic] = max(answer.g, self._retired_g.get(answer.topic, 0))
 
     def take_stamps(self, batch: StampedBatch, /) -> None:
         """See Observer."""
@@ -113,6 +127,18 @@ class LiveSubscription(LiveSession[Session]):
         if stamped.frontier_g >= early.done.g and stamped.has_read_stamps(early.stamps_ends):
             self.gate.from_g = min(early.done.g, stamped.machine.complete_g or early.done.g)
 
+    def _accept_stalled_batch(self, early: Resumption) -> None:
+        """Start from the last whole batch, if the saved position lies in one that waits for a partition's event."""
+        stamped, landmarks_g = self.stamped, self.machine.queue.landmarks_g
+        if not 0 <= landmarks_g < self.gate.from_g <= early.done.g or stamped.ready:
+            return
+        # A position has no offsets for a retired topic, so live delivery would repeat its events.
+        retired = (topic for topic, g in self._retired_g.items() if g > landmarks_g)
+        if any(stamped.machine.topic_by != "topic" or stamped.may_read(topic) for topic in retired):
+            return
+        if any(wait.kind == "event" for wait in stamped.machine.waits()):
+            self.gate.from_g = landmarks_g
+
     def _select(self) -> None:
         topics = self.stamped.machine.pattern or self.stamped.machine.topics
         if self.machine.queue.landmarks_g < self.gate.granted_g or topics == self._topics:
@@ -139,6 +165,8 @@ class LiveSubscription(LiveSession[Session]):
         self._check_rivals(0.0 if self._live_feed.is_job_down else JOB_WAIT_S)
         if stamped.early is not None:
             self._accept_partial_batch(stamped.early)
+            if self._late_limit is not None:
+                self._accept_stalled_batch(stamped.early)
         if self.machine.selection.reads_control and self._obstacle() in _NEEDS_BATCH and not self._has_stamps():
             self._hurry()
         if self.machine.is_following and self.machine.builder.obstacle is None:
@@ -209,6 +237,10 @@ class LiveSubscription(LiveSession[Session]):
             return None
         return Ahead(self._deliverer.positions.g, count, self.ledger.unconfirmed.checksum_of(count))
 
+    def finished_offsets(self) -> Mapping[Source, int]:
+        """See Observer."""
+        return self._finished.update(self.last_delivered)
+
     def _confirm_committed(self, sequence: int) -> tuple[int, int | None]:
         """See StoreSync.confirm."""
         ledger = self._deliverer.ledger
@@ -252,19 +284,15 @@ class LiveSubscription(LiveSession[Session]):
         if self._wait_until(condition, first_s):
             return
         LOG.warning(
-            "subscriber %r needs the job to change its topics or to park an event. It waits up to %g s for "
-            "`totalorder sequence`",
+            "subscriber %r needs the job to change its topics. It waits up to %g s for `totalorder sequence`",
             options.id,
             options.start_timeout_s,
         )
         if not self._wait_until(condition, options.start_timeout_s - first_s):
             pending = self.ledger.pending
             why = f"{pending} live events are not stamped yet" if pending else "only it can change a subscription"
-            raise SequencerUnavailable(
-                f"No response from the sequencer of domain {options.domain!r} within "
-                f"{options.start_timeout_s:g} s: {why}",
-                remedy="Check that `totalorder sequence` is running, or increase start_timeout_s (--start-timeout)",
-            )
+            remedy = "Check that `totalorder sequence` is running, or increase start_timeout_s (--start-timeout)"
+            raise no_response(options, why, remedy)
 
     def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Read the stamps until the condition holds. If one poll is not enough, request a batch."""
@@ -286,11 +314,22 @@ class LiveSubscription(LiveSession[Session]):
         return not self.ledger.pending or bool(stamped.ready) or is_over or self.gate.unnamed is not None
 
     def stamped_copy(self, event: Event) -> Event:
-        """Return an unacknowledged event with its `g` and `n`, after waiting for them. They are 0 if it has none."""
-        if self._deliverer.ledger.stamp_of(event.sequence) is None:
-            self.settle()
-        g, n = self._deliverer.ledger.stamp_of(event.sequence) or (0, 0)
+        """Return an unacknowledged event with its `g` and `n`, which are 0 unless the job gives them promptly."""
+        ledger = self._deliverer.ledger
+
+        def is_decided() -> bool:
+            return ledger.stamp_of(event.sequence) is not None or self._is_settled()
+
+        if self._is_job_prompt() and not self._wait_until(is_decided, JOB_WAIT_S):
+            self._overdue = event.sequence
+        g, n = ledger.stamp_of(event.sequence) or (0, 0)
         return Event._make(event)._replace(g=g, n=n, entries={})
+
+    def _is_job_prompt(self) -> bool:
+        """A job that samples may still be stalled or far behind. One wait without success shows that."""
+        unconfirmed = self.ledger.unconfirmed
+        is_late = bool(unconfirmed) and unconfirmed.head.sequence <= self._overdue
+        return not (is_late or self._live_feed.is_job_down or self.stamped.subscription.is_predicted)
 
     def adjusted(self, metrics: Metrics, now_s: float) -> Metrics:
         """Return the stamped session's metrics as the application sees them."""

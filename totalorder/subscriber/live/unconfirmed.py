@@ -120,6 +120,18 @@ class Unconfirmed:
         rows = np.frombuffer(self._rows[: count * _ROW.itemsize], _ROW)
         return EventPlaces(rows["source"].astype(np.int64), rows["offset"].copy(), self._sources)
 
+    def ends(self, after: float, through: int) -> dict[Source, int]:
+        """Return each partition's offset after its last delivery with a number above `after` and up to `through`."""
+        begin = end = 0
+        for first, stop in self._sequences:
+            begin += int(max(0, min(stop, after + 1) - first))
+            end += max(0, min(stop, through + 1) - first)
+
+        rows = np.frombuffer(self._rows[begin * _ROW.itemsize : end * _ROW.itemsize], _ROW)
+        last = np.zeros(len(self._sources), np.int64)
+        np.maximum.at(last, rows["source"], rows["offset"] + 1)
+        return {self._sources[number]: last.item(number) for number in last.nonzero()[0].tolist()}
+
     def take(self, count: int) -> range:
         """Remove the oldest deliveries, and return their numbers, which must be consecutive."""
         first, stop = self._sequences.popleft()

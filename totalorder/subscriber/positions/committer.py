@@ -1,6 +1,6 @@
 """Saves a process's progress in a safe order: the application's store, then receipts, then the position in Kafka."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from totalorder.errors import (
@@ -11,6 +11,7 @@ from totalorder.sequencer.wire.control import (
     Grant,
 )
 from totalorder.sequencer.wire.position import Ahead, Progress, SavedPosition
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Granted
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.event import position_of
@@ -53,14 +54,16 @@ class PositionCommitter:
         self._ahead = Ahead(former.done_g)
         self.acknowledged_ahead: Callable[[], Ahead | None] = lambda: None
         """Returns what the application has acknowledged beyond the stamps, if anything."""
-        self.inherited: Progress | None = None
-        """The position to save for as long as the previous process's unstamped progress is not verified."""
+        self.finished_offsets: Callable[[], Mapping[Source, int] | None] = lambda: None
+        """See Observer."""
+        self.inherited: SavedPosition | None = None
+        """The progress to save for as long as the previous process's unstamped part of it is not verified."""
 
     def predicted(self, generation: int, origin: Position, saved: SavedPosition, done: Ahead) -> None:
         """Like `granted`, for a grant that has yet to come. The store's row must be claimed already."""
         self._generation, self._origin, self._positions.keeps_former = generation, origin, True
         if done.events:
-            self.inherited = saved.position
+            self.inherited = saved
             self._ahead = saved.ahead or Ahead(0)
         if self._stored is not None:
             self._stored.resume(generation, origin.at(done.g), is_unconfirmed=done.events > 0)
@@ -120,7 +123,14 @@ class PositionCommitter:
             self._write_position(position, delivered_g, None)
 
     def _has_changed(self, position: Progress) -> bool:
-        return position != self._positions.saved or self._ahead_of(position) != self._positions.ahead
+        log = self._positions
+        return position != log.saved or self._ahead_of(position) != log.ahead or self._beyond(position) != log.finished
+
+    def _beyond(self, position: Progress) -> Mapping[Source, int] | None:
+        """Return the finished offsets that the position has not reached, or None unless delivery is live."""
+        if (finished := self.finished_offsets() if self.inherited is None else self.inherited.finished) is None:
+            return None
+        return {source: end for source, end in finished.items() if end > position.sources.get(source, 0)}
 
     def _ahead_of(self, position: Progress) -> Ahead | None:
         """Return the newest progress beyond the stamps, unless the position has reached it."""
@@ -135,7 +145,7 @@ class PositionCommitter:
         `waits` selects whether to wait for a locked store.
         """
         if self.inherited is not None:
-            return self.inherited
+            return self.inherited.position
         if self._stored is None:
             return self.machine.position()
         if self.must_reset_store:
@@ -157,6 +167,7 @@ class PositionCommitter:
             timeout_s=timeout_s,
             resets_store=resets_store,
             ahead=self._ahead_of(position),
+            finished=self._beyond(position),
             headers=headers,
         )
 

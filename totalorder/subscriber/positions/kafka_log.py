@@ -1,11 +1,12 @@
 """Reads and writes the saved positions of one subscriber id in the positions topic."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from totalorder.errors import WireError
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.position import Ahead, Progress, SavedPosition, decode_saved, encode_saved
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.witness import Witnesses
 
 _MAX_DIGITS = len(str(MAX_COUNT))
@@ -39,6 +40,8 @@ class KafkaPositionLog:
         """The reservation (a g) saved with it."""
         self.ahead: Ahead | None = None
         """The progress beyond the stamps that was saved with it."""
+        self.finished: Mapping[Source, int] | None = None
+        """The same as offsets, for monitoring."""
         self.keeps_former = False
         """Whether to keep the records of previous processes, which extend their reservations until they see a grant."""
         self._keys: set[bytes] = set()
@@ -99,6 +102,7 @@ class KafkaPositionLog:
         timeout_s: float | None,
         resets_store: bool = False,
         ahead: Ahead | None = None,
+        finished: Mapping[Source, int] | None = None,
         headers: Sequence[tuple[str, bytes]] = (),
     ) -> None:
         """Write a position with a reservation: no event after g `through` has been delivered or may be yet.
@@ -115,9 +119,11 @@ class KafkaPositionLog:
             anew=resets_store,
             witness=str(self._witnesses.newest or ""),
             ahead=ahead,
+            finished=finished,
         )
         self._transport.send(self.partition, saved.key, encode_saved(saved), headers=headers, timeout_s=timeout_s)
-        self.saved, self.reserved_g, self.ahead = position, through, ahead
+        self.saved, self.reserved_g = position, through
+        self.ahead, self.finished = ahead, finished
         if self.keeps_former:
             return
         for key in sorted(self._keys - {saved.key}):

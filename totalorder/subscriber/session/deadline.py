@@ -17,6 +17,7 @@ from totalorder.subscriber.fetch.fetcher import DomainFetcher
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.options import Options
+from totalorder.subscriber.session.offline import no_response
 
 _LOG = logging.getLogger("totalorder.subscriber")
 WAIT_S = 0.2
@@ -26,6 +27,14 @@ TIMED_SEND_S = 2.0
 """The timeout for periodic writes. A write that times out is repeated when it is next due."""
 _IDLE_S = 1.0
 """If no record arrives for this long, assume that there is nothing to read."""
+_CHECK_JOB = (
+    "Check that `totalorder sequence` is running for this domain on this broker. Spark's first batch can be slow; "
+    "increase start_timeout_s (--start-timeout) to wait longer"
+)
+_WITHDRAWN = (
+    "The request is withdrawn, so a new id receives only events from its next attempt on; use start (--start) to "
+    "begin earlier"
+)
 
 
 class RequestDeadline:
@@ -114,13 +123,4 @@ class RequestDeadline:
     def _no_sequencer(self, why: str, remedy: str = "") -> SequencerUnavailable:
         if self._need:
             why = f"{why}, and {self._need}"
-        return SequencerUnavailable(
-            f"No response from the sequencer of domain {self._options.domain!r} within "
-            f"{self._options.start_timeout_s:g} s: {why}",
-            remedy=remedy
-            or (
-                "Check that `totalorder sequence` is running for this domain on this broker. Spark's first batch "
-                "can be slow; increase start_timeout_s (--start-timeout) to wait longer. The request is withdrawn, "
-                "so a new id receives only events from its next attempt on; use start (--start) to begin earlier"
-            ),
-        )
+        return no_response(self._options, why, remedy or _CHECK_JOB, also="" if remedy else _WITHDRAWN)

@@ -46,6 +46,10 @@ class Observer:
         """Return the acknowledged progress beyond the stamps, if it is to be saved."""
         return None
 
+    def finished_offsets(self) -> Mapping[Source, int] | None:
+        """Return offsets below which the application has finished its events, or None unless delivery is live."""
+        return None
+
     def may_request(self) -> bool:
         """Return whether a pattern may request other topics now."""
         return True

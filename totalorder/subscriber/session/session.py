@@ -82,7 +82,7 @@ class Session(StampedSession[DeliveryMachine]):
         self.resumed: LivePosition | None = None
         """The live position that this process started from, if it did."""
         self.early: Resumption | None = None
-        """Where this process started, if it did so before its grant."""
+        """Where live delivery started, if it did not wait for the stamps to reach this process's grant."""
         self.already_done = 0
         """The number of deliveries dropped because a previous process had finished them."""
         self.compacted = 0
@@ -150,6 +150,7 @@ class Session(StampedSession[DeliveryMachine]):
         self._takeover, self._machine, self._committer = None, taken.machine, taken.committer
         self.resumed, self.early = taken.resumed, taken.early
         self._committer.acknowledged_ahead = self.observer.acknowledged_ahead
+        self._committer.finished_offsets = self.observer.finished_offsets
         self._reservations = Reservations(
             self.ready,
             self._positions,
@@ -165,7 +166,7 @@ class Session(StampedSession[DeliveryMachine]):
         self.take_gap(is_open=self._fetcher.has_gap)
         for answer in taken.answers:
             self._apply(self._machine.answer(answer))
-        if taken.early is not None:
+        if taken.early is not None and not taken.early.is_granted:
             self._assume(taken.early)
 
     def _assume(self, early: Resumption) -> None:
@@ -629,7 +630,8 @@ class Session(StampedSession[DeliveryMachine]):
     def _granted(self, granted: Granted) -> None:
         self.subscription.granted(granted)
         self.ready.origin = self._origin if self._machine.follows_order else None
-        if self.early is not None and granted.generation == self.early.prediction.generation:
+        early = self.early
+        if early is not None and not early.is_granted and granted.generation == early.prediction.generation:
             self._committer.confirmed()
             self.save_within(0.0)
             return

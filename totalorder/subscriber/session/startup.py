@@ -57,7 +57,7 @@ class StartupState(NamedTuple):
     resumed: LivePosition | None = None
     """The live position in `start` or in the store, if there was one."""
     early: Resumption | None = None
-    """Set if the process starts before its grant."""
+    """Set if live delivery starts before the process's grant."""
 
 
 class Takeover:
@@ -219,15 +219,19 @@ class Takeover:
         if self._stored is not None and not resets_store and grant.min_subscriptions == 1:
             self._inheritance.check_row(position, reserved_g, grant, history.answers)
             resumed = self._resolve_stored(self._stored, origin.at(grant.g), grant, position) or resumed
-        done_g = 0
+        done_g, early = 0, None
         if start == "saved" and saved is not None:
             position = self._with_new_topics(saved.position, grant, choice)
+            if self._options.late_limits and position is saved.position:
+                early = self._early.resume_granted(grant, choice, saved, self._ends)
+                position = position if early is None else early.position
             if self._options.live and self._stored is None and saved.ahead and position is saved.position:
                 done = self._early.acknowledged(saved, origin, grant.batch)
                 done_g = 0 if done.events or done.g > grant.g else done.g
         self._receipt_log.after_g = before_subscription(position, grant)
         former = PreviousProgress(None if position is None else position.g, reserved_g, done_g)
-        return self._state(position, former, positions, answers, resets_store=resets_store)._replace(resumed=resumed)
+        state = self._state(position, former, positions, answers, resets_store=resets_store)
+        return state._replace(resumed=resumed, early=early)
 
     def _state(
         self,

@@ -109,6 +109,32 @@ def test_a_late_event_that_the_previous_process_handled_is_tagged_redelivered(si
     assert fresh == ("4", "out_of_order") or is_job_back  # a stamp's tag follows the reservation, which may cover it
 
 
+@pytest.mark.parametrize("is_job_running", [False, True])
+@pytest.mark.parametrize("limit", [{"max_wait_ms": 200}, {"max_buffered_events": 1}])
+def test_a_restart_delivers_while_a_stamped_event_is_unavailable(sim, limit, is_job_running):
+    sim.has_standby = True
+    with sim.live(**limit) as old:
+        write_around_an_outage(sim)
+        assert values(drain(old, ack=True)) == ["1", "3"]
+
+    sim.running = is_job_running
+    new = sim.subscriber("ab", live=True, live_transport=sim.transport(), **limit)
+    sim.write("b", "4", time_ms=4)
+    assert tagged([new.poll(10), new.poll(10)]) == [("3", "redelivered"), ("4", None)]
+
+    sim.running, sim.unavailable = True, set()
+    assert tagged(drain(new, ack=True)) == [("2", "redelivered")]
+    new.close()
+    assert drain(sim.subscriber("ab")) == []
+
+
+def test_a_restart_after_a_clean_close_tags_no_event_as_redelivered(sim):
+    sim.live(max_wait_ms=200).close()
+    write_around_an_outage(sim)
+    new = sim.subscriber("ab", live=True, live_transport=sim.transport(), max_wait_ms=200)
+    assert tagged([new.poll(10), new.poll(10)]) == [("1", None), ("3", None)]
+
+
 def test_a_partition_that_ends_with_a_transaction_marker_catches_up(sim):
     subscriber = sim.live(max_wait_ms=200)
     sim.running = False
@@ -186,6 +212,38 @@ def test_every_repeat_is_tagged_through_random_outages_and_restarts(seed):
             seen.add(event.value)
             subscriber.ack(event)
     assert repeats
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_every_process_delivers_the_available_partitions_and_no_event_is_lost(seed):
+    sim, rng, seen, available = CutSimulation(), random.Random(seed), set(), set()
+    sim.has_standby = True
+    subscriber = sim.live(max_wait_ms=100)
+    for number in range(60):
+        topic, partition = rng.choice("abc"), rng.randrange(2)
+        sim.write(topic, str(number), partition=partition, time_ms=rng.randrange(50))
+        available |= {str(number)} if topic == "b" else set()
+        if rng.random() < 0.2:
+            sim.unavailable ^= {("a", rng.randrange(2))}
+        if rng.random() < 0.1:
+            sim.running = rng.random() < 0.7
+        if number % 6 == 5:
+            if rng.random() < 0.5:
+                subscriber.close()
+            subscriber = sim.subscriber("ab", live=True, live_transport=sim.transport(), max_wait_ms=100)
+        if rng.random() < 0.5:
+            continue
+        while not available <= seen:
+            event = subscriber.poll(10)
+            assert event is not None, available - seen
+            assert event.value.decode() not in seen or event.tag == "redelivered", event
+            seen.add(event.value.decode())
+            if rng.random() < 0.7:
+                subscriber.ack(event)
+
+    sim.running, sim.unavailable = True, set()
+    assert seen.union(values(iter(lambda: subscriber.poll(5), None))) == set(sim.stamped_values())
+    assert subscriber.metrics().unconfirmed == 0
 
 
 def test_untagged_events_keep_the_stamped_order_through_random_outages():

@@ -120,6 +120,8 @@ class SubscriptionGate(Gate):
         """
         early = self._stamped.early
         if early is not None and self._queue.partitions.passed.item(CONTROL_NUMBER) <= early.prediction.offset:
-            return "redelivered"
+            stamped = self._stamped
+            is_new = early.is_granted and stamped.frontier_g >= stamped.machine.delivered_through
+            return None if is_new else "redelivered"
         is_covered = self.may_repeat and self._queue.landmarks_g < self._stamped.machine.delivered_through
         return "redelivered" if is_covered else None

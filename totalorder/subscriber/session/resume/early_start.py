@@ -37,6 +37,7 @@ class Resumption(NamedTuple):
         done: What previous processes have acknowledged or committed.
         row: The store's position, if that is a live one.
         stamps_ends: The end offsets of the stamps partitions before the request.
+        is_granted: Whether the grant had come already, and only live delivery starts before it.
     """
 
     prediction: Prediction
@@ -45,6 +46,7 @@ class Resumption(NamedTuple):
     done: Ahead
     row: LivePosition | None
     stamps_ends: dict[int, int]
+    is_granted: bool = False
 
 
 def check_options(options: Options) -> None:
@@ -137,6 +139,22 @@ class EarlyStart:
 
         position = self._rewound(saved.position, choice)
         return Resumption(prediction, saved, position, done, row if isinstance(row, LivePosition) else None, ends)
+
+    def resume_granted(
+        self, grant: Grant, choice: TopicFilter, saved: SavedPosition, ends: dict[int, int]
+    ) -> Resumption | None:
+        """Let live delivery start at the saved position, or return None if the topics have changed since.
+
+        Late limits need that. An unavailable partition may keep the stamps from ever reaching the grant.
+        """
+        try:
+            last_grant(saved.id, saved.position, self._history.answers, grant.topics, choice.pattern)
+        except NeedsJob:
+            return None
+        position = self._rewound(saved.position, choice)
+        self._waiting.restart()
+        granted = Prediction(grant, grant.generation, grant.nonce, grant.offset)
+        return Resumption(granted, saved, position, Ahead(position.g), None, ends, is_granted=True)
 
     def acknowledged(self, saved: SavedPosition, origin: Position, through_batch: int | None = None) -> Ahead:
         """Return how far previous processes without a store have come. If the stamps differ, events are repeated."""
