@@ -22,7 +22,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The sequencer of domain {{ $labels.domain }} is down, and subscribers receive no events.
+          summary: The sequencer of domain {{ $labels.domain }} is down, and some or all subscribers receive no events.
           runbook: docs/operations/runbook.md#totalorderdeliverystopped
       - alert: TotalorderOutageLimitNear
         expr: min by (domain, limit) (totalorder_domain_outage_left_seconds) < 3600
@@ -146,7 +146,10 @@ groups:
           summary: Kafka deleted events of domain {{ $labels.domain }} before they were read.
           runbook: docs/operations/runbook.md#totalordereventslost
       - alert: TotalorderSamplesFarApart
-        expr: totalorder_sequencer_sample_period_seconds > 2 or totalorder_sequencer_silent_partitions > 0
+        expr: >-
+          totalorder_sequencer_sample_period_seconds > 2
+          or totalorder_sequencer_silent_partitions > 0
+          or totalorder_sampler_silent_partitions > 0
         for: 5m
         labels:
           severity: warning

@@ -11,6 +11,7 @@ from typing import Literal
 
 from totalorder.monitoring.observation import Backlog, Brokers, DamageSign, Observation, OpenTransaction, Subscription
 from totalorder.sequencer.wire.slices.records import LATE_FOR_MS
+from totalorder.text import few
 
 VERSION = 1
 """The version of the JSON form of `DomainStatus`. Later releases may add keys without changing it."""
@@ -22,6 +23,7 @@ MAX_UNCONFIRMED = 20_000_000
 _IDLE_SAVE_S = 60.0
 """How often a subscriber that receives no events saves its offsets."""
 _MAX_DAMAGED = 10
+_NAMED = 5
 _LARGE_BATCH = 20_000
 """A smaller batch spends its time on Spark's fixed costs, which shards do not divide."""
 
@@ -73,16 +75,18 @@ class Limit:
 
 @dataclass(frozen=True, kw_only=True)
 class DeliveryStatus:
-    """How an outage of the job affects subscribers. Both lists are empty unless the job is down.
+    """How an outage of the job affects subscribers. The lists are empty unless the job is down.
 
     Attributes:
-        waiting: The ids that deliver by stamps, and therefore wait for the job.
+        waiting: The ids that wait for the job, because they deliver by stamps or read one of `backlog_topics`.
         limits: The nearest limit of each kind, nearest first, and then one whose time is unknown, if there is any.
+        backlog_topics: The Kafka topics that have a backlog, which only the job can order.
     """
 
     state: DeliveryState
     waiting: tuple[str, ...] = ()
     limits: tuple[Limit, ...] = ()
+    backlog_topics: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,7 +123,7 @@ class TransactionStatus:
 
 @dataclass(frozen=True, kw_only=True)
 class SubscriptionStatus:
-    """A subscription. Its lag counts stamped events only, so a dead job does not make it look slow."""
+    """A subscription. Its lag counts the events that it could have: those with a slice if it is live, else a stamp."""
 
     id: str
     state: Literal["ok", "slow", "lost", "expired"]
@@ -264,16 +268,25 @@ def _delivery(job: JobStatus, now: Observation) -> DeliveryStatus:
         return DeliveryStatus(state=job.state)
 
     state: DeliveryState = "live_only"
-    if not job.standby_sampling or now.has_backlog_slice:
+    blocked, is_complete = now.backlog_slices
+    if not job.standby_sampling or (blocked and blocked >= now.topics.keys()):
         state = "stopped"
-    elif now.has_backlog_slice is None:
+    elif not is_complete:
         state = "unknown"
 
     nearest: dict[LimitKind | None, Limit] = {}
     for limit in sorted(_limits(job, now), key=lambda each: (each.left_s is None, each.left_s or 0)):
         nearest.setdefault(None if limit.left_s is None else limit.kind, limit)
-    waiting = sorted(each.id for each in now.subscriptions if not each.is_live and not each.is_expired)
-    return DeliveryStatus(state=state, waiting=tuple(waiting), limits=tuple(nearest.values()))
+    waiting = sorted(each.id for each in now.subscriptions if not each.is_expired and _needs_stamps(each, blocked))
+    return DeliveryStatus(
+        state=state, waiting=tuple(waiting), limits=tuple(nearest.values()), backlog_topics=tuple(sorted(blocked))
+    )
+
+
+def _needs_stamps(subscription: Subscription, blocked: frozenset[str]) -> bool:
+    """If keys or headers name the topics, any Kafka topic's backlog may have events of the subscription."""
+    is_blocked = bool(blocked) and (subscription.shares_partitions or not blocked.isdisjoint(subscription.topics))
+    return is_blocked or not subscription.is_live
 
 
 def _limits(job: JobStatus, now: Observation) -> Iterator[Limit]:
@@ -402,12 +415,15 @@ def _consequence(job: JobStatus, delivery: DeliveryStatus) -> str:
     if delivery.state == "stopped":
         return "Delivery has stopped, because no standby sampler (`totalorder sample`) runs"
 
+    continues = "Live delivery continues"
+    if delivery.backlog_topics:
+        continues = f"Only the job can order a backlog of {few(delivery.backlog_topics, _NAMED)}. Other topics continue"
     left_s = delivery.limits[0].left_s if delivery.limits else None
     if left_s is None:
-        return "Live delivery continues"
+        return continues
     if left_s == 0:
-        return "Live delivery continues, but a limit has been reached"
-    return f"Live delivery continues, with {duration(left_s)} left until the nearest limit"
+        return f"{continues}, but a limit has been reached"
+    return f"{continues}, with {duration(left_s)} left until the nearest limit"
 
 
 def _transaction_problems(transactions: tuple[TransactionStatus, ...]) -> Iterator[Problem]:

@@ -2,8 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 
-from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, Span
+from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, Span, TopicInfo
 from totalorder.monitoring.observation import Backlog
+from totalorder.sequencer.wire.stamps import Source
 
 MAX_FETCHES = 400
 """The most partitions whose first pending record is fetched, for all readers together."""
@@ -21,6 +22,11 @@ def backlogs(probe: KafkaProbe, readers: Sequence[tuple[Offsets, Offsets]], now_
     furthest = sorted(pending, key=lambda spans: -sum(end - begin for _, begin, end in spans))
     times = probe.first_times([span for spans in furthest for span in spans[:each]][:MAX_FETCHES])
     return [_backlog(*reader, spans, times, now_ms) for reader, spans in zip(readers, pending, strict=True)]
+
+
+def first_pending(backlog: Backlog, topics: Mapping[str, TopicInfo]) -> dict[Source, int]:
+    """Returns the first pending offset of each partition that has one."""
+    return {Source(at.topic, topics[at.topic].topic_id, at.partition): backlog.offsets[at] for at in backlog.pending}
 
 
 def plausible(time_ms: int | None, now_ms: int | None) -> int | None:

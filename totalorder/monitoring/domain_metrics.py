@@ -52,7 +52,7 @@ def _delivery_metrics(families: Families, delivery: DeliveryStatus) -> Iterator[
     gauge = families.gauge
     states = {state: state == delivery.state for state in get_args(DeliveryState)}
     yield gauge("domain_delivery", "1 for the current state of delivery.", states, "state")
-    yield gauge("domain_waiting_subscriptions", "Subscriptions by stamps while the job is down.", len(delivery.waiting))
+    yield gauge("domain_waiting_subscriptions", "Subscriptions that an outage holds up.", len(delivery.waiting))
     left_s = {limit.kind: limit.left_s for limit in delivery.limits if limit.left_s is not None}
     yield gauge("domain_outage_left_seconds", "The time until each limit while the job is down.", left_s, "limit")
 
@@ -68,7 +68,7 @@ def _subscription_metrics(families: Families, status: DomainStatus) -> Iterator[
     yield families.gauge("subscription_lost_events", "Unread events that Kafka has deleted, if any.", lost, "id")
     yield families.gauge("subscription_slow", "1 if `totalorder status` reports it as slow.", slow, "id")
     for name, field, text in (
-        ("lag_events", "lag_events", "Stamped events after the saved position."),
+        ("lag_events", "lag_events", "Ordered events after the saved progress. A live subscription's need no stamp."),
         ("lag_seconds", "lag_s", "How long the oldest of them has waited."),
         ("lease_left_seconds", "lease_left_s", "The time until the lease expires."),
         ("generation", "generation", "Rises with each new process of the id and each change of its topics."),

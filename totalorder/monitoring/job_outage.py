@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 
 from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, Span
 from totalorder.monitoring.backlog import backlogs
-from totalorder.monitoring.observation import Backlog, Expiry, ExpiryKind
+from totalorder.monitoring.observation import Backlog, BacklogSlices, Expiry, ExpiryKind
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.slices.log import Slice, SliceLog
+from totalorder.sequencer.wire.slices.log import SliceLog
 from totalorder.sequencer.wire.stamps import Source
 
 READ_S = 10.0
@@ -48,34 +48,30 @@ def _lifetimes(config: Mapping[str, str]) -> Iterator[tuple[ExpiryKind, int]]:
         yield "compaction", int(config.get(_COMPACTION_LAG) or 0)
 
 
-def has_unstamped(piece: Slice, waiting: Mapping[Source, int]) -> bool:
-    """Returns whether a slice passes one of the offsets from which partitions wait for stamps."""
-    return any(each.end > waiting.get(each.source, each.end) for each in piece.ranges)
-
-
 class BacklogSearch:
-    """Searches the slice log for an unstamped backlog slice, at which all live delivery waits for the job."""
+    """Searches the slice log for unstamped backlog slices. Live subscribers of their topics wait for the job there."""
 
     def __init__(self, probe: KafkaProbe) -> None:
         self._probe = probe
         self._begin = -1
         self._log = SliceLog()
-        self._newest: Slice | None = None
+        self._ends: dict[Source, int] = {}
+        """The end of the last backlog slice in each partition."""
 
-    def run(self, span: Span, waiting: Mapping[Source, int]) -> bool | None:
-        """Returns whether the span has one, or None if that is not known yet. It must start with a key record."""
+    def run(self, span: Span, waiting: Mapping[Source, int]) -> BacklogSlices:
+        """Returns what the span has after the offsets in `waiting`. It must start with a key record."""
         at, begin, end = span
         if begin != self._begin:
-            self._begin, self._log, self._newest = begin, SliceLog(), None
-        if self._newest is not None and has_unstamped(self._newest, waiting):
-            return True
+            self._begin, self._log, self._ends = begin, SliceLog(), {}
 
-        deadline = time.monotonic() + READ_S
+        deadline, is_complete = time.monotonic() + READ_S, True
         for record in self._probe.records({at: (max(begin, self._log.next_offset), end)}):
             piece = self._log.add(record.offset, record.value)
-            if piece is not None and piece.is_backlog and has_unstamped(piece, waiting):
-                self._newest = piece
-                return True
+            if piece is not None and piece.is_backlog:
+                self._ends |= {each.source: each.end for each in piece.ranges}
             if time.monotonic() > deadline:
-                return None
-        return False
+                is_complete = False
+                break
+
+        topics = frozenset(source.topic for source, end in self._ends.items() if end > waiting.get(source, end))
+        return BacklogSlices(topics, is_complete)

@@ -92,6 +92,7 @@ class Subscription:
         is_live: Whether its last granted process was live. Earlier releases do not show that.
         shares_partitions: Whether the domain takes topics from keys or headers, so that the backlog includes events of
             other topics.
+        backlog: It ends with the slice log if the process has saved its finished offsets, and else with the stamps.
     """
 
     id: str
@@ -113,6 +114,13 @@ class Expiry:
     kind: ExpiryKind
     topic: str
     time_ms: int | None
+
+
+class BacklogSlices(NamedTuple):
+    """The Kafka topics with unstamped offsets in a slice that only the job can order, and whether that is all."""
+
+    topics: frozenset[str] = frozenset()
+    is_complete: bool = True
 
 
 class DamageSign(NamedTuple):
@@ -150,5 +158,4 @@ class Observation:
     """The number of offsets in the newest cut."""
     expiries: tuple[Expiry, ...] = ()
     """It is read only while the job seems to be down, like the next attribute."""
-    has_backlog_slice: bool | None = False
-    """Whether an unstamped slice is so large that only the job can order it, or None if that is not known yet."""
+    backlog_slices: BacklogSlices = field(default_factory=BacklogSlices)

@@ -14,14 +14,15 @@ from dataclasses import replace
 from typing import Any
 
 from totalorder.errors import BrokerUnavailable, SettingsError, WireError
-from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, Span, TopicInfo, by_partition
+from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, TopicInfo, by_partition
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.monitoring.assessment import MAX_LAG_S, SILENCE_S, DomainStatus, assess
-from totalorder.monitoring.backlog import backlogs, not_before, plausible
+from totalorder.monitoring.backlog import backlogs, first_pending, plausible
 from totalorder.monitoring.damage import CorruptionScan, lost_histories, stop_note, truncations
-from totalorder.monitoring.job_outage import BacklogSearch, expiries, has_unstamped
+from totalorder.monitoring.job_outage import BacklogSearch, expiries
 from totalorder.monitoring.observation import (
     Backlog,
+    BacklogSlices,
     Brokers,
     DamageSign,
     Frontier,
@@ -30,15 +31,15 @@ from totalorder.monitoring.observation import (
     OpenTransaction,
     Subscription,
 )
-from totalorder.monitoring.subscription_lag import DomainOffsets, SubscriptionLag
+from totalorder.monitoring.slice_search import SliceSearch
+from totalorder.monitoring.subscription_lag import DomainOffsets, LiveLag, SubscriptionLag
 from totalorder.monitoring.subscriptions import SubscriptionTable
 from totalorder.sequencer.wire.control import claim_in
 from totalorder.sequencer.wire.cuts import KEY_EVERY, Cut, CutsAssembler, is_key_cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Progress
-from totalorder.sequencer.wire.slices.log import SliceLog, find_key
-from totalorder.sequencer.wire.slices.records import KeyRecord, Layout, decode_record
-from totalorder.sequencer.wire.stamps import KafkaTopic, Source
+from totalorder.sequencer.wire.slices.records import Layout, decode_record
+from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.sequencer.wire.stamps_codec import decode_part
 from totalorder.text import did_you_mean
 
@@ -49,7 +50,6 @@ MAX_TRANSACTIONS = 100
 _NAMED_TRANSACTIONS = 5
 _TAIL = 16
 _CLOCK_BEHIND_MS = 2_000
-_SLICES_SEARCHED = 4_096
 
 
 class DomainObserver:
@@ -79,7 +79,7 @@ class DomainObserver:
         self._previous: Observation | None = None
         self._own: dict[str, TopicInfo] = {}
         self._starts: Offsets = {}
-        self._lag = SubscriptionLag(probe)
+        self._lag, self._live_lag = SubscriptionLag(probe), LiveLag(probe)
         self._corruption = CorruptionScan(probe)
         self._search = BacklogSearch(probe)
         self._newest_slice = 0, time.monotonic()
@@ -138,7 +138,8 @@ class DomainObserver:
         if any(len(topic.online) < len(topic.leaders) for topic in self._own.values()):
             raise BrokerUnavailable("Some of the domain's own partitions have no leader")
         self._starts = probe.starts([at for topic in self._own.values() for at in topic.leaders])
-        key = self._newest_key()
+        slices = SliceSearch(probe, self._range(names.slices))
+        key = slices.newest_key
         layout = None if key is None else key.layout
         asked_ms = self._now_ms()
         facts["heartbeat"] = self._heartbeat(layout)
@@ -162,15 +163,15 @@ class DomainObserver:
         if cut is not None and stamped is not None:
             stamped[control] = self._after_claims(control, stamped[control], ends[control])
             facts["cut_events"] = int((cut.ends - cut.begins).sum())
-            facts["backlog"] = self._job_backlog(cut, stamped, ends, topics)
+            facts["backlog"] = self._job_backlog(cut, stamped, ends, topics, slices)
         facts["transactions"] = self._transactions(ends, highs)
         if self._with_subscriptions:
-            facts["subscriptions"] = self._subscriptions(topics, stamped, ends)
+            facts["subscriptions"] = self._subscriptions(topics, stamped, ends, slices)
             now = Observation(domain=names.domain, **facts)
             facts["damage"] = tuple(self._damage(now, topics, stamped or {}, highs))
             if now.backlog is not None and assess(now, self._previous).job.state == "down":
                 facts["expiries"] = tuple(expiries(probe, names, now.backlog, now.time_ms))
-                facts["has_backlog_slice"] = self._has_backlog_slice(now.backlog, topics)
+                facts["backlog_slices"] = self._backlog_slices(now.backlog, topics, slices)
 
     def _damage(
         self, now: Observation, topics: Mapping[str, TopicInfo], stamped: Offsets, highs: Offsets
@@ -182,7 +183,7 @@ class DomainObserver:
 
         if short := [at for at, offset in stamped.items() if highs[at] < offset]:
             yield from truncations(stamped, probe.ends(short, committed=False), topics)
-        positions = {each.id: saved for each, saved in self._table.subscriptions() if saved and not each.is_expired}
+        positions = {each.id: saved for each, saved, _ in self._table.subscriptions() if saved and not each.is_expired}
         yield from lost_histories(positions, probe.ends(self._own[self._names.stamps].online, committed=False))
         readers = [now.backlog, *(each.backlog for each in now.subscriptions)]
         yield from self._corruption.run(filter(None, readers), topics, self._table.damaged)
@@ -202,7 +203,7 @@ class DomainObserver:
             )
         if own[names.grants].topic_id != self._table_id:
             self._table, self._table_id, self._read_to = SubscriptionTable(), own[names.grants].topic_id, {}
-            self._lag = SubscriptionLag(self._probe)
+            self._lag, self._live_lag = SubscriptionLag(self._probe), LiveLag(self._probe)
             self._search = BacklogSearch(self._probe)
         return own
 
@@ -214,9 +215,6 @@ class DomainObserver:
     def _records(self, at: NamedPartition, begin: int, end: int) -> Iterator[Any]:
         return self._probe.records({at: (max(begin, self._starts.get(at, 0)), end)})
 
-    def _values(self, at: NamedPartition, begin: int, end: int) -> list[tuple[int, bytes | None]]:
-        return [(each.offset, each.value) for each in self._records(at, begin, end)]
-
     def _read_new(self, topic: str, take: Callable[[Any], None]) -> None:
         ends = self._probe.ends(self._own[topic].online if topic in self._own else [])
         spans = {at: (max(self._starts[at], self._read_to.get(at, 0)), end) for at, end in ends.items()}
@@ -225,10 +223,6 @@ class DomainObserver:
         self._read_to |= ends
 
     # --- the job ------------------------------------------------------------------------------------------------------
-
-    def _newest_key(self) -> KeyRecord | None:
-        at, first, end = self._range(self._names.slices)
-        return find_key(lambda *span: self._values(at, *span), first, end)
 
     def _heartbeat(self, layout: Layout | None) -> Heartbeat | None:
         at, first, end = self._range(self._names.slices)
@@ -296,49 +290,21 @@ class DomainObserver:
         known = by_partition(dict(zip(cut.sources, offsets.tolist(), strict=True)), topics)
         return frontier, {at: max(known.get(at, 0), self._starts[at]) for at in partitions}
 
-    def _job_backlog(self, cut: Cut, stamped: Offsets, ends: Offsets, topics: Mapping[str, TopicInfo]) -> Backlog:
+    def _job_backlog(
+        self, cut: Cut, stamped: Offsets, ends: Offsets, topics: Mapping[str, TopicInfo], slices: SliceSearch
+    ) -> Backlog:
         (backlog,) = backlogs(self._probe, [(stamped, ends)], self._now_ms())
         planned = by_partition(dict(zip(cut.sources, cut.ends.tolist(), strict=True)), topics)
         lost = sum(max(0, self._starts[at] - end) for at, end in planned.items() if at in ends and at.topic in topics)
-        waiting = self._waiting(backlog, topics)
-        return replace(backlog, since_ms=self._sampled_ms(waiting, backlog.since_ms) if waiting else None, lost=lost)
+        waiting = first_pending(backlog, {**self._own, **topics})
+        return replace(backlog, since_ms=slices.sampled_ms(waiting, backlog.since_ms) if waiting else None, lost=lost)
 
-    def _waiting(self, backlog: Backlog, topics: Mapping[str, TopicInfo]) -> dict[Source, int]:
-        """Returns the first unstamped offset of each partition that has one."""
-        known = {**self._own, **topics}
-        return {Source(at.topic, known[at.topic].topic_id, at.partition): backlog.offsets[at] for at in backlog.pending}
-
-    def _unstamped_slices(self, waiting: Mapping[Source, int]) -> Span | None:
-        """Returns the slice log from the last key record before these offsets, or None if it has no such record."""
-
-        def is_earlier(key: KeyRecord) -> bool:
-            ends = zip(key.layout.sources, key.ends.tolist(), strict=True)
-            return all(end <= waiting.get(source, end) for source, end in ends)
-
-        at, first, end = self._range(self._names.slices)
-        key = find_key(lambda *span: self._values(at, *span), first, end, is_earlier)
-        return None if key is None else (at, key.at, end)
-
-    def _has_backlog_slice(self, backlog: Backlog, topics: Mapping[str, TopicInfo]) -> bool | None:
-        if not (waiting := self._waiting(backlog, topics)):
-            return False
-        span = self._unstamped_slices(waiting)
-        return None if span is None else self._search.run(span, waiting)
-
-    def _sampled_ms(self, waiting: Mapping[Source, int], timestamp_ms: int | None) -> int | None:
-        """Returns when an offset sample first passed one of these offsets.
-
-        If none has, the records arrived after the last sample, and their own timestamp is the best estimate.
-        """
-        if (span := self._unstamped_slices(waiting)) is None:
-            return timestamp_ms
-        at, begin, end = span
-        log, last_ms = SliceLog(), None
-        for record in self._records(at, begin, min(end, begin + _SLICES_SEARCHED)):
-            piece, last_ms = log.add(record.offset, record.value), record.timestamp_ms
-            if piece is not None and has_unstamped(piece, waiting):
-                return int(record.timestamp_ms)
-        return not_before(last_ms, timestamp_ms)
+    def _backlog_slices(self, backlog: Backlog, topics: Mapping[str, TopicInfo], slices: SliceSearch) -> BacklogSlices:
+        unstamped = first_pending(backlog, {**self._own, **topics})
+        if not (waiting := {at: offset for at, offset in unstamped.items() if at.topic in topics}):
+            return BacklogSlices()
+        span = slices.span_before(waiting)
+        return BacklogSlices(is_complete=False) if span is None else self._search.run(span, waiting)
 
     def _after_claims(self, control: NamedPartition, begin: int, end: int) -> int:
         """Skips the job's own claims, which get no stamp and no response."""
@@ -377,25 +343,29 @@ class DomainObserver:
     # --- subscriptions ------------------------------------------------------------------------------------------------
 
     def _subscriptions(
-        self, topics: Mapping[str, TopicInfo], stamped: Offsets | None, ends: Offsets
+        self, topics: Mapping[str, TopicInfo], stamped: Offsets | None, ends: Offsets, slices: SliceSearch
     ) -> tuple[Subscription, ...]:
         self._read_new(
             self._names.positions, lambda each: self._table.add_position(each.key, each.value, each.timestamp_ms)
         )
         listed = list(self._table.subscriptions())
-        live = {each.id: progress for each, progress in listed if progress is not None and not each.is_expired}
+        active = {each.id: progress for each, progress, _ in listed if progress is not None and not each.is_expired}
         if stamped is None:  # The cuts have expired. Only positions whose stamps have expired too can be judged.
-            live = {id_: progress for id_, progress in live.items() if self._has_expired_stamps(progress)}
+            active = {id_: progress for id_, progress in active.items() if self._has_expired_stamps(progress)}
         domain = DomainOffsets(
             time_ms=self._now_ms(),
             topics=topics,
             stamps=self._own[self._names.stamps],
             starts=self._starts,
             stamped=ends if stamped is None else stamped,
+            ends=ends,
             skipped=self._table.skipped,
         )
-        by_id = self._lag.measure(live, domain)
-        return tuple(replace(each, backlog=by_id.get(each.id)) for each, _ in listed)
+
+        by_id = self._lag.measure(active, domain)
+        finished = {each.id: offsets for each, _, offsets in listed if offsets is not None and each.id in by_id}
+        by_id |= self._live_lag.measure(by_id, finished, domain, slices)
+        return tuple(replace(each, backlog=by_id.get(each.id)) for each, _, _ in listed)
 
     def _has_expired_stamps(self, progress: Progress) -> bool:
         stamps, marks = self._names.stamps, progress.stamps.items()

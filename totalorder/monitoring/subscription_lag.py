@@ -6,15 +6,16 @@ from dataclasses import dataclass, replace
 
 from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, TopicInfo, by_partition
 from totalorder.kafka.topic_ids import NamedPartition
-from totalorder.monitoring.backlog import backlogs, not_before
+from totalorder.monitoring.backlog import backlogs, first_pending, not_before
 from totalorder.monitoring.observation import Backlog
+from totalorder.monitoring.slice_search import SliceSearch
 from totalorder.monitoring.unread import MAX_RECORDS, UnreadStamps
 from totalorder.sequencer.wire.position import Progress
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.sequencer.wire.stamps_codec import decode_part
 
 READ_S = 10.0
-"""How long an observation reads stamps. Subscriptions that it does not reach get their age from their events."""
+"""How long an observation reads stamps, and then slices. Subscriptions that it does not reach get an estimated age."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,6 +27,7 @@ class DomainOffsets:
         stamps: The stamps topic.
         starts: The oldest offset of each of their partitions.
         stamped: The offset up to which each event partition is stamped.
+        ends: The offset up to which each of them can be read.
         skipped: The position of the last loss that the job has recorded in each Kafka topic.
     """
 
@@ -34,6 +36,7 @@ class DomainOffsets:
     stamps: TopicInfo
     starts: Offsets
     stamped: Offsets
+    ends: Offsets
     skipped: Mapping[KafkaTopic, int]
 
 
@@ -104,6 +107,50 @@ class SubscriptionLag:
                 unread.offsets[at.partition] = max(begin, min(end, begin + MAX_RECORDS))
                 return
             unread.add(at.partition, record.offset, record.timestamp_ms, decode_part(record.value))
+
+
+class LiveLag:
+    """Measures live subscriptions from the offsets that they have finished to the end of the slice log.
+
+    Only their own partitions count, so a quiet subscription has no lag however old its saved position is.
+    """
+
+    def __init__(self, probe: KafkaProbe) -> None:
+        self._probe = probe
+        self._since: dict[str, tuple[dict[Source, int], int | None]] = {}
+        """The first pending offsets of each subscription that lags, and when they were sampled."""
+
+    def measure(
+        self,
+        by_stamps: Mapping[str, Backlog],
+        finished: Mapping[str, Mapping[Source, int]],
+        domain: DomainOffsets,
+        slices: SliceSearch,
+    ) -> dict[str, Backlog]:
+        """Returns the backlog of each subscription in `finished`. It keeps the losses of the one by stamps."""
+        sampled = by_partition(slices.ends(), domain.topics) if finished else {}
+        readers = [_live_reader(by_stamps[id_], offsets, sampled, domain) for id_, offsets in finished.items()]
+        found = dict(zip(finished, backlogs(self._probe, readers, domain.time_ms), strict=True))
+
+        kept, self._since, deadline = self._since, {}, time.monotonic() + READ_S
+        for id_, backlog in sorted(found.items(), key=lambda item: -sum(item[1].pending.values())):
+            waiting = first_pending(backlog, domain.topics)
+            since_ms = by_stamps[id_].since_ms or backlog.since_ms if waiting else None
+            if waiting and id_ in kept and kept[id_][0] == waiting:
+                _, since_ms = self._since[id_] = kept[id_]
+            elif waiting and time.monotonic() < deadline:
+                _, since_ms = self._since[id_] = waiting, slices.sampled_ms(waiting, since_ms)
+            found[id_] = replace(backlog, since_ms=since_ms, lost=by_stamps[id_].lost)
+        return found
+
+
+def _live_reader(
+    by_stamps: Backlog, finished: Mapping[Source, int], sampled: Offsets, domain: DomainOffsets
+) -> tuple[Offsets, Offsets]:
+    reached = by_partition(finished, domain.topics)
+    offsets = {at: max(offset, reached.get(at, 0)) for at, offset in by_stamps.offsets.items()}
+    targets = {at: max(end, min(sampled.get(at, 0), domain.ends[at])) for at, end in by_stamps.targets.items()}
+    return offsets, targets
 
 
 def _lacks_a_topic(progress: Progress, topics: Mapping[str, TopicInfo]) -> bool:

@@ -1,7 +1,8 @@
 """Keeps the newest state of each subscription, from the records of the grants and positions topics."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 from totalorder.errors import WireError
 from totalorder.monitoring.observation import Subscription
@@ -9,7 +10,15 @@ from totalorder.sequencer.wire.control import Ended, Grant, Link, Renewed, Retir
 from totalorder.sequencer.wire.damage import Damage, damage_in
 from totalorder.sequencer.wire.names import is_live_nonce
 from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved
-from totalorder.sequencer.wire.stamps import KafkaTopic
+from totalorder.sequencer.wire.stamps import KafkaTopic, Source
+
+
+class Listed(NamedTuple):
+    """A subscription, the position from which a process would resume, and what a live one has finished after that."""
+
+    subscription: Subscription
+    progress: Progress | None
+    finished: Mapping[Source, int] | None
 
 
 class SubscriptionTable:
@@ -62,8 +71,8 @@ class SubscriptionTable:
         """The ids whose subscriptions have not ended."""
         return [id_ for id_, (link, _) in self._links.items() if isinstance(link, Grant)]
 
-    def subscriptions(self) -> Iterator[tuple[Subscription, Progress | None]]:
-        """Yields each subscription that was not unsubscribed, with the position from which a process would resume."""
+    def subscriptions(self) -> Iterator[Listed]:
+        """Yields each subscription that was not unsubscribed."""
         saves = self._newest_saves()
         for id_, (link, granted_ms) in self._links.items():
             if isinstance(link, Ended) and link.reason != "expired":
@@ -81,7 +90,7 @@ class SubscriptionTable:
                 is_live=isinstance(link, Grant) and is_live_nonce(link.nonce),
                 shares_partitions=progress is not None and progress.topic_by != "topic",
             )
-            yield found, progress
+            yield Listed(found, progress, saved.finished if saved else None)
 
     def _expires_ms(self, link: Link, granted_ms: int) -> int | None:
         if isinstance(link, Ended) or not link.lease_s:

@@ -78,6 +78,8 @@ MORE_CASES = [
     ("EventsLost", {'totalorder_subscriber_losses_total{id="skipped-before-the-first-scrape"}': ("_", "9x20")}),
     ("EventsLost", {"totalorder_sequencer_losses_total": ("_", "1x20")}),
     ("ProcessMissing", {UP: (1, "stale")}),
+    ("SubscriberSlow", LIVE_ONLY | CASES["SubscriberSlow"]),
+    ("SamplesFarApart", LIVE_ONLY | {"totalorder_sampler_silent_partitions": ("_", "2x20")}),
 ]
 
 

@@ -6,7 +6,7 @@ import pytest
 from operations.components import NOW_MS, backlog, observation, subscription
 
 from totalorder.monitoring.assessment import MAX_UNCONFIRMED, DeliveryStatus, assess
-from totalorder.monitoring.observation import Brokers, Expiry, Frontier, Heartbeat, OpenTransaction
+from totalorder.monitoring.observation import BacklogSlices, Brokers, Expiry, Frontier, Heartbeat, OpenTransaction
 from totalorder.monitoring.report import MAX_ROWS, status_lines
 from totalorder.subscriber.live.unconfirmed import Unconfirmed
 
@@ -92,8 +92,8 @@ def test_a_broker_comes_before_its_effects():
         ({}, "live_only", "Live delivery continues"),
         ({"heartbeat": Heartbeat(job=(10, OLD_MS))}, "stopped", "no standby sampler"),
         ({"heartbeat": Heartbeat(job=None, standby_ms=OLD_MS)}, "stopped", "no standby sampler"),
-        ({"has_backlog_slice": True}, "stopped", "at a backlog"),
-        ({"has_backlog_slice": None}, "unknown", "unknown whether"),
+        ({"backlog_slices": BacklogSlices(frozenset({"orders"}))}, "stopped", "at a backlog"),
+        ({"backlog_slices": BacklogSlices(is_complete=False)}, "unknown", "unknown whether"),
     ],
 )
 def test_a_dead_job_is_one_problem_that_states_whether_delivery_continues(facts, state, text):
@@ -101,6 +101,17 @@ def test_a_dead_job_is_one_problem_that_states_whether_delivery_continues(facts,
     status = assess(now, now)
     assert (kinds(now, now), status.delivery.state) == (["job_down"], state)
     assert text in status.problems[0].what
+
+
+def test_a_backlog_holds_up_only_the_subscriptions_of_its_topics():
+    live = subscription("billing", None, is_live=True)
+    others = replace(live, id="loader", topics=("bulk", "orders")), replace(live, id="keyed", shares_partitions=True)
+    facts = {"topics": {"orders": 1, "bulk": 1}, "backlog_slices": BacklogSlices(frozenset({"bulk"}))}
+    status = assess(observation(heartbeat=STANDBY, subscriptions=(live, *others), **facts))
+
+    delivery = status.delivery
+    assert (delivery.state, delivery.backlog_topics, delivery.waiting) == ("live_only", ("bulk",), ("keyed", "loader"))
+    assert "Only the job can order a backlog of bulk. Other topics continue" in status.problems[0].what
 
 
 def test_a_clock_that_is_ahead_does_not_hide_a_standby_sampler():

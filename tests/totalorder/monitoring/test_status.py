@@ -1,10 +1,11 @@
 """`totalorder status` and `subscriptions end` on a real broker. Each of the four classic failures is staged."""
 
 import json
+import sqlite3
 import subprocess
 import sys
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 import numpy as np
@@ -131,7 +132,7 @@ def test_the_limits_of_an_outage_count_from_the_oldest_unstamped_timestamp(broke
             for end, is_backlog in ((1, False), (200_000, True), (200_001, True)):
                 sample = SampleRecord(time_ms=1, advances=np.array([(reference, 0, end)], ADVANCE), is_standby=True)
                 producer.send(job.names.slices, encode_record(sample)).get(60)
-                assert seen.observe().has_backlog_slice is is_backlog
+                assert seen.observe().backlog_slices == ({brief} if is_backlog else set(), True)
 
 
 @pytest.mark.long
@@ -194,6 +195,47 @@ def test_a_subscriber_is_slow(job, observer, capsys):
         assert "A subscriber is slow or stopped: slow is 7 events" in out
         take(slow, 7)
         until(observer, [])
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+def test_a_live_subscription_is_measured_against_the_slice_log(job, observer, tmp_path, has_store):
+    def handle(subscriber, count):
+        events = [subscriber.poll(60) for _ in range(count)]
+        subscriber.ack(events[-1], within=connection if has_store else None)
+        connection.commit()
+
+    def is_healthy(status):
+        for each in (busy, quiet):
+            assert each.poll(0.1) is None
+        return [each.lag_events for each in status.subscriptions] == [7, 0, 0]
+
+    orders, payments = job.event_topics
+    store = {"positions": SqlitePositions(tmp_path / "app.db")} if has_store else {}
+    with ExitStack() as stack:
+        connection = stack.enter_context(closing(sqlite3.connect(tmp_path / "app.db")))
+        dead, busy, quiet = (
+            stack.enter_context(subscribe(job, name, [topic], live=True, **store))
+            for name, topic in (("dead", orders), ("busy", orders), ("quiet", payments))
+        )
+        stack.callback(job.stamping.set)
+        job.stamping.clear()
+
+        start_s = time.time()
+        publish(job.servers, orders, 10, partition=0, timestamp_ms=round(start_s - 86_400) * 1000)
+        handle(dead, 3)
+        dead._source._live.stamped.save()
+        handle(busy, 10)
+        wait_until(lambda: is_healthy(observer.status()), "the lags are saved", bound_s=90)
+        status = until(observer, ["job_behind", "subscriber_slow"])
+
+        found = [(each.id, each.state, each.lag_events) for each in status.subscriptions]
+        assert found == [("dead", "slow", 7), ("busy", "ok", 0), ("quiet", "ok", 0)]
+        assert 59 < status.subscriptions[0].lag_s < 61 + time.time() - start_s
+        assert metric(status, "totalorder_subscription_slow") == [1, 0, 0]
+        assert metric(status, "totalorder_subscription_lag_events") == [7, 0, 0]
+
+        job.stamping.set()
+        assert until(observer, ["subscriber_slow"]).subscriptions[0].lag_events == 7, "the stamps change nothing"
 
 
 @pytest.mark.long

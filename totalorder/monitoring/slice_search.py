@@ -1,0 +1,67 @@
+"""Finds out from the slice log which offsets are ordered, and since when."""
+
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+
+from totalorder.kafka.kafka_python.probe import KafkaProbe, Span
+from totalorder.kafka.transport import Record
+from totalorder.monitoring.backlog import not_before
+from totalorder.sequencer.wire.slices.log import Slice, SliceLog, find_key
+from totalorder.sequencer.wire.slices.records import KeyRecord
+from totalorder.sequencer.wire.stamps import Source
+
+_SLICES_SEARCHED = 4_096
+_KEPT_READS = 16
+
+
+def passes(piece: Slice, waiting: Mapping[Source, int]) -> Iterator[Source]:
+    """Yields the partitions in which a slice passes the offset from which they wait."""
+    return (each.source for each in piece.ranges if each.end > waiting.get(each.source, each.end))
+
+
+class SliceSearch:
+    """Searches the part of the log that `span` has. The searches of one observation share most of their reads."""
+
+    def __init__(self, probe: KafkaProbe, span: Span) -> None:
+        self._probe = probe
+        self._at, self._first, self._end = span
+        self._values = lru_cache(_KEPT_READS)(self._read_values)
+        self.newest_key = find_key(self._values, self._first, self._end)
+
+    def _records(self, begin: int, end: int) -> Iterator[Record]:
+        return self._probe.records({self._at: (max(begin, self._first), end)})
+
+    def _read_values(self, begin: int, end: int) -> list[tuple[int, bytes | None]]:
+        return [(each.offset, each.value) for each in self._records(begin, end)]
+
+    def ends(self) -> dict[Source, int]:
+        """Returns the offset up to which each partition is ordered."""
+        log = SliceLog()
+        for record in self._records(self.newest_key.at, self._end) if self.newest_key else ():
+            log.add(record.offset, record.value)
+        return {} if log.layout is None else dict(zip(log.layout.sources, log.ends.tolist(), strict=True))
+
+    def span_before(self, waiting: Mapping[Source, int]) -> Span | None:
+        """Returns the log from the last key record before these offsets, or None if it has no such record."""
+
+        def is_earlier(key: KeyRecord) -> bool:
+            ends = zip(key.layout.sources, key.ends.tolist(), strict=True)
+            return all(end <= waiting.get(source, end) for source, end in ends)
+
+        key = find_key(self._values, self._first, self._end, is_earlier)
+        return None if key is None else (self._at, key.at, self._end)
+
+    def sampled_ms(self, waiting: Mapping[Source, int], estimate_ms: int | None) -> int | None:
+        """Returns when an offset sample first passed one of these offsets.
+
+        If none has, the records arrived after the last sample. `estimate_ms` counts then, and if the log is trimmed.
+        """
+        if (span := self.span_before(waiting)) is None:
+            return estimate_ms
+        _, begin, end = span
+        log, last_ms = SliceLog(), None
+        for record in self._records(begin, min(end, begin + _SLICES_SEARCHED)):
+            piece, last_ms = log.add(record.offset, record.value), record.timestamp_ms
+            if piece is not None and any(passes(piece, waiting)):
+                return record.timestamp_ms
+        return not_before(last_ms, estimate_ms)
