@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from confluent_kafka import Producer
 from harness.spark_job import records
@@ -14,9 +15,11 @@ from typer.testing import CliRunner, Result
 from totalorder.cli.app import build_app
 from totalorder.errors import Error, SettingsError
 from totalorder.kafka.builtin.transport import BuiltinTransport
+from totalorder.kafka.kafka_python import clients
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.control import Answer, Rejection, Retire, Retired, Unsigned, encode_answer, parse_request
 from totalorder.sequencer.wire.signing import Signatures
+from totalorder.sequencer.wire.slices.records import ADVANCE, SampleRecord, encode_record
 
 pytestmark = pytest.mark.broker
 NewTopic = Callable[..., str]
@@ -60,6 +63,36 @@ def test_an_unanswered_request_stays_on_the_control_topic(broker: LocalBroker, b
     request = parse_request(written.value)
     assert isinstance(request, Retire)
     assert (request.topic, dict(request.seen)) == (topic, {})
+
+
+@pytest.mark.parametrize("is_standby", [True, False])
+def test_the_request_is_written_only_while_the_job_writes_heartbeats(
+    broker: LocalBroker,
+    begun: str,
+    new_topic: NewTopic,
+    kafka_admin: KafkaAdminClient,
+    monkeypatch: pytest.MonkeyPatch,
+    is_standby: bool,
+) -> None:
+    def beat(*, is_standby: bool) -> None:
+        heartbeat = SampleRecord(time_ms=1, advances=np.zeros(0, ADVANCE), is_standby=is_standby)
+        producer.send(f"{begun}.slices", encode_record(heartbeat)).get(60)
+
+    def beat_and_poll(transport: BuiltinTransport, timeout_s: float) -> Any:
+        beat(is_standby=is_standby)
+        return poll(transport, timeout_s)
+
+    kafka_admin.create_topics({f"{begun}.slices": {"num_partitions": 1}})
+    kafka_admin.wait_for_topics([f"{begun}.slices"])
+    topic, poll = new_topic("a"), BuiltinTransport.poll
+    monkeypatch.setattr(BuiltinTransport, "poll", beat_and_poll)
+    monkeypatch.setattr("totalorder.cli.admin.retire._LEAST_CHECK_S", 0.5 if is_standby else 60)
+    with clients.producer(broker.bootstrap_servers) as producer:
+        beat(is_standby=False)
+        failed = retire(topic, begun, broker, "--timeout", "0").exception
+
+    assert (f"so {topic} was not retired. Start `totalorder sequence`" in str(failed)) == is_standby
+    assert len(list(records(broker.bootstrap_servers, f"{begun}.control"))) == (not is_standby)
 
 
 def test_a_request_is_signed_by_who_has_the_domain_s_key(
