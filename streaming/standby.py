@@ -5,6 +5,7 @@ number of standbys may run, because the log decides the order whoever writes to 
 log, so a standby can merely report a new one.
 
 It leaves out a truncated partition until the job samples it again, because a repair abandons every sampled offset.
+It also leaves out an event topic for as long as it may not describe it, so that the other topics continue.
 """
 
 import random
@@ -17,12 +18,14 @@ import structlog
 
 from totalorder.errors import BrokerUnavailable, Error, EventsLost, StateError
 from totalorder.kafka.connection.metadata import MetadataClient, TopicGone
+from totalorder.kafka.connection.protocol import Cluster
 from totalorder.kafka.log.shared import SharedLog, Stopped
 from totalorder.sequencer.wire.damage import repair_command
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import Layout
+from totalorder.streaming.source.sampling import division
 from totalorder.streaming.source.sampling.log_marks import combined
-from totalorder.streaming.source.sampling.policy import Truncated
+from totalorder.streaming.source.sampling.policy import Truncated, denied_topics
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
 from totalorder.streaming.source.sampling.settings import SamplerSettings
 from totalorder.streaming.source.sampling.slice_writer import SliceWriter
@@ -49,12 +52,14 @@ class StandbySampler:
     ) -> None:
         self._servers, self._kafka = bootstrap_servers, kafka
         self._settings = settings or SamplerSettings()
-        self._topic = DomainTopics(domain=domain).slices
+        self._topic, self._own_topics = DomainTopics(domain=domain).slices, DomainTopics(domain=domain).own()
         self._log = structlog.get_logger().bind(domain=domain)
         self._stopping = Event()
         self._has_connected = False
         self._watched: Layout | None = None
-        self._watch = TruncationWatch(bootstrap_servers, kafka, {})
+        self._watch = TruncationWatch(bootstrap_servers, kafka, {}, may_be_denied=self._is_event_topic)
+        self._denied: set[str] = set()
+        """The topics that were last logged as denied."""
         self._reported: dict[str, int] = {}
         """By topic id, the partition count that was last logged as too high."""
         self.writer: SliceWriter | None = None
@@ -69,7 +74,8 @@ class StandbySampler:
         """Runs until a stop is requested. Once connected, or with `waits`, it outlasts outages and a recreated log.
 
         Raises:
-            Error: The domain has no slice log, Kafka cannot be reached at the start, or a permission is missing.
+            Error: The domain has no slice log, Kafka cannot be reached at the start, or a permission on one of the
+                domain's own topics is missing.
         """
         while not self._stopping.is_set():
             try:
@@ -97,11 +103,32 @@ class StandbySampler:
                     check_s = time.monotonic() + _CHECK_S
                     if self._topic_id(metadata) != topic_id:
                         raise StateError(f"Slice log was recreated: {self._topic}")
-                    if writer.is_active and writer.layout is not None:
-                        self._report_new_partitions(metadata, writer.layout)
+                    if (layout := writer.layout) is not None:
+                        cluster = self._describe(metadata, layout)
+                        if writer.is_active:
+                            self._report_new_partitions(cluster, layout)
 
-    def _report_new_partitions(self, metadata: MetadataClient, layout: Layout) -> None:
-        found = metadata.topics(topic.name for topic, _ in layout.topics)
+    def _is_event_topic(self, topic: str) -> bool:
+        return topic not in self._own_topics
+
+    def _describe(self, metadata: MetadataClient, layout: Layout) -> Cluster:
+        """Returns the metadata of the log's topics, and logs those whose permission has changed."""
+        cluster = metadata.cluster((topic.name for topic, _ in layout.topics), may_be_denied=self._is_event_topic)
+        denied = denied_topics(cluster)
+        for name in sorted(denied - self._denied):
+            self._log.error(
+                "topic denied",
+                topic=name,
+                effect="this sampler omits it, so its events wait and may come after their effects",
+                remedy="grant this process's Kafka user Describe on the topic; it retries by itself",
+            )
+        for name in sorted(self._denied & cluster.topics.keys()):
+            self._log.info("topic allowed again", topic=name)
+        self._denied = denied
+        return cluster
+
+    def _report_new_partitions(self, cluster: Cluster, layout: Layout) -> None:
+        found = cluster.topics
         for (name, topic_id), sampled in layout.topics:
             partitions = len(found[name].leaders) if name in found and found[name].topic_id == topic_id else 0
             if partitions > max(sampled, self._reported.get(topic_id, 0)):
@@ -127,14 +154,15 @@ class StandbySampler:
         log = SharedLog(
             self._servers, self._kafka, self._topic, timeout_s=_TIMEOUT_S, is_stopping=self._stopping.is_set
         )
-        writer = SliceWriter(log, self._topic, standby_delay_s=random.uniform(*_DELAY_S))
+        lookups = MetadataClient(self._servers, self._kafka, timeout_s=division.TIMEOUT_S)
+        writer = SliceWriter(log, self._topic, lookups, standby_delay_s=random.uniform(*_DELAY_S))
         stack.callback(self._close, writer)
         first, end = (int(ask([(self._topic, 0)])[0]) for ask in (metadata.earliest, metadata.ends))
         writer.open(first, end)
         self._watch.adopt(writer.marks())
         if writer.layout is not None:
             # Find missing permissions now, and not when the job fails: describe the topics, and write once.
-            metadata.topics(topic.name for topic, _ in writer.layout.topics)
+            self._describe(metadata, writer.layout)
             writer.is_active = True
         writer.start()
         self.writer, self._has_connected = writer, True
@@ -162,7 +190,9 @@ class StandbySampler:
             return
         if self.sampler is None:
             self._log.info("sampling", partitions=len(layout.sources))
-            self.sampler = OffsetSampler(self._servers, self._kafka, self._settings, on_look=writer.on_sample)
+            self.sampler = OffsetSampler(
+                self._servers, self._kafka, self._settings, on_look=writer.on_sample, may_be_denied=self._is_event_topic
+            )
             self.sampler.start()
         if layout is not self._watched:
             self._watched = layout

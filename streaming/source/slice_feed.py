@@ -21,6 +21,7 @@ from totalorder.sequencer.wire.slices.records import Ints, LatePartition, Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.domain_record import CONTROL, DomainRecord
 from totalorder.streaming.source.pace import Unstamped
+from totalorder.streaming.source.sampling import division
 from totalorder.streaming.source.sampling.interval import SampleStatistics
 from totalorder.streaming.source.sampling.log_marks import unrepaired
 from totalorder.streaming.source.sampling.policy import OffsetSample, Truncated
@@ -50,9 +51,14 @@ class SliceFeed:
         timeout_s = settings.broker_timeout_s
         self._kafka = SharedLog(*connection, timeout_s=timeout_s)
         written = SharedLog(*connection, timeout_s=timeout_s, is_stopping=lambda: self.writer.is_stopping)
-        self.writer: SliceWriter = SliceWriter(written, self.topic)
+        lookups = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=division.TIMEOUT_S)
+        self.writer: SliceWriter = SliceWriter(written, self.topic, lookups)
         self._sampler = OffsetSampler(
-            settings.bootstrap_servers, settings.kafka, SamplerSettings.of(settings), on_look=self.writer.on_sample
+            settings.bootstrap_servers,
+            settings.kafka,
+            SamplerSettings.of(settings),
+            on_look=self.writer.on_sample,
+            on_failure=self.writer.stop,  # Heartbeats would keep a standby from taking over until the job has exited.
         )
         selection = Selection(frozenset(settings.topics), settings.topic_pattern, self._own_topics)
         self._discovery = TopicDiscovery(settings.bootstrap_servers, settings.kafka, selection, self._sampler.expect)

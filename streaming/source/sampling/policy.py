@@ -8,7 +8,7 @@ An end offset from a new leader epoch counts only after that leader has confirme
 to the previous end offset (KIP-320). Otherwise a log that was truncated and refilled would look as if it had grown.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from totalorder.errors import StateError
 from totalorder.kafka.connection.metadata import require_transient
-from totalorder.kafka.connection.protocol import Address, Cluster, EpochEnd, Offsets
+from totalorder.kafka.connection.protocol import TOPIC_DENIED, Address, Cluster, EpochEnd, Offsets
 from totalorder.sequencer.wire.damage import RESTORED, repair_command
 from totalorder.sequencer.wire.stamps import Source
 
@@ -28,6 +28,9 @@ FALL_S = 2.0
 
 MOMENT_S = 0.1
 """How long a sample waits for a broker that has been unresponsive and can now be queried again."""
+
+DENIED_S = 1.0
+"""How long samples wait for a topic that ACLs hide. That covers a replaced ACL, and no election would end the wait."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -99,6 +102,11 @@ def routes(sources: Sequence[Source], cluster: Cluster) -> Routes:
     return Routes(led, gone)
 
 
+def denied_topics(cluster: Cluster) -> set[str]:
+    """Returns the topics that the client may not describe."""
+    return {name for name, code in cluster.errors.items() if code == TOPIC_DENIED}
+
+
 def elected(sources: Sequence[Source], indexes: Iterable[int], before: Cluster, after: Cluster) -> list[int]:
     """Returns those of the partitions that have a leader in `after`, and had none or an earlier one in `before`."""
     found = []
@@ -116,9 +124,14 @@ def elected(sources: Sequence[Source], indexes: Iterable[int], before: Cluster, 
 class Ends:
     """Collects the brokers' responses to one sampling attempt and decides whether they form a sample."""
 
-    def __init__(self, *, timeout_s: float) -> None:
-        """`timeout_s` is how long a partition without a response may delay samples."""
-        self._timeout_s = timeout_s
+    def __init__(self, *, timeout_s: float, may_be_denied: Callable[[str], bool] = lambda _: False) -> None:
+        """`timeout_s` is how long a partition without a response may delay samples.
+
+        A topic that `may_be_denied` becomes silent if ACLs hide it. For any other topic, that is an error.
+        """
+        self._timeout_s, self._may_be_denied = timeout_s, may_be_denied
+        self.denied: set[str] = set()
+        """The topics that brokers have refused to describe, in the latest metadata or since."""
         self.sources: tuple[Source, ...] = ()
         self._boundaries: dict[Source, Mark] = {}
         """From the last validation: the records from `end` onwards were written after `epoch`."""
@@ -242,7 +255,11 @@ class Ends:
 
     def _refuse_errors(self, indexes: Ints, codes: Ints) -> None:
         for index, code in zip(indexes[codes != 0].tolist(), codes[codes != 0].tolist(), strict=True):
-            require_transient(self.sources[index].topic, code)
+            topic = self.sources[index].topic
+            if code == TOPIC_DENIED and self._may_be_denied(topic):
+                self.denied.add(topic)
+            else:
+                require_transient(topic, code)
 
     def waits_until_s(self, indexes: Ints, took_s: float) -> float:
         """Returns the deadline for the response from the leader of these partitions.
@@ -287,14 +304,17 @@ class Ends:
         self._has_expired[~lacking] = False
         self._fell_since[~lacking] = np.inf
         self._held_until[lacking & np.isinf(self._held_until)] = self._began_s + self._timeout_s
+        if self.denied:
+            denied = [index for index in np.flatnonzero(lacking).tolist() if self.sources[index].topic in self.denied]
+            self._held_until[denied] = np.minimum(self._held_until[denied], self._began_s + DENIED_S)
         self._in_trouble = bool(lacking.any())
         return lacking
 
     # --- elections ----------------------------------------------------------------------------------------------------
 
-    def existing(self, indexes: Iterable[int]) -> list[int]:
-        """Returns those of the partitions whose topics have not been deleted."""
-        return [index for index in sorted(indexes) if not self._gone[index]]
+    def electable(self, indexes: Iterable[int]) -> list[int]:
+        """Returns those of the partitions that a new leader could bring back: not those of deleted or denied topics."""
+        return [at for at in sorted(indexes) if not self._gone[at] and self.sources[at].topic not in self.denied]
 
     def wait_again(self, indexes: Sequence[int], now_s: float) -> None:
         """Gives the new leaders of these partitions the full timeout, whether or not their predecessors used it up."""

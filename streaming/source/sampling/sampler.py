@@ -10,6 +10,7 @@ A sample that omits a partition could put an effect before its cause, so these r
 3. After that, each sample with new offsets first asks the other brokers for the leader. An election restarts the wait.
 4. A new partition holds them until `watch` includes it, for at most both times together.
 5. An unusually slow sample is repeated, because its last response may have effects of what its first one missed.
+6. A topic that ACLs hide stops the sampler. If it `may_be_denied`, it holds samples for a second instead.
 """
 
 import math
@@ -48,7 +49,17 @@ from totalorder.streaming.source.sampling.background import LONGEST_PAUSE_S, Bac
 from totalorder.streaming.source.sampling.connections import CONNECT_S, Connections
 from totalorder.streaming.source.sampling.growth import GrowthHold, Probe, probes_by_leader
 from totalorder.streaming.source.sampling.interval import Minute, SampleInterval, SampleStatistics
-from totalorder.streaming.source.sampling.policy import MOMENT_S, Doubt, Ends, Ints, Mark, OffsetSample, elected, routes
+from totalorder.streaming.source.sampling.policy import (
+    MOMENT_S,
+    Doubt,
+    Ends,
+    Ints,
+    Mark,
+    OffsetSample,
+    denied_topics,
+    elected,
+    routes,
+)
 from totalorder.streaming.source.sampling.route import Route
 from totalorder.streaming.source.sampling.settings import SamplerSettings
 from totalorder.text import few
@@ -79,15 +90,18 @@ class OffsetSampler:
         settings: SamplerSettings,
         *,
         on_look: Callable[[OffsetSample], None],
+        on_failure: Callable[[], None] = lambda: None,
+        may_be_denied: Callable[[str], bool] = lambda _: False,
         quiet: bool = False,
     ) -> None:
         """Creates the sampler, which connects only when it is started. Raises SettingsError for invalid settings.
 
-        `on_look` is called with each sample, in order, in the sampler's thread, and should return quickly. A `quiet`
-        sampler logs neither late samples nor unresponsive partitions.
+        `on_look` is called with each sample, in order, in the sampler's thread, and should return quickly. That thread
+        calls `on_failure` if an error ends it. A `quiet` sampler logs neither late samples nor unresponsive partitions.
         """
         # Constant, or thread-safe.
         self._settings, self._on_look, self._quiet = settings, on_look, quiet
+        self._on_failure, self._may_be_denied = on_failure, may_be_denied
         self._metadata = MetadataClient(bootstrap_servers, kafka, timeout_s=CONNECT_S)
         self._minute, self._stopping = Minute(), Event()
         self._thread = Thread(target=self._run, name="totalorder-looker", daemon=True)
@@ -104,7 +118,7 @@ class OffsetSampler:
         self._growth = GrowthHold(settings.longest_wait_s)
 
         # Only the sampler's thread uses the rest.
-        self._ends = Ends(timeout_s=settings.patience_s)
+        self._ends = Ends(timeout_s=settings.patience_s, may_be_denied=may_be_denied)
         self._interval = SampleInterval(settings.look_ms / 1000, settings.idle_look_ms / 1000)
         self._connections = Connections(bootstrap_servers, kafka)
         self._cluster: Cluster | None = None
@@ -209,6 +223,8 @@ class OffsetSampler:
             self._failure = Error(f"The offset sampler failed: {type(error).__name__}: {error}")
         finally:
             self._close()
+        if self._failure is not None:
+            self._on_failure()
 
     def _close(self) -> None:
         self._connections.close()
@@ -253,7 +269,9 @@ class OffsetSampler:
         self._newest, self._marked = look, (look, self._ends.epochs)
         since_s = self._minute.add_sample(look.began_s, look.ended_s, len(look.silent))
         took_s = max(since_s, look.ended_s - look.began_s)
-        if look.silent:
+        if look.silent and self._ends.denied and not self._ends.electable(look.silent):
+            self._warn("offset samples omit denied topics", look.ended_s, topics=few(sorted(self._ends.denied), _NAMED))
+        elif look.silent:
             self._warn("offset samples omit unresponsive partitions", look.ended_s, partitions=len(look.silent))
         elif was_silent and not self._quiet:
             structlog.get_logger().info("offset samples are complete again")
@@ -286,7 +304,7 @@ class OffsetSampler:
         if look is None or self._is_unusually_slow(look):
             return None
 
-        if not look.silent or not (silent := self._ends.existing(look.silent)):
+        if not look.silent or not (silent := self._ends.electable(look.silent)):
             self._incomplete_s = math.inf
         elif self._awaits_election(silent) or (self._has_moved(look) and self._finds_new_leader(silent)):
             return None
@@ -457,7 +475,7 @@ class OffsetSampler:
 
     def _refresh_leaders(self) -> None:
         names = sorted({source.topic for source in self._ends.sources})
-        self._leader_refresh = BackgroundCall(lambda: self._metadata.cluster(names))
+        self._leader_refresh = BackgroundCall(lambda: self._metadata.cluster(names, may_be_denied=self._may_be_denied))
 
     def _reconnect(self, now_s: float) -> None:
         """Refreshes the leaders and opens missing connections, while a response is missing."""
@@ -486,6 +504,7 @@ class OffsetSampler:
                 self._connections.tolerate(error)
             else:
                 self._refresh_at_s = time.monotonic() + refresh_interval_s(cluster)
+                self._ends.denied = denied_topics(cluster)
                 self._ends.confirm(self._route(cluster), refresh.began_s)
             self._connections.open_missing(self._addresses(now_s), now_s)
         self._connections.collect()

@@ -1,6 +1,6 @@
 """Keeps track of which partitions have lost records, for processes that continue with the others."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.log_marks import combined
@@ -19,8 +19,16 @@ class TruncationWatch:
             partition is not sampled until `review` removes it from here.
     """
 
-    def __init__(self, servers: str, kafka: Mapping[str, str], marks: Mapping[Source, Mark]) -> None:
+    def __init__(
+        self,
+        servers: str,
+        kafka: Mapping[str, str],
+        marks: Mapping[Source, Mark],
+        *,
+        may_be_denied: Callable[[str], bool] = lambda _: False,
+    ) -> None:
         self._servers, self._kafka, self._marks = servers, kafka, dict(marks)
+        self._may_be_denied = may_be_denied
         self._sampler: OffsetSampler | None = None
         self._watched: tuple[Sequence[Source], set[Source]] = (), set()
         self.truncated: dict[Source, int | None] = {}
@@ -68,7 +76,12 @@ class TruncationWatch:
             if not (intact := self.intact(sources)):
                 return True
             self._sampler = OffsetSampler(
-                self._servers, self._kafka, FOR_TRUNCATIONS, on_look=lambda _: None, quiet=True
+                self._servers,
+                self._kafka,
+                FOR_TRUNCATIONS,
+                on_look=lambda _: None,
+                may_be_denied=self._may_be_denied,
+                quiet=True,
             )
             self._sampler.watch(intact, marks=self._marks)
             self._sampler.start()

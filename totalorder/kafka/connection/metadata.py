@@ -104,15 +104,16 @@ class MetadataClient:
         with self._lock:
             return self._again(lambda left_s: _whole(self._request_cluster(wanted, left_s))).topics
 
-    def cluster(self, names: Iterable[str]) -> Cluster:
+    def cluster(self, names: Iterable[str], *, may_be_denied: Callable[[str], bool] = lambda _: False) -> Cluster:
         """Returns one broker's metadata: the topics, the brokers' addresses and any transient errors.
 
-        Each call starts with a different broker, because one broker's metadata may be stale.
+        Each call starts with a different broker, because one broker's metadata may be stale. For a topic that
+        `may_be_denied`, a missing permission counts as such an error.
         """
         wanted = frozenset(names)
         with self._lock:
             self._turn += 1
-            return self._again(lambda left_s: self._request_cluster(wanted, left_s))
+            return self._again(lambda left_s: _checked(self._request_any(wanted, left_s)[1], may_be_denied))
 
     def describe(self, names: Iterable[str], *, from_next: bool = False) -> Cluster:
         """Returns the metadata of the first broker that responds, with its error codes. Tries each broker only once.
@@ -409,10 +410,11 @@ def refresh_interval_s(cluster: Cluster) -> float:
     return min(_LONGEST_REFRESH_S, max(_REFRESH_S, partitions * _REFRESH_PER_PARTITION_S))
 
 
-def _checked(cluster: Cluster) -> Cluster:
+def _checked(cluster: Cluster, may_be_denied: Callable[[str], bool] = lambda _: False) -> Cluster:
     """Returns the metadata unless a topic has a permanent error."""
     for name, code in cluster.errors.items():
-        require_transient(name, code)
+        if code != TopicAuthorizationFailedError.errno or not may_be_denied(name):
+            require_transient(name, code)
     return cluster
 
 
