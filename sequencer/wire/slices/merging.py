@@ -7,15 +7,14 @@ import struct
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-import numpy as np
-
 from totalorder.sequencer.wire.limits import MAX_TIME_MS
 from totalorder.sequencer.wire.slices.log import SliceLog
-from totalorder.sequencer.wire.slices.records import MAX_OFFSET, VERSION, SampleRecord, encode_record
+from totalorder.sequencer.wire.slices.records import MAX_OFFSET, VERSION
 
 LogRecord = tuple[int, bytes | None]
 """The offset and value of a record of the slice log."""
 _HEAD, _ADVANCE = struct.Struct("<BBq"), struct.Struct("<qIq")
+"""The parts of a sample record. Unpacking them here costs a tenth of what `decode_record` does."""
 _PLAIN_FLAGS = (0, 2)
 """Those of an uncompressed sample, by the job or by a standby."""
 _FEWEST = 2
@@ -37,8 +36,8 @@ def merge_foreign(log: SliceLog, records: Sequence[LogRecord], start: int, is_ow
     layout = log.layout
     assert layout is not None
     reached, room, time_ms = log.ends.data, layout.backlog_above, log.time_ms
-    places, ends = dict[tuple[int, int], int](), dict[tuple[int, int], int]()
-    advances: list[tuple[int, int]] = []
+    ends: dict[tuple[int, int], int] = {}
+    advances: list[tuple[tuple[int, int], int]] = []
     kept, kept_advances, kept_ms = start, 0, time_ms
     """The first record that stays, and the number of advances and the time before it."""
 
@@ -56,11 +55,11 @@ def merge_foreign(log: SliceLog, records: Sequence[LogRecord], start: int, is_ow
                 partitions = layout.indexes_by_hash.get(topic, ())
                 if partition >= len(partitions) or is_own(partitions[partition]):
                     break
-                places[at], begin = partitions[partition], reached[partitions[partition]]
+                begin = reached[partitions[partition]]
             if not begin < end <= MAX_OFFSET or (room := room - (end - begin)) < 0:
                 break
             ends[at] = end
-            advances.append((places[at], end))
+            advances.append((at, end))
         else:
             if len(advances) > before or not advances:
                 kept, kept_advances, kept_ms = stop, before, time_ms
@@ -70,6 +69,6 @@ def merge_foreign(log: SliceLog, records: Sequence[LogRecord], start: int, is_ow
 
     if kept - start < _FEWEST:
         return Merged(records[start:stop], stop)
-    indexes, merged_ends = np.array(sorted(dict(advances[:kept_advances]).items()), np.int64).reshape(-1, 2).T
-    value = encode_record(SampleRecord(time_ms=kept_ms, advances=layout.advances(indexes, merged_ends)))
+    entries = [_ADVANCE.pack(*at, end) for at, end in dict(advances[:kept_advances]).items()]
+    value = _HEAD.pack(VERSION, 0, kept_ms) + b"".join(entries)
     return Merged([(records[kept - 1][0], value), *records[kept:stop]], stop)

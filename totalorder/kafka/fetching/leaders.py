@@ -14,6 +14,8 @@ from totalorder.kafka.fetching.limits import FetchLimits
 REFRESH_S = 5.0
 """No fetch reveals that a leader is cut off from the controller, or that a paused topic was deleted."""
 _LONGEST_BACKOFF_S = 1.0
+_ROUTINE_S = 0.5
+"""How long the result of a periodic lookup may wait. Waking up for it would be much of an idle reader's cost."""
 
 
 class Leaders:
@@ -53,7 +55,8 @@ class Leaders:
             names = self._asking = frozenset(self.topics)
             self._lookup = Background("totalorder-leaders", lambda: self._client.describe(names, from_next=not is_new))
         if not self._lookup.future.done():
-            return self._lookup.check_at(now)
+            is_routine = not self._is_urgent and self._asking <= self.asked
+            return now + _ROUTINE_S if is_routine else self._lookup.check_at(now)
         result, self._lookup, self._ended_at = self._lookup.future, None, now
         try:
             self.cluster, self.asked, self._is_urgent = merged(self.cluster, result.result()), self._asking, False

@@ -65,12 +65,17 @@ class RestingFetcher(Fetcher):
             self.end_rest(now)
         due_at = super().send(now, is_idle=is_idle)
 
-        if self._woken is not None and now > self._woken_at + 2 * IDLE_MS / 1000:
+        if (at := self._woken) is None or (route := self._routes.get(at)) is None:
+            return due_at
+        if not (link := self.links[route.address]).is_in_flight:
+            return due_at
+        if link.asked_at >= self._woken_at:
             self._woken = None
-        if self._woken is not None and (route := self._routes.get(self._woken)) is not None:
-            wait_ms, _ = self.limits.hold(1, is_idle=False, unchanged_s=math.inf)
-            due_at = min(due_at, self.links[route.address].supplement(self._woken, now, wait_ms, self._response_bytes))
-            self._list_connections()
+            return due_at
+
+        wait_ms, _ = self.limits.hold(1, is_idle=False, unchanged_s=math.inf)
+        due_at = min(due_at, link.supplement(at, now, wait_ms, self._response_bytes))
+        self._list_connections()
         return due_at
 
     def _pause(self, link: Link, now: float, *, has_slice: bool) -> None:

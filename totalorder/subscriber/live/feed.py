@@ -157,13 +157,13 @@ class LiveFeed:
         then while the machine has no use for it. See LogSchedule.
         """
         deadline = self._clock() + timeout_s
-        count, slices = self._fetch(timeout_s, is_searching=is_searching, may_rest=may_rest)
+        count, has_slices = self._fetch(timeout_s, is_searching=is_searching, may_rest=may_rest)
         more = count
-        while more and not slices and self._machine.needs_slice and (left_s := deadline - self._clock()) > 0:
-            more, slices = self._fetch(left_s, is_searching=is_searching)  # Events usually arrive before their slice.
+        while more and self._machine.needs_slice and (left_s := deadline - self._clock()) > 0:
+            if has_slices and not (may_rest and self._machine.is_following and self._has_unsliced()):
+                break
+            more, has_slices = self._fetch(left_s, is_searching=is_searching)  # Events arrive before their slice.
             count += more
-        if slices:
-            self._give_slices(slices)
         self._machine.advance()
         for partition in self._transport.vanished():
             if partition == self._log:
@@ -190,8 +190,8 @@ class LiveFeed:
         self._end_rest()  # if the transport has ended it
         self.schedule.note_slices(queue.work - work)
 
-    def _fetch(self, timeout_s: float, *, is_searching: bool, may_rest: bool = False) -> tuple[int, list[RecordBlock]]:
-        """Poll once. Return the number of records, and those of the log, which the machine has not got yet."""
+    def _fetch(self, timeout_s: float, *, is_searching: bool, may_rest: bool = False) -> tuple[int, bool]:
+        """Poll once. Return the number of records, and whether any were of the log."""
         assert self._log is not None
         self._machine.regulate()
         self._apply_reads()
@@ -220,13 +220,16 @@ class LiveFeed:
         if len(fetched) > len(slices):
             self.schedule.note_own(self._clock())
         fetched.clear()  # see DomainFetcher.pump
-        return count, slices
+        if slices:
+            self._give_slices(slices)
+        return count, bool(slices)
 
     def _needs_log(self) -> bool:
         """Return whether the machine is looking for its place, has work left, or has a record without a slice."""
+        return not self._machine.is_following or not self._machine.needs_slice or self._has_unsliced()
+
+    def _has_unsliced(self) -> bool:
         machine = self._machine
-        if not machine.is_following or not machine.needs_slice:
-            return True
         while self._unsliced:
             buffer = machine.buffers.get(source := self._unsliced.pop())
             if buffer is not None and not machine.lookup.has_read(source, buffer.position - 1):

@@ -6,7 +6,7 @@ from totalorder.subscriber.live.ordering.machine import LiveMachine
 
 CONFIRM_S = 0.25
 """The usual interval. Reading the stamps less often saves requests."""
-_IDLE_CONFIRM_S = 1.0
+_IDLE_CONFIRM_S = 2.0
 """The interval while the reader expects nothing from them."""
 _OVERDUE_S = 0.1
 """How long that is put off while events are ready for the application."""

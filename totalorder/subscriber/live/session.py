@@ -263,7 +263,9 @@ class LiveSession(Observer, ABC, Generic[S]):
             self._schedule.end_idling()
         if self._schedule.is_due(now):
             received = self._read_some_stamps(is_last=self._schedule.is_overdue(now))
-            return received + (self._live_feed.pump(0.0, may_rest=may_rest) if self._live_feed.is_open else 0)
+            if not self._live_feed.is_open or (timeout_s and self._live_feed.schedule.is_resting and not received):
+                return received
+            return received + self._live_feed.pump(0.0, may_rest=may_rest)
         return self._live_feed.pump(min(timeout_s, self._schedule.due_at - now), may_rest=may_rest)
 
     def _is_idle(self, now: float) -> bool:

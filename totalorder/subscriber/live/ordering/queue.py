@@ -127,6 +127,8 @@ class SliceQueue:
         return start
 
     def _add(self, records: Sequence[LogRecord]) -> None:
+        if not records:
+            return
         has_stamped, layout = False, self.log.layout
         self.work += len(records)
         for pieces in self.log.add_all(records):
