@@ -11,7 +11,7 @@ from sim.domain_checker import DomainChecker
 from sim.followers import Life
 from sim.lifecycles import Slot
 from sim.patterns import Ungranted
-from sim.process import Delivery, Process, passed_over
+from sim.process import Delivery, Process, may_lack_grant, passed_over
 from sim.receipts import Receipt, carried_sequences, receipts_of
 from sim.simulation import Simulation
 from sim.truth import Item, Response, Truth
@@ -131,7 +131,7 @@ class Checker:
             )
         if process.ended == "SubscriptionEnded":
             assert any(response.kind == "Ended" for response in chain), f"{process}: ended"
-        if process.ended == "Rejected":
+        if process.ended == "Rejected" and not may_lack_grant(self.sim, self.truth, process):
             of = [
                 response
                 for response in self.truth.responses

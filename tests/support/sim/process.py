@@ -267,3 +267,11 @@ class FaultyTransport(SimTransport):
             self._die()
         self._go_on()
         return offset
+
+
+def may_lack_grant(sim, truth, process: Process) -> bool:
+    """Whether compaction may have removed the grant of a process that started without it, after it had ended."""
+    if not sim.compacts_grants or process.early_request is None:
+        return False
+    chain = truth.chain(process.id)
+    return any(response.offset == process.early_request and response is not chain[-1] for response in chain)

@@ -7,6 +7,7 @@ requests like any others. The other subscribers must receive the same events as 
 from typing import TYPE_CHECKING, Any
 
 from sim.keys import signed
+from sim.process import may_lack_grant
 from sim.truth import Truth, read_request
 
 from totalorder.kafka.transport import Partition
@@ -96,4 +97,4 @@ class Tenants:
         refused = {(response.id, response.nonce) for response in truth.responses if response.kind == "Rejection"}
         for process in self._sim.by_nonce.values():
             is_true = process.ended != "Rejected" or (process.id, process.nonce) in refused
-            assert is_true, f"{process}: rejected for a tenant's request"
+            assert is_true or may_lack_grant(self._sim, truth, process), f"{process}: rejected for a tenant's request"
