@@ -1,6 +1,7 @@
 """Decides what a sampler appends to the slice log. The job and the standby sampler share these rules."""
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -27,6 +28,13 @@ _JUMP_MS = 120_000
 """A lead over the log that no pause between heartbeats explains."""
 _KEY_EACH_MS = 600_000
 """The longest time between key records, so that retention never deletes the only one."""
+
+
+Divide = Callable[[Layout, Ints, Ints, Ints, int], Iterable[Ints]]
+"""Returns the end offsets at which to split a sample, in ascending order.
+
+It gets the layout, the places that advanced, their first and end offsets, and the sample's time.
+"""
 
 
 class Sample(NamedTuple):
@@ -121,18 +129,28 @@ class SliceAuthor:
         is_far = log.next_offset - log.key_offset >= max(KEY_EVERY, len(log.ends) // 8)
         return is_far or log.time_ms - self._key_seen[1] >= _KEY_EACH_MS
 
-    def samples(self, log: SliceLog, samples: Iterable[Sample]) -> list[bytes]:
-        """Returns a record for each sample in which a partition of the layout is beyond the log."""
-        if log.layout is None:
+    def samples(self, log: SliceLog, samples: Iterable[Sample], divide: Divide | None = None) -> list[bytes]:
+        """Returns a record for each sample in which a partition of the layout is beyond the log.
+
+        A sample that would be a backlog gets a further record for each split point from `divide`.
+        """
+        if (layout := log.layout) is None:
             return []
         records, reached = [], log.ends.copy()
         for sample in samples:
-            index = self._indexes(log.layout, sample.sources)
+            index = self._indexes(layout, sample.sources)
             rises = np.flatnonzero((sample.ends > reached[index]) & (index >= 0))
-            if len(rises):
-                indexes, ends = index[rises], sample.ends[rises]
-                reached[indexes] = ends
-                records.append(self._record(sample.clock_ms, log.layout.advances(indexes, ends)))
+            if not len(rises):
+                continue
+
+            indexes, ends = index[rises], sample.ends[rises]
+            begins, reached[indexes] = reached[indexes], ends
+            if divide is not None and (ends - begins).sum() > layout.backlog_above:
+                points = [begins, *divide(layout, indexes, begins, ends, sample.clock_ms + self.ahead_ms), ends]
+                parts = [layout.advances(indexes[to > since], to[to > since]) for since, to in pairwise(points)]
+                records += [self._record(sample.clock_ms, advances) for advances in parts]
+            else:
+                records.append(self._record(sample.clock_ms, layout.advances(indexes, ends)))
         return records
 
     def heartbeat(self, clock_ms: int) -> bytes:

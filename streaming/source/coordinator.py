@@ -581,11 +581,11 @@ class SourceCoordinator:
 
 
 class _Times:
-    """Implements `planner.Times` for the partitions of the pending slices."""
+    """Implements `time_search.Times` for the partitions of the pending slices."""
 
     def __init__(self, metadata: MetadataClient, sources: Sequence[Source]) -> None:
         self._metadata, self._sources = metadata, sources
 
     def offsets_at(self, indexes: Sequence[int], time_ms: int) -> Ints:
-        """See `planner.Times`."""
+        """See `time_search.Times`."""
         return self._metadata.offsets_at([self._sources[index][::2] for index in indexes], time_ms)

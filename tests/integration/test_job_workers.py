@@ -164,7 +164,7 @@ def test_stamps_equal_those_of_one_task_and_one_shard_when_an_executor_is_killed
     def stamped() -> int:
         return sum(line["events"] for line in job.logged("batch"))
 
-    publish_backlog(broker.bootstrap_servers, topics, keys)  # a backlog slice, which is divided by partitions
+    publish_backlog(broker.bootstrap_servers, topics, keys)  # Each batch is one slice, which tasks read by partitions.
     with SequencerProcess(**given, topics=",".join(topics), master="local-cluster[2,2,1024]", trigger_ms=5_000) as job:
         job.until("the backlog is stamped", lambda: stamped() == len(keys))
         publish_backlog(broker.bootstrap_servers, topics, keys)

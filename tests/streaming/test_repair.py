@@ -276,7 +276,7 @@ def test_a_standby_leaves_out_a_truncated_partition_and_its_unstamped_start_is_k
 # --- corruption -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("limit", [1_000, 4], ids=["slice", "backlog"])
+@pytest.mark.parametrize("limit", [1_000, 4], ids=["slice", "divided"])
 def test_corrupt_batches_before_stamping_are_skipped_in_order(broker, unique_name, tmp_path, limit):
     shop, job = started(broker, unique_name("shop"), tmp_path, max_events_per_batch=limit)
     first_ms = time.time_ns() // 1_000_000 - 1_000

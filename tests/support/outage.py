@@ -1,7 +1,8 @@
 """Kills the real job, and restarts, kills and suspends services while it is down. Run it with `make outage`.
 
 The services are the cookbook's bank on PostgreSQL, an export and a relay. After each fault, all must be ready and serve
-new events. Once the job is back, their results must equal a sequential replay of the stamped order.
+new events. The same holds after large transactions, a pause in sampling, a retirement and a bad event. Once the job
+is back, their results must equal a sequential replay of the stamped order.
 """
 
 import argparse
@@ -16,9 +17,10 @@ from types import SimpleNamespace
 
 import sqlalchemy
 from fault_injection import services
+from fault_injection.neighbours import Inputs
 from fault_injection.participants import stopped
-from fault_injection.services import BOUND_S, DOMAIN, ORDERED, PAYMENTS, TOPICS, Client, Load, Replicas
-from harness.bank import Bank
+from fault_injection.services import BOUND_S, DOMAIN, NEIGHBOURS, ORDERED, PAYMENTS, TOPICS, Client, Load, Replicas
+from harness.bank import BAD_EVENT, Bank
 from harness.postgres import postgres_server
 from operations.domain import get
 from torture import say
@@ -34,14 +36,15 @@ from totalorder.monitoring.observer import DomainObserver
 from totalorder.monitoring.report import status_lines
 
 _PARKED = "bank.parked"
+_DAY_MS = "86400000"
 _FREE_LOCKS = "-cidle_in_transaction_session_timeout%3D10s"
 """As the bank advises. Otherwise a suspended server keeps its row locks, and its successor waits for them."""
 
 
-def run(logs, *, minutes, kills, rate, payments):
+def run(logs, *, minutes, kills, rate, payments, batch):
     """Return the figures of a run, or raise at the first failure. The folder `logs` gets the processes' logs."""
     with ExitStack() as stack:
-        outage = Outage(stack, logs)
+        outage = Outage(stack, logs, batch)
         outage.start(rate, payments)
         outage.inject_faults(60 * minutes, kills)
         outage.recover()
@@ -51,10 +54,11 @@ def run(logs, *, minutes, kills, rate, payments):
 
 
 class Outage:
-    def __init__(self, stack, logs):
+    def __init__(self, stack, logs, batch):
         self.figures = {}
-        self._stack, self._logs = stack, logs
+        self._stack, self._logs, self._batch = stack, logs, batch
         self._servers = stack.enter_context(LocalBroker()).bootstrap_servers
+        self._inputs = Inputs(self._servers, batch)
         self._where = {"domain": DOMAIN, "bootstrap_servers": self._servers}
         socket_folder = stack.enter_context(postgres_server()).folder
         self._database = f"postgresql+psycopg://test@/postgres?host={socket_folder}&options={_FREE_LOCKS}"
@@ -77,10 +81,11 @@ class Outage:
 
     def start(self, rate, payments):
         enter = self._stack.enter_context
-        create_topics(self._servers, dict.fromkeys(TOPICS, 2))
+        create_topics(self._servers, dict.fromkeys((*TOPICS[:-1], *NEIGHBOURS), 2))
         create_topics(self._servers, {_PARKED: 1}, {"cleanup.policy": "compact"})
+        create_topics(self._servers, {TOPICS[-1]: 2}, {"cleanup.policy": "compact", "min.compaction.lag.ms": _DAY_MS})
         self._start_job("job")
-        start_sampler(self._processes, self._servers, DOMAIN)
+        self._sampler = start_sampler(self._processes, self._servers, DOMAIN)
 
         domain = SimpleNamespace(servers=self._servers, domain=DOMAIN, event_topics=PAYMENTS)
         names = {name: name for name in (*PAYMENTS, _PARKED)}
@@ -101,7 +106,8 @@ class Outage:
         self._await_service()
 
     def _start_job(self, name):
-        self._job = start_sequencer(self._processes, self._servers, DOMAIN, TOPICS, "--trigger-ms=auto", name=name)
+        flags = "--trigger-ms=auto", f"--max-events-per-batch={self._batch}"
+        self._job = start_sequencer(self._processes, self._servers, DOMAIN, (*TOPICS, *NEIGHBOURS), *flags, name=name)
         self._processes.adopt_children()
 
     def _start_command(self, name):
@@ -121,10 +127,14 @@ class Outage:
     def _are_ready(self):
         return all(get(port, path)[0] == 200 for port in self._ports.values() for path in ("/healthz", "/readyz"))
 
+    @property
+    def _published(self):
+        return self._load.sent + self._replicas.reads + self._inputs.own
+
     def _await_service(self):
         self._load.check()
         self._replicas.await_reads()
-        published = self._load.sent + self._replicas.reads
+        published = self._published
         for name, client in self._clients.items():
             self._until(f"the {name} has {published} events", lambda client=client: len(client.places) >= published)
         self._until("the export and the relay are ready", self._are_ready)
@@ -148,6 +158,12 @@ class Outage:
         """Spread the faults over the outage. It lasts longer if they need more time."""
         kill = ("kill the active server", self._kill_active)
         faults = [
+            ("commit more than a batch in another topic", self._inputs.commit_in_another_topic),
+            ("retire another topic", self._inputs.retire_another_topic),
+            ("suspend the sampler for more than a batch", self._suspend_sampler),
+            ("commit one event in a compacted topic", self._inputs.commit_in_a_compacted_topic),
+            ("commit 30 MB", self._inputs.commit_30_mb),
+            ("publish a bad payment", self._publish_bad_event),
             ("deploy the bank", self._deploy),
             *[kill] * (kills // 2),
             ("restart the export", partial(self._restart, "export")),
@@ -169,6 +185,15 @@ class Outage:
         status = self._await_status("status sees the outage", lambda status: status.delivery.state == "live_only")
         assert ([problem.kind for problem in status.problems], status.delivery.waiting) == (["job_down"], ())
         self.figures |= {"outage_s": round(time.monotonic() - start), "unstamped_events": status.job.lag_events}
+
+    def _suspend_sampler(self):
+        with stopped([self._sampler.pid]):
+            self._inputs.publish_more_than_a_batch()
+
+    def _publish_bad_event(self):
+        self._bank.producer.send(PAYMENTS[0], BAD_EVENT).get(BOUND_S)
+        self._inputs.own += 1
+        self._until("the bank has parked it", self._bank.parked)
 
     def _deploy(self):
         for old in list(self._replicas.servers):
@@ -227,7 +252,8 @@ class Outage:
     def compare(self):
         with to.Reader(TOPICS, until="end", **self._where) as reader:
             order = list(map(services.place_of, reader))
-        assert len(order) == self._load.sent + self._replicas.reads
+        assert len(order) == self._published
+        assert sorted(self._inputs.chain, key=order.index) == self._inputs.chain, "an effect precedes its cause"
         for name, client in self._clients.items():
             assert client.places == order, f"the {name} differs from the stamped order"
 
@@ -236,7 +262,7 @@ class Outage:
             assert dict(connection.exec_driver_sql("SELECT name, balance FROM accounts").all()) == balances
             assert dict(connection.exec_driver_sql("SELECT id, status FROM payments").all()) == statuses
         assert set(statuses.values()) == {"accepted", "rejected"}
-        assert not self._bank.parked()
+        assert [record.value for record in self._bank.parked()] == [BAD_EVENT]
         self.figures |= {"events": len(order), "payments": len(statuses)}
 
     def audit(self):
@@ -244,7 +270,7 @@ class Outage:
         self._until("the audits have run", lambda: "audits" in self._auditor.status, 3 * BOUND_S)
         proof = Proof.of(self._auditor.status)
         assert not proof.violated, proof.violated
-        assert proof.events == self.figures["events"]
+        assert proof.events == self.figures["events"] + self._inputs.foreign
         assert proof.deliveries >= self.figures["events"] + self.figures["payments"], "receipts are missing"
         self.figures["audits"] = sum(audit.verdict == "holds" for audit in proof.audits)
 
@@ -255,6 +281,7 @@ def main():
     parser.add_argument("--kills", type=int, default=10, help="how often the bank's active server is killed")
     parser.add_argument("--rate", type=int, default=500, help="events per second, which the export and the relay read")
     parser.add_argument("--payments", type=int, default=20, help="how many of those the bank applies")
+    parser.add_argument("--batch", type=int, default=100_000, help="max_events_per_batch, which the bursts exceed")
     parser.add_argument("--logs", type=Path, default=Path("build/outage"), help="the folder for the processes' logs")
     given = parser.parse_args()
     given.logs.mkdir(parents=True, exist_ok=True)

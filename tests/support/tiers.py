@@ -54,7 +54,7 @@ LONG_CASES = {
         "KeyboardInterrupt-take_some",
         "TimeIsOver-take_one",
     ),
-    "test_corrupt_batches_before_stamping_are_skipped_in_order": ("backlog",),
+    "test_corrupt_batches_before_stamping_are_skipped_in_order": ("divided",),
     "test_a_truncation_costs_only_the_reused_offsets": ("2-p0 o11",),
 }
 """Expensive cases of tests whose other cases run in CI."""

@@ -11,11 +11,13 @@ from threading import Condition, Thread
 import structlog
 
 from totalorder.errors import Error, EventsLost, StateError
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.log.shared import LogRecord, SharedLog, Stopped
 from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.wire.slices.log import SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import Ints, LatePartition, Layout
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.streaming.source.sampling.division import SampleDivider
 from totalorder.streaming.source.sampling.log_marks import LogMarks
 from totalorder.streaming.source.sampling.policy import Mark, OffsetSample
 
@@ -57,12 +59,20 @@ class SliceWriter:
     """
 
     def __init__(
-        self, log: SharedLog, topic: str, *, standby_delay_s: float | None = None, is_interim: bool = False
+        self,
+        log: SharedLog,
+        topic: str,
+        lookups: MetadataClient,
+        *,
+        standby_delay_s: float | None = None,
+        is_interim: bool = False,
     ) -> None:
-        """`standby_delay_s` makes the writer a standby that waits this much longer than two heartbeats.
+        """The writer takes over `log`, and `lookups`, with which it divides large samples.
 
-        An interim writer marks its records as a standby's, but never becomes passive.
+        `standby_delay_s` makes it a standby that waits this much longer than two heartbeats. An interim writer marks
+        its records as a standby's, but never becomes passive.
         """
+        self._lookups, self._divide = lookups, SampleDivider(lookups.offsets_at)
         self._kafka, self._topic, self._standby_delay_s = log, topic, standby_delay_s
         self._author = SliceAuthor(is_standby=is_interim or standby_delay_s is not None)
         self._log = SliceLog()
@@ -186,6 +196,7 @@ class SliceWriter:
             self._failure = Error(f"Writing the slice log failed: {type(error).__name__}: {error}")
         finally:
             self._kafka.close()
+            self._lookups.close()
             with self.changed:
                 self.changed.notify_all()
 
@@ -211,7 +222,11 @@ class SliceWriter:
         with self.changed:
             # Under the old layout, a sample would lose its new partitions, and their events would follow their effects.
             samples = [] if self._author.is_layout_due(self._log) else self._take_waiting()
-            return self._composed(samples, is_heartbeat_due=time.monotonic() >= heartbeat_s)
+
+        # This may wait for lookups, so it holds no lock. Only this thread changes the log and the author's clock.
+        records = self._sample_records(samples, is_heartbeat_due=time.monotonic() >= heartbeat_s)
+        with self.changed:
+            return self._with_key(records)
 
     def _take_waiting(self) -> list[Sample]:
         with self._work:
@@ -219,14 +234,17 @@ class SliceWriter:
             self._waiting.clear()
         return samples
 
-    def _composed(self, samples: list[Sample], *, is_heartbeat_due: bool) -> list[bytes]:
+    def _sample_records(self, samples: list[Sample], *, is_heartbeat_due: bool) -> list[bytes]:
         author, log, now_ms = self._author, self._log, clock_ms()
         if (behind_ms := author.keep_up(log.time_ms, now_ms)) >= _NOTABLE_MS:
             self._warn("this machine's clock is behind the slice log", behind_ms=behind_ms)
-        records = author.samples(log, samples)
+        records = author.samples(log, samples, self._divide)
         if not records and is_heartbeat_due:
             records.append(author.heartbeat(now_ms))
-        sampled = self._sampled
+        return records
+
+    def _with_key(self, records: list[bytes]) -> list[bytes]:
+        author, log, sampled = self._author, self._log, self._sampled
         is_key_due = self._marks.is_key_due(sampled)
         if author.is_layout_due(log):
             if time.monotonic() < self._layout_s and not is_key_due:

@@ -87,8 +87,10 @@ def told(brokers: FakeBrokers, **ids: UUID) -> dict[str, UUID]:
 @pytest.mark.parametrize("lagging", [0, 1])
 @pytest.mark.parametrize("ids", [{}, {"orders": FORMER}])
 def test_a_broker_that_lags_ends_nothing(
-    cutter: SourceCoordinator, brokers: FakeBrokers, handover: SourceMailbox, lagging: int, ids: dict[str, UUID]
+    cutter: SourceCoordinator, brokers: FakeBrokers, lagging: int, ids: dict[str, UUID], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The driver may be asked to check the topics, because the sampler cannot tell lag from a recreated topic."""
+    monkeypatch.setattr(cutter, "_mark_deleted", lambda *_: pytest.fail("the topic counts as deleted"))
     brokers.stale[lagging] = told(brokers, **ids)
     begin = cutter.beginning()
     assert orders(begin) == (0, 0)
@@ -98,9 +100,6 @@ def test_a_broker_that_lags_ends_nothing(
     brokers.stale[1 - lagging], _ = told(brokers, **ids), brokers.stale.pop(lagging)
     brokers.ends["orders", 0] = 9
     assert orders(cutter.end_after(end, 100, WAIT_S)) == (9, 2)
-    assert not cutter._gone
-    # A topic that is missing and then responds may have been recreated, so the driver may be asked to check it.
-    assert not ids or not handover.take_topics_changed()
 
 
 @pytest.mark.parametrize("ids", [{}, {"orders": FORMER}])

@@ -13,8 +13,9 @@ from hypothesis import given, strategies as st
 
 from totalorder.jobs.reading.chunk import Ints
 from totalorder.streaming.checkpoint.offset_log import BatchEnd, laid_out, slices_of
-from totalorder.streaming.source.planner import MAX_REQUESTS, PlannedBatch, plan
+from totalorder.streaming.source.planner import PlannedBatch, plan
 from totalorder.streaming.source.slice_queue import PendingSlices, SliceQueue
+from totalorder.streaming.source.time_search import MAX_REQUESTS
 
 NOW_MS = 1_790_000_000_000
 Place = tuple[int, int]

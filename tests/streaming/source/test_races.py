@@ -69,7 +69,7 @@ def test_a_topic_that_is_deleted_while_a_backlog_is_divided(
 ) -> None:
     topic = new_topic("divided")
     driver = drive([topic], on_topic_deleted="stop")
-    World(driver.settings.bootstrap_servers).write("none", [((topic, 0), b"v", at) for at in range(50)])
+    World(driver.settings.bootstrap_servers).write("none", [((topic, 0), b"v", at) for at in range(500)])
     cutter = driver.cutter()
     begin, awaited = cutter.beginning(), cutter._awaited
 

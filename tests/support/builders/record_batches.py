@@ -81,7 +81,7 @@ def decoded(content, offset=0, aborted=(), *, is_compiled):
     parts = [Part(0, size, offset, aborted), Part(size, size, 0), Part(size + 1, 2 * size + 1, offset, aborted)]
     with using_build(is_compiled=is_compiled):
         found = decode(content + b"\xff" + content, parts)
-    for block, after, _, fault in found:
+    for block, after, _, fault, _ in found:
         if block:
             assert block.crcs.tolist() == [crc32(value or b"") for value in block.values()]
         outcomes.append(([record[2:7] for record in block.records(Partition("a", 0))] if block else [], after, fault))

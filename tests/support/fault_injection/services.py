@@ -15,7 +15,10 @@ import totalorder as to
 
 DOMAIN = "bank"
 PAYMENTS = ("deposits", "transfers")
-TOPICS = (*PAYMENTS, "visits")
+TOPICS = (*PAYMENTS, "visits", "profiles")
+"""What the export and the relay read. The last is compacted."""
+NEIGHBOURS = ("bulk", "legacy")
+"""Further topics of the domain, which no service reads."""
 ORDERED = "everything"
 BOUND_S = 300
 _ACCOUNTS = [f"account{number}" for number in range(200)]

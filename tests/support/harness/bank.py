@@ -19,6 +19,7 @@ from totalorder.local.broker import free_port
 
 BANK = Path(__file__).parents[3] / "docs/cookbook/bank.py"
 BOUND_S = 120
+BAD_EVENT = b"no payment"
 
 
 def exchange(connection, path, body=None):
@@ -109,7 +110,7 @@ class Bank:
         balances, statuses = Counter(), {}
         where = {"domain": self.job.domain, "bootstrap_servers": self.job.servers}
         with to.Reader(self.job.event_topics, until="end", **where) as reader:
-            payments = [json.loads(event.value) for event in reader]
+            payments = [json.loads(event.value) for event in reader if event.value != BAD_EVENT]
         for payment in payments:
             source, amount = payment.get("source"), payment["amount"]
             if payment["id"] in statuses:

@@ -1,8 +1,8 @@
 """A seeded simulation of racing processes of one id while the job comes and goes.
 
 Processes are live or not, of this release or an earlier one, and may stall or die at any Kafka call. The job may stop
-in the middle of a batch. A run ends with an outage in which one more process, and a Reader, must resume and receive
-everything. sim/outage_checker.py judges the result.
+in the middle of a batch, and bursts and retirements may follow. A run ends with an outage in which one more process,
+and a Reader, must resume and receive everything. sim/outage_checker.py judges the result.
 """
 
 import random
@@ -20,6 +20,7 @@ from sim.sequencer import Domain, SimSequencer
 
 from totalorder import subscriber as current
 from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.control import Retire, encode_request
 
 ID, TOPICS = "s", ["a", "b", "c"]
 _LEASE_S = 100_000
@@ -76,6 +77,12 @@ class OutageSimulation:
         for topic in TOPICS:
             self.kafka.create(topic, rng.randint(1, 2))
         self.sequencer = SimSequencer(self.kafka, self.domain, list(TOPICS), rng, backlog_above=10_000)
+        self._neighbours = random.Random(f"{seed} neighbours")
+        """Decides the faults of other topics, without changing the schedule of a seed that has none."""
+        self._has_neighbours = self._neighbours.random() < 0.5
+        if self._has_neighbours:
+            self.sequencer.backlog_above, self.sequencer.divides = self._neighbours.choice([4, 12]), True
+            self.sequencer.time_ms += 1_000  # Divisions treat later timestamps as equal.
         self.names = self.sequencer.names
         self.topics = sorted(rng.sample(TOPICS, rng.randint(1, 3)))
         has_pattern = self.domain.topic_by == "topic" and rng.random() < 0.25
@@ -121,8 +128,21 @@ class OutageSimulation:
         if topic in self.topics:
             self.published.append(value)
 
+    def _disturb(self) -> None:
+        """Publish more than a batch takes, or request the retirement of a topic that the id does not read."""
+        rng, others = self._neighbours, sorted(set(TOPICS) - set(self.topics))
+        if others and self.domain.topic_by == "topic" and rng.random() < 0.4:
+            topic = rng.choice(others)
+            request = Retire(id="operator", nonce="n", topic=topic, topic_id=self.kafka.ids[topic], seen={})
+            self.kafka.append(Partition(self.names.control, 0), value=encode_request(request))
+        else:
+            for _ in range(2 * self.sequencer.backlog_above):
+                self._publish()
+
     def _stop_job(self) -> None:
         self.is_job_up = False
+        if self._has_neighbours:
+            self._disturb()
         if self.rng.random() < 0.5:
             for _ in range(3):
                 self._publish()
@@ -189,6 +209,8 @@ class OutageSimulation:
         """Start a process, which must receive a later event without a tag."""
         process = self._new(current, is_live=True)
         self._open(process)
+        if self._has_neighbours:
+            self._disturb()
         self._sample()
         count = len(self.published)
         while len(self.published) == count:

@@ -10,6 +10,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.wire.slices.log import SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import Layout
+from totalorder.streaming.source.sampling.division import SampleDivider
 
 YEAR_MS = 365 * 86_400_000
 
@@ -17,7 +18,9 @@ YEAR_MS = 365 * 86_400_000
 class SimSampler:
     """One sampler process. It reads the log from the newest key record on, as a starting process does."""
 
-    def __init__(self, kafka: SimKafka, topic: str, *, is_standby: bool = False) -> None:
+    def __init__(self, kafka: SimKafka, topic: str, *, is_standby: bool = False, divides: bool = False) -> None:
+        """Without `divides`, it writes backlogs, as release 0.6.0 does."""
+        self._divide = SampleDivider(kafka.offsets_at) if divides else None
         self.kafka, self.at = kafka, Partition(topic, 0)
         self.author, self.log = SliceAuthor(is_standby=is_standby), SliceLog()
         key = find_key(self.read, kafka.begin(self.at), kafka.end(self.at))
@@ -39,6 +42,10 @@ class SimSampler:
             self.kafka.append(self.at, value=value)
         self.catch_up()
 
+    def samples(self, sources, ends, clock_ms: int) -> list[bytes]:
+        """Return the records for one sample."""
+        return self.author.samples(self.log, [Sample(sources, np.array(ends, np.int64), clock_ms)], self._divide)
+
     def write(self, layout: Layout, starts: list[int], ends: list[int], clock_ms: int) -> None:
         """Append the job's sample, after a key record if one is due. Append a heartbeat if nothing has advanced."""
         self.catch_up()
@@ -46,7 +53,7 @@ class SimSampler:
         if (key := self.author.key(self.log)) is not None:
             self.append([key])
         self.author.keep_up(self.log.time_ms, clock_ms)
-        records = self.author.samples(self.log, [Sample(layout.sources, np.array(ends, np.int64), clock_ms)])
+        records = self.samples(layout.sources, ends, clock_ms)
         if not records and clock_ms + self.author.ahead_ms >= self.log.time_ms + layout.heartbeat_ms:
             records = [self.author.heartbeat(clock_ms)]
         self.append(records)
@@ -55,21 +62,23 @@ class SimSampler:
 def sample_as_standby(sequencer) -> None:
     """Take one offset sample for a stopped SimSequencer, as `totalorder sample` does."""
     kafka = sequencer.kafka
-    sampler = sequencer.standby = sequencer.standby or SimSampler(kafka, sequencer.names.slices, is_standby=True)
+    if (sampler := sequencer.standby) is None:
+        sampler = SimSampler(kafka, sequencer.names.slices, is_standby=True, divides=sequencer.divides)
+        sequencer.standby = sampler
     sampler.catch_up()
     if (key := sampler.author.key(sampler.log)) is not None:
         sampler.append([key])
     author, log = sampler.author, sampler.log
     author.keep_up(log.time_ms, sequencer.time_ms)
-    ends = np.array([kafka.end(Partition.of(source)) for source in log.layout.sources], np.int64)
-    sampler.append(author.samples(log, [Sample(log.layout.sources, ends, sequencer.time_ms)]))
+    ends = [kafka.end(Partition.of(source)) for source in log.layout.sources]
+    sampler.append(sampler.samples(log.layout.sources, ends, sequencer.time_ms))
 
 
 class Rivals:
     """Standby samplers that never yield, with clocks up to a year wrong. Their records are late, repeated or lost."""
 
-    def __init__(self, kafka: SimKafka, topic: str, rng: random.Random) -> None:
-        self.kafka, self.topic, self.rng = kafka, topic, rng
+    def __init__(self, kafka: SimKafka, topic: str, rng: random.Random, *, divide: bool = False) -> None:
+        self.kafka, self.topic, self.rng, self._divide = kafka, topic, rng, divide
         self._samplers: list[tuple[SimSampler, int]] = []
         self._in_flight: list[bytes] = []
 
@@ -78,7 +87,8 @@ class Rivals:
         rng = self.rng
         if not self._samplers or rng.random() < 0.05:
             wrong_ms = rng.choice([0, 0, 30, -YEAR_MS, YEAR_MS])
-            self._samplers = [*self._samplers[-1:], (SimSampler(self.kafka, self.topic, is_standby=True), wrong_ms)]
+            started = SimSampler(self.kafka, self.topic, is_standby=True, divides=self._divide)
+            self._samplers = [*self._samplers[-1:], (started, wrong_ms)]
         sampler, wrong_ms = rng.choice(self._samplers)
         if sampler.log.next_offset < self.kafka.begin(sampler.at):
             self._samplers.clear()  # Retention has overtaken it, so it starts again.
@@ -100,6 +110,6 @@ class Rivals:
         author.keep_up(log.time_ms, clock_ms)
         # A sampler asks by name, so it may give a deleted topic the offsets of its successor.
         ends = [self.kafka.end(Partition(source.topic, source.partition)) for source in log.layout.sources]
-        records = author.samples(log, [Sample(log.layout.sources, np.array(ends, np.int64), clock_ms)])
+        records = sampler.samples(log.layout.sources, ends, clock_ms)
         key = author.key(log)
         return [*([] if key is None else [key]), *(records or [author.heartbeat(clock_ms)])]

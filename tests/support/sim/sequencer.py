@@ -106,6 +106,8 @@ class SimSequencer:
     topic_order: tuple[str, ...] = ()
     backlog_above: int = 1
     """Larger slices are backlogs. By default `run` may split any slice, and so hardly any is delivered live."""
+    divides: bool = False
+    """Whether the samplers divide a larger sample, which then is no backlog."""
     remembered: list[Look] = field(default_factory=list)
     """All offset samples that the order must respect."""
     meanwhile: Callable[[], None] = lambda: None
@@ -253,7 +255,7 @@ class SimSequencer:
             incarnation=self.incarnation,
         )
         self._layout = layout = layout if layout != self._layout else self._layout
-        self._sampler = self._sampler or SimSampler(self.kafka, self.names.slices)
+        self._sampler = self._sampler or SimSampler(self.kafka, self.names.slices, divides=self.divides)
         places = [Partition.of(source) for source in layout.sources]
         self._sampler.write(layout, [self.offsets[at] for at in places], [ends[at] for at in places], self.time_ms)
 

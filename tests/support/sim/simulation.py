@@ -92,6 +92,7 @@ FAULTS = {
     "outages": 0.6,
     "scarce": 0.4,
     "narrow": 0.5,
+    "divides": 0.5,
 }
 """The faults, each with the share of runs in which it is enabled.
 
@@ -110,6 +111,7 @@ FAULTS = {
 - `tenants`: a tenant sends requests under its own ids with the nonces of others.
 - `rekeys` (with `signed`): keys are rotated, and checkpoints are lost afterwards.
 - `rivals`: standby samplers race the job for the slice log, with late, repeated, stale and invalid records.
+- `divides`: the samplers divide large samples by time. Otherwise they write backlogs, as release 0.6.0 does.
 - `supersedes`: compaction removes stamped events.
 - `live`: most subscriber processes deliver live, and so do some Readers (sim/live.py).
 - `outages` (with `live`): the job runs no batches for a while, so live processes start without it.
@@ -163,7 +165,8 @@ class Simulation:
         self.sequencer = SimSequencer(self.kafka, self.domain, first, rng, meanwhile=self.while_looking)
         self.sequencer.recuts, self.sequencer.packs = self.has("recuts"), self.has("packs")
         self.sequencer.backlog_above = rng.choice([3, 8, 1_000])
-        self.rivals = Rivals(self.kafka, self.names.slices, rng)
+        self.sequencer.divides = self.has("divides")
+        self.rivals = Rivals(self.kafka, self.names.slices, rng, divide=self.has("divides"))
         self.sequencer.saves = self.has("bytes")
         self.sequencer.minds_losses, self.sequencer.records_losses = True, not self.has("stands")
         # If a topic is deleted before the next cut is made, nothing shows which cut that one continues.

@@ -22,6 +22,8 @@ _IN_PLACE = 1 << layout.PLAIN | 1 << layout.CONTROL
 _INFLATED = _IN_PLACE | 1 << layout.LZ4
 _SMALL_BYTES = 2_000
 """For larger batches, the lz4 library's speed repays the cost of a call for each."""
+_NEXT_OFFSET = 3
+"""That column of the kernel's results."""
 _SCRATCH = threading.local()
 """Each thread's buffer for decompression. A new one for each response would cost a page fault for every 4 KB."""
 _IS_COMPILED = is_compiled(kernel)
@@ -51,12 +53,14 @@ class Decoded(NamedTuple):
     """A part's records, the offset to fetch next, and the last batch's leader epoch or -1.
 
     `fault` says why the batch at `next_offset` cannot be read, in words that continue "the batch". It is usually "".
+    `has_holes` is whether an offset before `next_offset` is neither a record, an aborted record nor a marker.
     """
 
     block: RecordBlock | None
     next_offset: int
     epoch: int
     fault: str
+    has_holes: bool = False
 
 
 def decode(data: bytes | memoryview, parts: Sequence[Part], *, checks_names: bool = True) -> list[Decoded]:
@@ -82,12 +86,25 @@ def decode(data: bytes | memoryview, parts: Sequence[Part], *, checks_names: boo
     results = np.empty((len(parts), layout.RESULT_WIDTH), np.int64)
     view = memoryview(body)
     kernel.index(body, parts, batches, rows, results, checks_names)
-    found, first = [], 0
+    found, first, hidden = [], 0, None
     for number, (last, begin, end, offset, epoch, fault) in enumerate(results.tolist()):
         block = RecordBlock(rows[first:last].copy(), bytes(view[begin:end])) if last > first else None
-        found.append(Decoded(block, offset, epoch, FAULTS[fault] if fault else faults.get(number, "")))
+        if (missing := offset - parts[number].offset - (last - first)) > 0:
+            hidden = hidden or _count_hidden(batches, parts, results[:, _NEXT_OFFSET])
+            missing -= hidden[number]
+        found.append(Decoded(block, offset, epoch, FAULTS[fault] if fault else faults.get(number, ""), missing > 0))
         first = last
     return found
+
+
+def _count_hidden(batches: Any, parts: Sequence[Part], next_offsets: Ints) -> list[int]:
+    """Returns each part's number of markers and aborted records, from its fetch offset up to its next offset."""
+    hidden = batches[batches[:, KIND] >= layout.CONTROL]
+    numbers, counts = hidden[:, PART], np.zeros(len(parts), np.int64)
+    begins = np.maximum(hidden[:, BASE], np.array([part.offset for part in parts])[numbers])
+    ends = np.minimum(hidden[:, LAST] + 1, next_offsets[numbers])
+    np.add.at(counts, numbers, (ends - begins).clip(0))
+    return list(counts.tolist())
 
 
 def header_spans(block: RecordBlock, name: bytes) -> Ints:

@@ -61,6 +61,8 @@ class Buffers:
         """The error that follows a partition's blocks."""
         self.changed: dict[NamedPartition, None] = {}
         """The partitions whose next fetch may have to change."""
+        self.holes_below: dict[Partition, int] = {}
+        """The offset after each partition's last fetch in which Kafka had removed records."""
         self.has_joined = False
         """Set when a partition is assigned or resumed."""
         self._kept_bytes = 0

@@ -16,7 +16,7 @@ class LateLimit:
         self._machine = machine
         self._max_wait_s = (options.max_wait_ms or math.inf) / 1000
         self._max_events = options.max_buffered_events or math.inf
-        self._slice: int | None = None
+        self._slice: tuple[int, int] | None = None
         self._deadline = math.inf
 
     def apply(self, now: float, *, is_live: bool) -> float:

@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.sequencer.slice_author import Sample
 from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.slices.records import KeyRecord, Layout, decode_record, encode_record, is_key
@@ -32,11 +33,11 @@ class Log(list):
 
     def writer(self, layout=None):
         """Returns a new process's writer. With a layout, it is the job's."""
-        writer = SliceWriter(self, "slices")
+        writer = SliceWriter(self, "slices", MetadataClient("unused:1", {}, timeout_s=1))
         writer.open(0, len(self))
         if layout is not None:
             writer.want(layout, np.zeros(2, np.int64), self.now_ms)
-            writer._append(writer._composed([], is_heartbeat_due=False))
+            writer._append(writer._with_key([]))
         return writer
 
     def sample(self, writer, ends, epochs, sources=LAYOUT.sources):
@@ -46,7 +47,8 @@ class Log(list):
         writer.on_sample(
             OffsetSample(sources=sources, ends=ends, began_s=0, ended_s=0, silent=frozenset(), epochs=epochs)
         )
-        writer._append(writer._composed([Sample(sources, ends, self.now_ms)], is_heartbeat_due=True))
+        records = writer._sample_records([Sample(sources, ends, self.now_ms)], is_heartbeat_due=True)
+        writer._append(writer._with_key(records))
 
 
 @pytest.fixture

@@ -102,6 +102,27 @@ def test_old_formats_decode_as_in_kafka_python(magic, codec, records, offset):
     assert decoded_both_ways(content, offset) == reference(content, offset)
 
 
+@given(BATCHES, st.integers(0, 20), st.integers(0, 2), st.booleans())
+def test_only_offsets_without_a_record_or_a_marker_are_holes(written, offset, removed, aborts):
+    """The skipped offsets of `log_of` stand for compacted records. Those in an aborted batch were never events."""
+    written = [(records, *rest[:-1], None if rest[-1] is None else not aborts) for records, *rest in written]
+    content, end = log_of(written)
+    content += batch(end + removed, [(0, 0, None, None, [])])
+    aborted = [(5, 0)] if aborts else []
+
+    explained, at, is_aborting = {end + removed}, 0, aborts
+    for records, _, producer, _, commits in written:
+        for skipped, *_ in records:
+            explained |= set(range(at if is_aborting and producer == 5 else at + skipped, at + skipped + 1))
+            at += skipped + 1
+        if producer >= 0 and commits is not None:
+            explained.add(at)
+            at, is_aborting = at + 1, is_aborting and producer != 5
+
+    (found,) = decode(content, [Part(0, len(content), offset, aborted)])
+    assert found.has_holes == (not explained >= set(range(offset, end + removed)))
+
+
 def test_format_0_has_a_wrong_lz4_header_checksum():
     frame = b"\x04\x22\x4d\x18\x60\x40\x1a" + CODECS["lz4"][1](old_messages(4, [(0, None, b"v")], 0, 0))[15:]
     content = resealed(struct.pack(">qiIBBii", 4, 0, 0, 0, 3, -1, len(frame)) + frame)

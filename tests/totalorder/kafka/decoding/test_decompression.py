@@ -36,7 +36,7 @@ def read() -> Callable[[bytes], list[Any]]:
     """Returns a function that decodes a fetch response."""
 
     def all_of(content: bytes) -> list[Any]:
-        ((block, _, _, fault),) = decode(content, [Part(0, len(content), 0)])
+        ((block, _, _, fault, _),) = decode(content, [Part(0, len(content), 0)])
         if fault:
             raise UnreadableError(fault)
         return block.records(Partition(*AT))

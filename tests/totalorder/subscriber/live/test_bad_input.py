@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from kafka.errors import TopicAuthorizationFailedError
 from live_delivery.domain import LiveSimulation, drain, values
+from sim.kafka import SimTransport
 from sim.samplers import YEAR_MS, SimSampler
 
 from totalorder.errors import Contradiction, Error
@@ -74,12 +75,18 @@ def test_aborted_records_and_markers_inside_a_slice(sim):
     assert values(events) == ["before the commit", "committed", "with the commit"] == sim.stamped_values()
 
 
-def test_gap_in_a_compacted_topic_waits_for_the_stamps(sim):
+class WithoutHoles(SimTransport):
+    take_holes = None
+
+
+@pytest.mark.parametrize("transport", [SimTransport, WithoutHoles])
+def test_gap_in_a_compacted_topic_waits_for_the_stamps(sim, transport):
     sim.kafka.policies["a"] = "compact"
-    subscriber = sim.live()
+    subscriber = sim.live(live_transport=transport(sim.kafka, sim.rng, sim.tick, most=50, fair=True))
     sim.running = False
-    sim.kafka.skip(A0)
-    sim.write("a", "x")
+    sim.write("a", "superseded", key=b"k")
+    sim.write("a", "x", key=b"k")
+    sim.kafka.compact(A0)
     assert drain(subscriber) == []
     sim.running = True
     assert values(drain(subscriber)) == ["x"]

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
-from totalorder.kafka.block import RecordBlock, RecordQueue
+from totalorder.kafka.block import ROW_BYTES, RecordBlock, RecordQueue
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ResumeEvents, StopEvents
@@ -36,6 +36,8 @@ class Buffers:
         self.is_full = False
         self.is_compacted: dict[KafkaTopic, bool] = {}
         """For the topics that were asked about: whether a missing offset may be that of a removed record."""
+        self.holes_below: dict[Source, int] | None = None
+        """The offset after each partition's last fetch that lacked records, or None if the transport cannot tell."""
         self._bytes = 0
         """At least the bytes in all buffers. Discarded records are subtracted only when this gets large."""
         self._buffers: dict[Source, PartitionBuffer] = {}
@@ -64,6 +66,12 @@ class Buffers:
             if (buffer := self._buffers.get(source)) is None or buffer.position < end:
                 return False
         return True
+
+    def may_have_holes(self, source: Source, begin: int) -> bool:
+        """Return whether a missing offset from `begin` on may be a removed record, and not part of a transaction."""
+        if self.holes_below is not None and self.holes_below.get(source, 0) <= begin:
+            return False
+        return self.is_compacted.get(source.kafka_topic, True)
 
     def age_s(self, now_s: float) -> float:
         """Return the age of the oldest buffered record by its timestamp, or 0 if there is none."""
@@ -116,13 +124,13 @@ class Buffers:
             self._reads.append(PauseEvents(source=source))
 
     def regulate(self, awaited: Collection[Source], in_use: Collection[Source]) -> bool:
-        """Apply the limit in bytes. Return False if the partitions `in_use` alone exceed it, and were discarded too."""
+        """Apply the limit in bytes. Return False if the partitions `in_use` alone exceed it, and were shortened."""
         limit = budget.BUFFER_BYTES // 4
         fits = True
         if self._measure() > 3 * limit:
             self._discard(source for source in self._buffers if source not in in_use)
             if not (fits := self._measure() <= 2 * limit):
-                self._discard(self._buffers)
+                self._shorten(2 * limit)
         self.is_full = self._bytes > (limit // 2 if self.is_full else limit)
         for source, buffer in self._buffers.items():
             if self.is_full and source not in awaited:
@@ -138,6 +146,22 @@ class Buffers:
     def _discard(self, sources: Iterable[Source]) -> None:
         for source in [source for source in sources if self._buffers[source].records.count]:
             self._seek(source, self._buffers[source].start)
+
+    def _shorten(self, size: int) -> None:
+        """Keep about `size` bytes: the first records of every partition, in equal shares as far as possible."""
+        filled = {source: buffer for source, buffer in self._buffers.items() if buffer.records.count}
+        share = size // len(filled)
+        for source, buffer in filled.items():
+            records = RecordBlock.joined(buffer.records.take(buffer.records.count))
+            sizes = (records.sizes + ROW_BYTES).cumsum()
+            count = min(len(records), int(sizes.searchsorted(share)) + 1) if size > 0 else 0
+            if count < len(records):
+                buffer.position, buffer.is_paused = records.offsets.item(count), False
+                self._reads.append(ReadEvents(source=source, offset=buffer.position))
+            if count:
+                buffer.records.append(RecordBlock.joined([records[:count]]))
+                size -= sizes.item(count - 1)
+        self._measure()
 
     def reach(self, source: Source, position: int) -> bool:
         """Note that a partition has no further records before `position`. Return whether that is new."""
@@ -165,6 +189,12 @@ class Buffers:
         buffer.start, buffer.position = offset, max(buffer.position, offset)
         if buffer.is_paused and buffer.records.count <= self.max_buffered // 2 and not self.is_full:
             self.resume(source)
+
+    def note_holes(self, ends: Mapping[Source, int]) -> None:
+        """Raise `holes_below`. A partition that is read again may report an earlier hole after a later one."""
+        assert self.holes_below is not None
+        for source, end in ends.items():
+            self.holes_below[source] = max(end, self.holes_below.get(source, 0))
 
     def note_damage(self, source: Source, end: int) -> None:
         """Read a partition again, from offset `end` at the earliest, even if `note_deleted` has stopped it."""

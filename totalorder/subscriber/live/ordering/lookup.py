@@ -55,5 +55,5 @@ class SliceLookup:
         if buffer is None or buffer.start > begin or buffer.position < end:
             return None
         found = [time_ms for block in buffer.records.between(begin, end) for time_ms in block.timestamps.tolist()]
-        is_whole = len(found) == end - begin or not self._buffers.is_compacted.get(source.kafka_topic, True)
+        is_whole = len(found) == end - begin or not self._buffers.may_have_holes(source, begin)
         return max(found, default=UNKNOWN) if is_whole else None

@@ -25,8 +25,8 @@ class LiveMachine:
 
     The machine holds a queue of slices and works on the first. Once it has the slice's records from every partition of
     interest, it orders them, in one run with all complete slices that follow, and offers the events that the stamps
-    have not delivered. `records`, `reach` and `delivered` take effect at the next `advance`. Its parts are
-    public for queries.
+    have not delivered. A slice that exceeds the buffers takes several runs. `records`, `reach` and `delivered` take
+    effect at the next `advance`. Its parts are public for queries.
 
     It waits for the stamps at a backlog, at a barrier (`is_barrier`) and where Kafka has removed records. It offers
     nothing until a checkpoint has been found in the log, because only that shows which slices the stamps have covered.
@@ -141,9 +141,10 @@ class LiveMachine:
 
     def records(self, source: Source, records: RecordBlock) -> None:
         """Process the next records of an event partition or of `CONTROL`."""
-        is_awaited, slices = source in self.builder.awaited, self.queue.slices
-        needed = slices[0].ends[source] if is_awaited and self.builder.may_order(slices[0]) else 0
-        self.buffers.add(source, records, needed)
+        builder, slices = self.builder, self.queue.slices
+        is_awaited = source in builder.awaited
+        is_needed_whole = is_awaited and builder.large is None and builder.may_order(slices[0])
+        self.buffers.add(source, records, slices[0].ends[source] if is_needed_whole else 0)
         self._is_stale |= is_awaited or source in self.late.unfetched
 
     def reach(self, source: Source, position: int) -> None:
@@ -163,7 +164,7 @@ class LiveMachine:
         first = self.queue.slices[0] if self.queue.slices else None
         in_use = first.ends if first is not None and first.time_ms > self.builder.ordered_ms else ()
         if not self.buffers.regulate({*self.builder.awaited, *self.late.unfetched}, in_use):
-            self.builder.oversized = first
+            self.builder.use_parts()
             self._advance()
 
     def note_deleted(self, source: Source, offset: int) -> None:
@@ -239,9 +240,11 @@ class LiveMachine:
         return not self.queue.slices and not self.late.unfetched
 
     @property
-    def waiting_slice(self) -> int | None:
-        """The log offset of the slice whose records are awaited, if there is one."""
-        return self.queue.slices[0].offset if self.builder.awaited else None
+    def waiting_slice(self) -> tuple[int, int] | None:
+        """The log offset of the slice whose records are awaited, if there is one, and the number of its part."""
+        if not self.builder.awaited:
+            return None
+        return self.queue.slices[0].offset, 0 if self.builder.large is None else self.builder.large.parts
 
     @property
     def held_back(self) -> int:
@@ -281,7 +284,7 @@ class LiveMachine:
     def _is_done(self, queued: QueuedSlice) -> bool:
         """Work on the first slice. Return whether it has nothing left for the application."""
         if queued.time_ms > self.builder.ordered_ms:
-            if not self.is_following:
+            if self._ordered.left or not self.is_following:  # Those events are a part of this slice.
                 return False
             if queued.are_own_below(self._floors.offsets):
                 return True
@@ -299,7 +302,7 @@ class LiveMachine:
         self.frontier_ms = max(self.frontier_ms, queued.time_ms)
         if self._ordered.left and self._ordered.time_ms() <= queued.time_ms:
             self._ordered.take(self._ordered.count_through(queued.time_ms))
-        self.builder.awaited = {}
+        self.builder.awaited, self.builder.large = {}, None
         self._is_stale = True
 
     def _trim(self) -> None:

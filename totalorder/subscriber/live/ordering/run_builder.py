@@ -8,6 +8,7 @@ from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.live.ordering.buffers import Buffers
 from totalorder.subscriber.live.ordering.checkpoints import CONTROL
 from totalorder.subscriber.live.ordering.floors import Floors
+from totalorder.subscriber.live.ordering.large_slice import LargeSlice, Ranges
 from totalorder.subscriber.live.ordering.late import LateRanges
 from totalorder.subscriber.live.ordering.obstacles import Obstacle
 from totalorder.subscriber.live.ordering.queue import SliceQueue
@@ -16,10 +17,9 @@ from totalorder.subscriber.live.ordering.selection import Selection
 from totalorder.subscriber.live.ordering.slices import CONTROL_NUMBER, QueuedSlice
 
 MAX_ORDERED = 100_000
-"""A slice with more offsets than this in the partitions being read is delivered by its stamps, to bound the memory."""
+"""A slice with more offsets than this in the partitions being read is ordered in parts, to bound the memory."""
 _RUN = 4_096
 """A run takes no further slice once it has this many offsets."""
-Ranges = Mapping[Source, tuple[int, int]]
 
 
 class RunBuilder:
@@ -27,7 +27,7 @@ class RunBuilder:
 
     Attributes:
         ordered_ms: The time of the last slice that was ordered.
-        oversized: A slice whose records do not fit into the buffers. It is delivered by its stamps.
+        large: The progress within the first slice, if that is ordered in parts.
         awaited: The partitions whose records the first slice waits for.
         obstacle: Why the first slice waits for its stamps, if it does.
         doubted: A partition whose range lacks offsets, while it is not known whether its topic is compacted.
@@ -44,7 +44,7 @@ class RunBuilder:
     def restart(self) -> None:
         """Forget the log."""
         self.ordered_ms = -1
-        self.oversized: QueuedSlice | None = None
+        self.large: LargeSlice | None = None
         self.late.unfetched.clear()
         self.late.given_up.clear()
         self.stop_waiting()
@@ -57,15 +57,24 @@ class RunBuilder:
 
     def may_order(self, queued: QueuedSlice) -> bool:
         """Return whether a slice is one that the machine orders, unless it holds a barrier."""
-        if not self._orders or queued.is_backlog or queued is self.oversized:
-            return False
-        return queued.size <= MAX_ORDERED or sum(queued.ends[at] - begin for at, begin in queued.begins) <= MAX_ORDERED
+        return self._orders and not queued.is_backlog
+
+    def use_parts(self) -> None:
+        """Order the first slice in parts from now on, if it is ordered at all."""
+        if self.large is None and self.may_order(first := self._queue.slices[0]):
+            self.large = LargeSlice(first)
 
     def build(self) -> Run | None:
-        """Order the first slice with all complete ones that follow. Return None if it must wait."""
+        """Order the first slice with all complete ones that follow, or its next part. Return None if it must wait."""
+        first = self._queue.slices[0]
+        if _is_large(first):
+            self.use_parts()
+        if self.large is not None:
+            return self._order_part(self.large)
+
         slices = self._complete_slices()
         run = self._order(slices) if len(slices) > 1 else None
-        return run or self._order([self._queue.slices[0]])
+        return run or self._order([first])
 
     def _complete_slices(self) -> list[QueuedSlice]:
         """Return the first slices whose records have all arrived and that need no special handling."""
@@ -76,42 +85,85 @@ class RunBuilder:
         for queued in slices:
             if size >= max_events or queued.layout is not layout or CONTROL in queued.ends:
                 break
-            if not self.may_order(queued) or not self._buffers.have_reached(queued.ends):
+            if not self.may_order(queued) or _is_large(queued) or not self._buffers.have_reached(queued.ends):
                 break
             found.append(queued)
             size += queued.size
         return found
 
     def _order(self, slices: list[QueuedSlice]) -> Run | None:
-        assert self._selection.selects is not None
         self.stop_waiting()
+        wanted, floors = self._unstamped_ranges(slices), self._floors.offsets
+        if may_order := self.may_order(slices[0]):
+            omitted = self._omit_late(wanted)
+        else:
+            wanted, omitted = {at: (max(begin, floors.get(at, 0)), end) for at, (begin, end) in wanted.items()}, {}
+        if (records := self._events_in(wanted, is_whole=may_order)) is None:
+            return None
+
+        self.ordered_ms = slices[-1].time_ms
+        self._note_late(omitted)
+        return self._run_of(slices, wanted, records, {}) if may_order else Run()
+
+    def _order_part(self, large: LargeSlice) -> Run | None:
+        self.stop_waiting()
+        rest = large.rest_of(self._unstamped_ranges([large.queued]))
+        omitted = self._omit_late(rest)
+        part = large.next_part(rest, self._buffers)
+        if (records := self._events_in(part.ranges, is_whole=True)) is None:
+            return None
+
+        run = self._run_of([large.queued], part.ranges, records, large.taus)
+        self._note_late(omitted)
+        large.complete(part._replace(ranges={**part.ranges, **omitted}))
+        if not part.awaited:
+            self.ordered_ms = large.queued.time_ms
+            return run
+
+        for source, (_, end) in part.ranges.items():
+            self._buffers.trim(source, end)
+        if run.left:
+            return run
+        for source in part.awaited:
+            self._await(source)
+        return None
+
+    def _unstamped_ranges(self, slices: list[QueuedSlice]) -> dict[Source, tuple[int, int]]:
+        """Return the whole range of each own partition, unless the stamps have passed all of it."""
         begins, ends, floors = dict[Source, int](), dict[Source, int](), self._floors.offsets
         for earlier, later in zip(reversed(slices), slices, strict=True):
             begins.update(earlier.begins)
             ends.update(later.ends)
-        wanted = {at: (begins[at], end) for at, end in ends.items() if end > floors.get(at, 0)}
-        may_order = self.may_order(slices[0])
-        absent = (*self.late.given_up, *self.late.unfetched) if may_order else ()
-        omitted = {source: wanted.pop(source) for source in absent if source in wanted}
-        if not may_order:
-            wanted = {at: (max(begin, floors.get(at, 0)), end) for at, (begin, end) in wanted.items()}
-        if (records := self._collect(wanted, is_whole=may_order)) is None:
+        return {at: (begins[at], end) for at, end in ends.items() if end > floors.get(at, 0)}
+
+    def _omit_late(self, wanted: dict[Source, tuple[int, int]]) -> dict[Source, tuple[int, int]]:
+        """Remove and return the ranges of the partitions that no slice waits for."""
+        return {at: wanted.pop(at) for at in (*self.late.given_up, *self.late.unfetched) if at in wanted}
+
+    def _note_late(self, omitted: Ranges) -> None:
+        for source, (begin, end) in omitted.items():
+            self.late.add(source, begin, end, control_offset=self._queue.partitions.passed.item(CONTROL_NUMBER))
+
+    def _events_in(self, wanted: Ranges, *, is_whole: bool) -> Blocks | None:
+        """Return the records of the event partitions, or None if there is something to wait for. See `_collect`."""
+        if (records := self._collect(wanted, is_whole=is_whole)) is None:
             return None
         if CONTROL in records and self._has_barrier(records.pop(CONTROL)):
             self.obstacle = Obstacle.REQUEST
         elif self._may_lack_records(wanted, records):
             self.obstacle = Obstacle.MISSING_RECORDS
-        elif not may_order and self._selection.events_of(records).left:
-            self.obstacle = Obstacle.LARGE_SLICE
-        if self.obstacle is not None:
-            return None
-        self.ordered_ms = slices[-1].time_ms
-        for source, (begin, end) in omitted.items():
-            self.late.add(source, begin, end, control_offset=self._queue.partitions.passed.item(CONTROL_NUMBER))
-        if not may_order:
-            return Run()
-        run = ordered_run(slices, records, self._selection.selects)
-        return run.above(self._floors.of) if any(begins[at] < floors.get(at, 0) for at in records) else run
+        elif not is_whole and self._selection.events_of(records).left:
+            self.obstacle = Obstacle.BACKLOG
+        return records if self.obstacle is None else None
+
+    def _run_of(self, slices: list[QueuedSlice], wanted: Ranges, records: Blocks, taus: Mapping[Source, int]) -> Run:
+        assert self._selection.selects is not None
+        run, floors = ordered_run(slices, records, self._selection.selects, taus), self._floors.offsets
+        return run.above(self._floors.of) if any(wanted[at][0] < floors.get(at, 0) for at in records) else run
+
+    def _await(self, source: Source) -> None:
+        self._buffers.resume(source)
+        self.awaited[source] = None
 
     def _collect(self, wanted: Ranges, *, is_whole: bool) -> dict[Source, list[RecordBlock]] | None:
         """Return the records in these ranges, or None if some are missing.
@@ -126,15 +178,14 @@ class RunBuilder:
                 buffer = buffers.get(source)
             if buffer is None or buffer.start > begin or (not is_whole and self._is_next_wanted(source, end)):
                 self.awaited = {}
-                self.obstacle = Obstacle.MISSING_RECORDS if is_whole else Obstacle.LARGE_SLICE
+                self.obstacle = Obstacle.MISSING_RECORDS if is_whole else Obstacle.BACKLOG
                 return None
             if buffer.position >= end:
                 found[source] = buffer.records, begin, end
             elif is_whole or not buffer.is_paused or not buffer.records.count:
-                buffers.resume(source)
-                self.awaited[source] = None
+                self._await(source)
             else:
-                self.obstacle = Obstacle.LARGE_SLICE
+                self.obstacle = Obstacle.BACKLOG
         if len(found) < len(wanted):
             return None
         return {source: records.between(begin, end) for source, (records, begin, end) in found.items()}
@@ -149,13 +200,12 @@ class RunBuilder:
 
     def _may_lack_records(self, wanted: Ranges, records: Blocks) -> bool:
         """Return whether compaction may have removed a record that the job has read. Other gaps are transactions'."""
-        is_compacted = self._buffers.is_compacted
+        buffers = self._buffers
         for source, found in records.items():
             begin, end = wanted[source]
-            if sum(map(len, found)) < end - begin:
-                self.doubted = None if source.kafka_topic in is_compacted else source
-                if is_compacted.get(source.kafka_topic, True):
-                    return True
+            if sum(map(len, found)) < end - begin and buffers.may_have_holes(source, begin):
+                self.doubted = None if source.kafka_topic in buffers.is_compacted else source
+                return True
         return False
 
     def _is_next_wanted(self, source: Source, end: int) -> bool:
@@ -165,3 +215,7 @@ class RunBuilder:
             return False
         first = buffer.records.blocks[0][:1]
         return first.first_offset < end and self._selection.events_of({source: [first]}).left > 0
+
+
+def _is_large(queued: QueuedSlice) -> bool:
+    return queued.size > MAX_ORDERED and sum(queued.ends[at] - begin for at, begin in queued.begins) > MAX_ORDERED

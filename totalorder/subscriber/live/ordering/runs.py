@@ -12,7 +12,7 @@ from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import AT_ONCE
 from totalorder.subscriber.fetch.topic_names import topics_of
 from totalorder.subscriber.live.ordering import run_kernel
-from totalorder.subscriber.live.ordering.keys import OFFSET, TAU, TIME, unknown_keys
+from totalorder.subscriber.live.ordering.keys import OFFSET, TAU, TIME, UNKNOWN, unknown_keys
 from totalorder.subscriber.live.ordering.slices import QueuedSlice
 from totalorder.subscriber.live_position import Key
 
@@ -80,11 +80,14 @@ class Run:
         return Run(events[~is_below], keys[~is_below]) if is_below.any() else self
 
 
-def ordered_run(slices: Sequence[QueuedSlice], blocks: Blocks, selects: Callable[[str], bool]) -> Run:
+def ordered_run(
+    slices: Sequence[QueuedSlice], blocks: Blocks, selects: Callable[[str], bool], least_taus: Mapping[Source, int]
+) -> Run:
     """Order the records of slices with one layout. `blocks` has all committed records of some of their partitions.
 
     The key is (slice time, τ, topic rank, partition, offset), where τ is the highest timestamp up to the record within
     its partition and slice. Records of other topics than those selected take part, because their timestamps count too.
+    For a later part of one slice, `least_taus` stands for the earlier records.
     """
     layout = slices[0].layout
     ranked = sorted((layout.ranks[source.topic_id], source.partition, source) for source in blocks if blocks[source])
@@ -99,6 +102,9 @@ def ordered_run(slices: Sequence[QueuedSlice], blocks: Blocks, selects: Callable
     parts = [(rank, partition, sum(map(len, blocks[source])), ranges[source]) for rank, partition, source in ranked]
     index, keys = np.empty(records.count, np.int64), np.empty((records.count, OFFSET + 1), np.int64)
     is_sorted = run_kernel.fill_keys(records.table.data, parts, index.data, keys.data)
+    if least_taus:
+        least = np.array([least_taus.get(source, UNKNOWN) for source in ranges])
+        keys[:, TAU], is_sorted = np.maximum(keys[:, TAU], least[index]), False
     events, is_selected = _columns(records, index, list(ranges), layout.topic_by, selects)
     if is_sorted and is_selected is None:
         return Run(events, keys)

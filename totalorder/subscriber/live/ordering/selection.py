@@ -40,9 +40,19 @@ class Selection:
             request = parse_request(value or b"")
         except BadRequest:
             return True  # the job may be of a later release that understands it
-        if isinstance(request, Retire | Skip):
+        if isinstance(request, Retire):
+            return self._is_own_retirement(request)
+        if isinstance(request, Skip):
             return True
         return request.id == self._id and not isinstance(request, Renew) and request.generation > self.predicted
+
+    def _is_own_retirement(self, request: Retire) -> bool:
+        """Another topic's retirement changes neither the reader's events nor their order."""
+        assert self.selects is not None
+        if self._topic_by != "topic" or self.selects(request.topic):
+            return True
+        self._queue.retiring.add(request.topic_id)
+        return False
 
     def note_requests(self, records: RecordBlock) -> None:
         """Add to `requests` from fetched control records, which delivery may reach much later."""

@@ -85,6 +85,8 @@ def predict(base: Grant, records: Iterable[tuple[int, bytes | None]], answered: 
         except BadRequest:
             request = None
 
+        if isinstance(request, Retire) and base.topic_by == "topic" and request.topic not in base.topics:
+            continue
         if request is None or isinstance(request, Retire | Skip):
             if offset > answered:
                 raise NeedsJob(f"only the job can process the record at offset {offset} of the control topic")
