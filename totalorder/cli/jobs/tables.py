@@ -12,7 +12,7 @@ import typer
 from totalorder.cli.options import notice_if_slow, spark_settings
 from totalorder.defects import defect_in
 from totalorder.errors import Error, SettingsError
-from totalorder.extras import problem_of
+from totalorder.extras import missing_extra, problem_of
 from totalorder.local.java import SHORT_RUN
 from totalorder.user_input import expand_home
 
@@ -69,7 +69,8 @@ def failures_exit_2() -> Iterator[None]:
     except (typer.Exit, BrokenPipeError, SettingsError):
         raise
     except Exception as error:
-        known = problem_of(error) if isinstance(error, ModuleNotFoundError) else error
+        # A smaller extra may have the first missing package too, but only this one has all that the queries need.
+        known = missing_extra("spark") if isinstance(error, ModuleNotFoundError) and problem_of(error) else error
         if (defect := defect_in(error, stopped="The command has no result")) is not None:
             traceback.print_exception(error)  # The message asks the user to report it.
             known = defect

@@ -115,7 +115,8 @@ def _is_from_driver(error: BaseException) -> bool:
 
 def _is_timeout_of_driver(error: OSError) -> bool:
     """Return whether `asyncio.timeout` or `wait_for` has cancelled a wait for a driver or its pool."""
-    return isinstance(error, TimeoutError) and error.__cause__ is not None and _is_from_driver(error.__cause__)
+    cancellation = error.__cause__ or error.__context__  # Early releases of Python 3.11 set only the latter.
+    return isinstance(error, TimeoutError) and cancellation is not None and _is_from_driver(cancellation)
 
 
 def _sqlstate(error: BaseException) -> str | None:
