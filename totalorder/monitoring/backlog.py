@@ -1,14 +1,17 @@
-"""Measures how many records lie between a reader's offsets and its targets, and how old they are."""
+"""Measures how many records lie between a reader's offsets and its targets, how old they are and when they expire."""
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 
 from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, Span, TopicInfo
-from totalorder.monitoring.observation import Backlog
+from totalorder.monitoring.observation import Backlog, Expiry, ExpiryKind
+from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 
 MAX_FETCHES = 400
 """The most partitions whose first pending record is fetched, for all readers together."""
 _MIN_FETCHES = 4
+_POLICY, _RETENTION, _COMPACTION_LAG = "cleanup.policy", "retention.ms", "min.compaction.lag.ms"
 
 
 def backlogs(probe: KafkaProbe, readers: Sequence[tuple[Offsets, Offsets]], now_ms: int | None = None) -> list[Backlog]:
@@ -52,3 +55,35 @@ def _backlog(
     known = [time_ms for span in real if (time_ms := plausible(times.get(span), now_ms)) is not None]
     pending = {at: end - begin for at, begin, end in real}
     return Backlog(offsets=offsets, targets=targets, pending=pending, since_ms=min(known, default=None))
+
+
+def expiries(probe: KafkaProbe, names: DomainTopics, unstamped: Backlog, now_ms: int) -> Iterator[Expiry]:
+    """Yields when Kafka may first remove records that the job has not stamped, for each topic that has some."""
+    if not unstamped.pending:
+        return
+    targets: defaultdict[str, Offsets] = defaultdict(dict)
+    for at in unstamped.pending:
+        if at.topic != names.control:
+            targets[at.topic][at] = unstamped.targets[at]
+
+    # Kafka counts from a record's timestamp, which may be much older than the outage.
+    offsets = dict(unstamped.offsets)
+    found = backlogs(probe, [(offsets, ends) for ends in targets.values()], now_ms)
+    oldest_ms = {topic: each.since_ms for topic, each in zip(targets, found, strict=True)}
+
+    configs = probe.configs([*targets, names.slices], [_POLICY, _RETENTION, _COMPACTION_LAG])
+    for topic, config in configs.items():
+        since_ms = oldest_ms.get(topic) or unstamped.since_ms or now_ms
+        if not config:
+            yield Expiry(kind="retention", topic=topic, time_ms=None)
+        for kind, lifetime_ms in _lifetimes(config):
+            yield Expiry(kind=kind, topic=topic, time_ms=since_ms + lifetime_ms)
+
+
+def _lifetimes(config: Mapping[str, str]) -> Iterator[tuple[ExpiryKind, int]]:
+    policy = config.get(_POLICY) or "delete"
+    retention_ms = int(config.get(_RETENTION) or -1)
+    if "delete" in policy and retention_ms >= 0:
+        yield "retention", retention_ms
+    if "compact" in policy:
+        yield "compaction", int(config.get(_COMPACTION_LAG) or 0)

@@ -17,9 +17,8 @@ from totalorder.errors import BrokerUnavailable, SettingsError, WireError
 from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, TopicInfo, by_partition
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.monitoring.assessment import MAX_LAG_S, SILENCE_S, DomainStatus, assess
-from totalorder.monitoring.backlog import backlogs, first_pending, plausible
+from totalorder.monitoring.backlog import backlogs, expiries, first_pending, plausible
 from totalorder.monitoring.damage import CorruptionScan, lost_histories, stop_note, truncations
-from totalorder.monitoring.job_outage import BacklogSearch, expiries
 from totalorder.monitoring.observation import (
     Backlog,
     BacklogSlices,
@@ -31,7 +30,7 @@ from totalorder.monitoring.observation import (
     OpenTransaction,
     Subscription,
 )
-from totalorder.monitoring.slice_search import SliceSearch
+from totalorder.monitoring.slice_search import BacklogSearch, SliceSearch
 from totalorder.monitoring.subscription_lag import DomainOffsets, LiveLag, SubscriptionLag
 from totalorder.monitoring.subscriptions import SubscriptionTable
 from totalorder.sequencer.wire.control import claim_in

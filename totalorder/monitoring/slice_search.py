@@ -1,22 +1,26 @@
-"""Finds out from the slice log which offsets are ordered, and since when."""
+"""Finds out from the slice log which offsets are ordered, since when, and which only the job can order."""
 
+import time
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 
 from totalorder.kafka.kafka_python.probe import KafkaProbe, Span
 from totalorder.kafka.transport import Record
 from totalorder.monitoring.backlog import not_before
+from totalorder.monitoring.observation import BacklogSlices
 from totalorder.sequencer.wire.slices.log import Slice, SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import KeyRecord
 from totalorder.sequencer.wire.stamps import Source
 
+READ_S = 10.0
+"""How long an observation reads the slice log. The next one continues."""
 _SLICES_SEARCHED = 4_096
 _KEPT_READS = 16
 
 
-def passes(piece: Slice, waiting: Mapping[Source, int]) -> Iterator[Source]:
-    """Yields the partitions in which a slice passes the offset from which they wait."""
-    return (each.source for each in piece.ranges if each.end > waiting.get(each.source, each.end))
+def _passes(piece: Slice, waiting: Mapping[Source, int]) -> bool:
+    """Returns whether a slice passes one of the offsets from which partitions wait."""
+    return any(each.end > waiting.get(each.source, each.end) for each in piece.ranges)
 
 
 class SliceSearch:
@@ -62,6 +66,35 @@ class SliceSearch:
         log, last_ms = SliceLog(), None
         for record in self._records(begin, min(end, begin + _SLICES_SEARCHED)):
             piece, last_ms = log.add(record.offset, record.value), record.timestamp_ms
-            if piece is not None and any(passes(piece, waiting)):
+            if piece is not None and _passes(piece, waiting):
                 return record.timestamp_ms
         return not_before(last_ms, estimate_ms)
+
+
+class BacklogSearch:
+    """Searches the slice log for unstamped backlog slices. Live subscribers of their topics wait for the job there."""
+
+    def __init__(self, probe: KafkaProbe) -> None:
+        self._probe = probe
+        self._begin = -1
+        self._log = SliceLog()
+        self._ends: dict[Source, int] = {}
+        """The end of the last backlog slice in each partition."""
+
+    def run(self, span: Span, waiting: Mapping[Source, int]) -> BacklogSlices:
+        """Returns what the span has after the offsets in `waiting`. It must start with a key record."""
+        at, begin, end = span
+        if begin != self._begin:
+            self._begin, self._log, self._ends = begin, SliceLog(), {}
+
+        deadline, is_complete = time.monotonic() + READ_S, True
+        for record in self._probe.records({at: (max(begin, self._log.next_offset), end)}):
+            piece = self._log.add(record.offset, record.value)
+            if piece is not None and piece.is_backlog:
+                self._ends |= {each.source: each.end for each in piece.ranges}
+            if time.monotonic() > deadline:
+                is_complete = False
+                break
+
+        topics = frozenset(source.topic for source, end in self._ends.items() if end > waiting.get(source, end))
+        return BacklogSlices(topics, is_complete)

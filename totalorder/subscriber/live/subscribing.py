@@ -24,8 +24,7 @@ from totalorder.subscriber.live_position import scope_of
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.subscriber.session.deadline import WAIT_S, WARN_S
-from totalorder.subscriber.session.offline import no_response
+from totalorder.subscriber.session.deadline import WAIT_S, WARN_S, no_response
 from totalorder.subscriber.session.resume.early_start import Resumption
 from totalorder.subscriber.session.session import Session
 

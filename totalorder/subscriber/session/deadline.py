@@ -3,12 +3,15 @@
 import logging
 import math
 from collections.abc import Callable, Sequence
+from contextlib import closing
 
 from totalorder.errors import (
     BrokerUnavailable,
+    Error,
     SequencerUnavailable,
 )
 from totalorder.kafka.compacted import read_compacted_to_end, unread_yet
+from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
@@ -17,7 +20,7 @@ from totalorder.subscriber.fetch.fetcher import DomainFetcher
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.monitoring.reporter import Reporter
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.session.offline import no_response
+from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
 WAIT_S = 0.2
@@ -27,6 +30,8 @@ TIMED_SEND_S = 2.0
 """The timeout for periodic writes. A write that times out is repeated when it is next due."""
 _IDLE_S = 1.0
 """If no record arrives for this long, assume that there is nothing to read."""
+_METADATA_S = 5.0
+_NAMED = 5
 _CHECK_JOB = (
     "Check that `totalorder sequence` is running for this domain on this broker. Spark's first batch can be slow; "
     "increase start_timeout_s (--start-timeout) to wait longer"
@@ -124,3 +129,40 @@ class RequestDeadline:
         if self._need:
             why = f"{why}, and {self._need}"
         return no_response(self._options, why, remedy or _CHECK_JOB, also="" if remedy else _WITHDRAWN)
+
+
+def no_response(options: Options, why: str, remedy: str, *, also: str = "") -> SequencerUnavailable:
+    """Return the error for a wait for the job that has timed out.
+
+    `remedy` applies if no partition is offline, and `also` follows it in either case.
+    """
+    what = f"No response from the sequencer of domain {options.domain!r} within {options.start_timeout_s:g} s: {why}"
+    if offline := _offline_partitions(options):
+        what += f". The job needs every partition of the domain, and Kafka has no leader for {few(offline, _NAMED)}"
+        remedy = (
+            "Restart the broker that has the partition; `totalorder status` names it. Then check that "
+            "`totalorder sequence` is running, and try again"
+        )
+    return SequencerUnavailable(what, remedy=f"{remedy}. {also}" if also else remedy)
+
+
+def _offline_partitions(options: Options) -> list[str]:
+    """Return the domain's offline partitions, as far as this client may list and describe its topics."""
+    from totalorder.kafka.connection.metadata import MetadataClient  # importing the library must not import a client
+
+    servers, kafka = options.bootstrap_servers, options.kafka or {}
+    if options.transport is not None or not (listed := DomainTopicList(options.domain, servers, kafka).look_up(None)):
+        return []
+
+    try:
+        with closing(MetadataClient(servers, kafka, timeout_s=_METADATA_S)) as metadata:
+            cluster = metadata.describe(listed.names)
+    except Error:  # the timeout remains the error to report
+        return []
+
+    return [
+        f"{name}[{partition}]"
+        for name, topic in sorted(cluster.topics.items())
+        for partition, leader in enumerate(topic.leaders)
+        if leader not in cluster.brokers
+    ]
