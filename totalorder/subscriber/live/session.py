@@ -272,7 +272,9 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Return whether nothing is expected from the stamps. Only they show the events outside `kafka_topics`."""
         if self.is_watched or self.follows_topics or self._options.kafka_topics is not None:
             return False
-        return self._live_feed.schedule.is_idle(now) and self.machine.needs_slice and not self.ledger.pending
+        if not self._live_feed.schedule.is_idle(now) or not self.machine.needs_slice or self.ledger.pending:
+            return False
+        return not self.stamped.reporter.on_tick  # Those expect a call every second.
 
     def before_rest(self, callback: Callable[[], None]) -> None:
         """Have `pump` call this before it stops reading the log for a while."""
