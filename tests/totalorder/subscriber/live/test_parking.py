@@ -57,6 +57,7 @@ def parked(sim):
     return [ParkedEvent.read(record).about for record in sim.kafka.ever(PARKED) if record.value is not None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_store", [False, True])
 @pytest.mark.parametrize("mode", ["sequential", "threads", "asyncio", "tasks"])
 def test_bad_events_are_parked_without_the_job_and_after_a_restart(monkeypatch, tmp_path, mode, has_store):
