@@ -24,6 +24,9 @@ _HEADLINE = {
     "Latency by stamps at 200 events/s, ms": "latency 4 stamps-subscriber 200 p50_ms",
     "A live subscriber's CPU time per event of a backlog, µs": "backlog 4 iterator cpu_us_per_event",
     "The same with `poll_batch`, µs": "backlog 4 subscriber cpu_us_per_event",
+    "A [quiet service's](docs/performance/rates.md#a-quiet-service) CPU time at 1 event/s beside 500, ms per s": (
+        "quiet 1+500 cpu_ms_per_s"
+    ),
 }
 
 
@@ -55,7 +58,7 @@ def _cases(figures: Figures, kind: str, figure: str) -> list[list[str]]:
 
 
 def _headline(runs: Sequence[Run], figures: Figures) -> str:
-    rows = [[label, *_cells(figures.get(name))] for label, name in _HEADLINE.items()]
+    rows = [[label, *_cells(figures[name])] for label, name in _HEADLINE.items() if name in figures]
     method = (
         "[`make figures`](docs/performance/README.md#headline-figures) measured these medians and ranges, with "
         f"everything on {runs[0]['hardware']['cores']} cores.\n"

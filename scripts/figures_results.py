@@ -20,6 +20,7 @@ COMMANDS = {
     "latency": f"{_LATENCY} --ways iterator --rates 200,5000,20000 --seconds 8",
     "wide latency": f"{_LATENCY} --ways iterator --partitions 300 --rates 1000,5000 --seconds 8",
     "latency by stamps": f"{_LATENCY} --ways stamps-subscriber --rates 200 --seconds 20",
+    "quiet": "rates --quick --parts quiet",
 }
 """The arguments of `totalorder bench`."""
 
@@ -32,7 +33,8 @@ _DIGITS = 4
 
 def trials_of(name: str, data: Mapping[str, Any]) -> Trials:
     """Return all trials in the JSON output of one of the COMMANDS."""
-    pairs = _throughput(data) if name == "throughput" else _backlog(data) if "backlog" in name else _latency(data)
+    readers = {"throughput": _throughput, "backlog": _backlog, "latency": _latency, "quiet": _quiet}
+    (pairs,) = (read(data) for word, read in readers.items() if word in name)
     trials: Trials = defaultdict(list)
     for figure, value, baseline in pairs:
         trials[figure].append((float(f"{value:.{_DIGITS}g}"), float(f"{baseline:.{_DIGITS}g}")))
@@ -60,6 +62,12 @@ def _latency(data: Mapping[str, Any]) -> Iterator[tuple[str, float, float]]:
             for figure in ("p50_ms", "p99_ms"):
                 name = f"latency {row['partitions']} {row['way']} {step['rate']} {figure}"
                 yield name, step[figure], step[f"plain_{figure}"]
+
+
+def _quiet(data: Mapping[str, Any]) -> Iterator[tuple[str, float, float]]:
+    for row in data["quiet"]:
+        for own, plain in zip(row["trials"]["this"], row["trials"]["plain"], strict=True):
+            yield f"quiet {row['case'].replace(' ', '')} cpu_ms_per_s", 1000 * own["cores"], 1000 * plain["cores"]
 
 
 @dataclass(frozen=True, kw_only=True)
