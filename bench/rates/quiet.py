@@ -164,7 +164,7 @@ def row_of(trials: Mapping[str, Sequence[Figures]]) -> dict[str, Any]:
 
 def _measure_many(deployment: Deployment, traffic: _Traffic, plan: RatesPlan) -> dict[str, Any]:
     """All services read the same two topics, so each event wakes all of them at once."""
-    seconds = plan.seconds * plan.trials
+    seconds = plan.seconds * max(plan.trials, _RARE_FACTOR)
     with traffic.flowing(_BESIDE, seconds / 2):
         alone = _broker_cores(deployment, seconds / 2)
 
