@@ -117,6 +117,7 @@ def test_a_standby_does_not_start_without_the_control_topic(service, shop):
         StandbySampler(shop.settings.domain, service.login, LOGIN).run()
 
 
+@pytest.mark.long
 def test_a_topic_is_retired_without_permission_on_the_slice_log(service, shop):
     def retire(wait_s):
         words = [
