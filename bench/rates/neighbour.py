@@ -95,7 +95,8 @@ def _arrivals_through(service: Service, end: float) -> Floats:
 
 
 def _check_events(own: Floats, plain: Floats, end: float) -> None:
-    if not np.array_equal(*(np.sort(rows[rows[:, 0] <= end, 0]) for rows in (own, plain))):
+    delivered, consumed = (np.sort(rows[rows[:, 0] <= end, 0]) for rows in (own, plain))
+    if not np.array_equal(delivered, consumed):
         raise Error(
             "Events missing or repeated: the service has others than the plain consumer",
             remedy="Please report this as a bug",
