@@ -46,7 +46,7 @@ class LiveFeed:
         """The partitions whose fetched records may lie beyond the slices that have been read."""
         self.schedule = LogSchedule(self._clock())
         self.before_rest: Callable[[], None] = lambda: None
-        """Called in `pump` when a rest begins."""
+        """Called in `pump` when a rest begins that may be long."""
         self._reads_control = True
         self._open_at = 0.0
         self._invalid = 0
@@ -241,7 +241,8 @@ class LiveFeed:
         assert self._log is not None
         if not self.schedule.is_resting and self._try_rest(self._log):
             self.schedule.begin_rest(now)
-            self.before_rest()
+            if not self.schedule.expects_record:
+                self.before_rest()
 
     def _end_rest(self) -> None:
         if self.schedule.is_resting and self._log is not None:

@@ -6,8 +6,8 @@ from totalorder.subscriber.live.ordering.machine import LiveMachine
 
 CONFIRM_S = 0.25
 """The usual interval. Reading the stamps less often saves requests."""
-_IDLE_CONFIRM_S = 2.0
-"""The interval while the reader expects nothing from them."""
+QUIET_CONFIRM_S, IDLE_CONFIRM_S = 0.5, 2.0
+"""The intervals while the reader rests between its events, and while it expects nothing from the stamps."""
 _OVERDUE_S = 0.1
 """How long that is put off while events are ready for the application."""
 _CATCH_UP_S = 2.0
@@ -19,6 +19,7 @@ _ACTIVE_REST_S, _IDLE_REST_S = 0.5, 1.0
 """The longest rest within `_ACTIVE_S` of a record, when reservations must stay ahead of the log, and afterwards."""
 _BUSY_GAP_S, _MAX_GAP_S = 0.02, 0.1
 """A reader whose records come closer together than the first would save nothing. Longer gaps count as the second."""
+_FREQUENT_GAP_S = 0.08
 _MAX_WORK = 30
 """The most work that a rest should leave, because the next event may have to wait for it. See SliceQueue.work."""
 
@@ -31,17 +32,17 @@ class StampSchedule:
         self.due_at = self._read_at = -math.inf
         self._frontier_ms = 0
         """The machine's frontier when the stamps were last read."""
-        self._is_idle = False
+        self._interval_s = CONFIRM_S
 
-    def note_read(self, now: float, *, is_idle: bool = False) -> None:
-        """Start the next interval, which is longer if the reader `is_idle`."""
+    def note_read(self, now: float, interval_s: float = CONFIRM_S) -> None:
+        """Start the next interval."""
         self._read_at, self._frontier_ms = now, self._machine.frontier_ms
-        self.due_at, self._is_idle = now + (_IDLE_CONFIRM_S if is_idle else CONFIRM_S), is_idle
+        self.due_at, self._interval_s = now + interval_s, interval_s
 
-    def end_idling(self) -> None:
-        """Return to the usual interval."""
-        if self._is_idle:
-            self.due_at, self._is_idle = self.due_at - _IDLE_CONFIRM_S + CONFIRM_S, False
+    def limit(self, interval_s: float) -> None:
+        """Shorten the current interval if it is longer than this."""
+        if interval_s < self._interval_s:
+            self.due_at, self._interval_s = self._read_at + interval_s, interval_s
 
     def is_due(self, now: float) -> bool:
         """Return whether to read the stamps. Otherwise `due_at` is later than `now`."""
@@ -69,7 +70,7 @@ class LogSchedule:
     def __init__(self, now: float) -> None:
         self.due_at = math.inf
         """When the current rest ends. It is infinite between rests."""
-        self._began_at = now
+        self._began_at = -math.inf
         self._rested_s = 0.0
         """The length of the last rest, until its slices have been read."""
         self._affordable_s = math.inf
@@ -86,6 +87,15 @@ class LogSchedule:
     def is_idle(self, now: float) -> bool:
         """Return whether the reader's own partitions have had no record for a long time."""
         return now >= self._record_at + _ACTIVE_S
+
+    def is_quiet(self, now: float) -> bool:
+        """Return whether the reader is resting or has recently begun a rest."""
+        return self.is_resting or now < self._began_at + 2 * _IDLE_REST_S
+
+    @property
+    def expects_record(self) -> bool:
+        """Whether the reader's records have come so often that the next one will probably end a rest soon."""
+        return self._gap_s < _FREQUENT_GAP_S
 
     def may_rest(self, now: float) -> bool:
         """Return whether a rest may begin or continue, provided that no record waits for its slice."""

@@ -32,7 +32,7 @@ from totalorder.subscriber.live.output.gate import Gate
 from totalorder.subscriber.live.output.prepared import PreparedEvents
 from totalorder.subscriber.live.places import PositionParts
 from totalorder.subscriber.live.replay import replay
-from totalorder.subscriber.live.schedule import StampSchedule
+from totalorder.subscriber.live.schedule import CONFIRM_S, IDLE_CONFIRM_S, QUIET_CONFIRM_S, StampSchedule
 from totalorder.subscriber.live.states import SessionState, Signal, State
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
@@ -259,8 +259,7 @@ class LiveSession(Observer, ABC, Generic[S]):
             return received + self._read_stamps(0.0 if received else min(timeout_s, _STAMPS_WAIT_S))
 
         may_rest = not self.is_watched and not self._is_replaying
-        if not self._is_idle(now):
-            self._schedule.end_idling()
+        self._schedule.limit(self._stamps_interval_s(now))
         if self._schedule.is_due(now):
             received = self._read_some_stamps(is_last=self._schedule.is_overdue(now))
             if not self._live_feed.is_open or (timeout_s and self._live_feed.schedule.is_resting and not received):
@@ -268,13 +267,16 @@ class LiveSession(Observer, ABC, Generic[S]):
             return received + self._live_feed.pump(0.0, may_rest=may_rest)
         return self._live_feed.pump(min(timeout_s, self._schedule.due_at - now), may_rest=may_rest)
 
-    def _is_idle(self, now: float) -> bool:
-        """Return whether nothing is expected from the stamps. Only they show the events outside `kafka_topics`."""
+    def _stamps_interval_s(self, now: float) -> float:
+        """Return how often to read the stamps. Only they show new topics, and the events outside `kafka_topics`."""
+        log = self._live_feed.schedule
         if self.is_watched or self.follows_topics or self._options.kafka_topics is not None:
-            return False
-        if not self._live_feed.schedule.is_idle(now) or not self.machine.needs_slice or self.ledger.pending:
-            return False
-        return not self.stamped.reporter.on_tick  # Those expect a call every second.
+            return CONFIRM_S
+
+        is_idle = log.is_idle(now) and self.machine.needs_slice and not self.ledger.pending
+        if is_idle and not self.stamped.reporter.on_tick:  # Those expect a call every second.
+            return IDLE_CONFIRM_S
+        return QUIET_CONFIRM_S if log.is_quiet(now) else CONFIRM_S
 
     def before_rest(self, callback: Callable[[], None]) -> None:
         """Have `pump` call this before it stops reading the log for a while."""
@@ -356,7 +358,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         self._after_stamps()
         self._confirm()
         now = self._clock()
-        self._schedule.note_read(now, is_idle=self._is_idle(now))
+        self._schedule.note_read(now, self._stamps_interval_s(now))
         self._search_further()
         self._choose_side()
         if not self._is_replaying:

@@ -117,7 +117,7 @@ def test_max_wait_ms_applies_to_each_part(monkeypatch):
     sim.running, sim.unavailable = False, {("b", 0)}
     count = write_slice(sim, random.Random(1))
     late = {record.value.decode() for record in sim.kafka.ever(Partition("b", 0))}
-    early = drain(subscriber)
+    early = [subscriber.poll(5), *drain(subscriber)]
     sim.unavailable = set()
     rest = drain(subscriber)
 

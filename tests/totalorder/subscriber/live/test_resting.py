@@ -159,7 +159,7 @@ def test_an_idle_subscriber_reads_the_stamps_less_often():
         before = sim.stamps.polls
         sim.reads_in(6)
         counts.append(sim.stamps.polls - before)
-    assert counts[0] >= 20
+    assert counts[0] >= 11
     assert counts[2] <= 7
 
 
