@@ -19,6 +19,39 @@ _HURRY_S = 0.03
 """For this long after a rest, each slice may be the one that an event waits for, so no pause follows its fetch."""
 _MOMENT_S = 1e-6
 """Even then, the next fetch waits for the next poll, before which the caller may begin another rest."""
+_SHORT_REST_S = 0.1
+_STEP_S, _MAX_DELAY_S, _EARLY_SHARE = 0.0005, 0.015, 0.25
+
+
+class SliceDelay:
+    """Learns how long a reader with frequent events should wait between an event and the fetch of its slice.
+
+    A fetch that comes too early returns the slices of other topics, and must be repeated. The delay settles where that
+    happens to `_EARLY_SHARE` of the events. Without other traffic it falls to 0, because the broker holds the fetch.
+    """
+
+    def __init__(self) -> None:
+        self._delay_s = 0.0
+        self._rested_at = -math.inf
+        self._fetches: int | None = None
+        """The fetches of the log since an event ended a short rest, or None if none did."""
+
+    def note_rest(self, now: float) -> None:
+        """Notes that the reader has all the slices that it needs."""
+        if self._fetches:
+            step_s = _STEP_S * ((self._fetches > 1) - _EARLY_SHARE)
+            self._delay_s = min(max(self._delay_s + step_s, 0.0), _MAX_DELAY_S)
+        self._rested_at, self._fetches = now, None
+
+    def after_event(self, now: float) -> float:
+        """Notes that an event has arrived during the rest, and returns the delay. Rare events are not worth one."""
+        self._fetches = 0 if now < self._rested_at + _SHORT_REST_S else None
+        return 0.0 if self._fetches is None else self._delay_s
+
+    def note_slices(self) -> None:
+        """Notes that a fetch has returned slices."""
+        if self._fetches is not None:
+            self._fetches += 1
 
 
 class RestingFetcher(Fetcher):
@@ -30,7 +63,8 @@ class RestingFetcher(Fetcher):
         self.resting: NamedPartition | None = None
         self._woken: NamedPartition | None = None
         """The partition that has rested, as long as a fetch without it may be in flight."""
-        self._woken_at = self._gap_at = -math.inf
+        self._woken_at = self._gap_at = self._slice_due_at = -math.inf
+        self._delay = SliceDelay()
 
     def try_rest(self, at: NamedPartition, now: float) -> bool:
         """See RestingTransport."""
@@ -46,6 +80,7 @@ class RestingFetcher(Fetcher):
             return False
 
         self.buffers.pause(at)
+        self._delay.note_rest(now)
         self.resting, self._woken, self.limits = at, None, self._resting_limits
         return True
 
@@ -72,6 +107,8 @@ class RestingFetcher(Fetcher):
         if link.asked_at >= self._woken_at:
             self._woken = None
             return due_at
+        if now < self._slice_due_at:
+            return min(due_at, self._slice_due_at)
 
         wait_ms, _ = self.limits.hold(1, is_idle=False, unchanged_s=math.inf)
         due_at = min(due_at, link.supplement(at, now, wait_ms, self._response_bytes))
@@ -79,5 +116,11 @@ class RestingFetcher(Fetcher):
         return due_at
 
     def _pause(self, link: Link, now: float, *, has_slice: bool) -> None:
+        if has_slice:
+            self._delay.note_slices()
+        elif self.resting is not None:
+            self._slice_due_at = now + self._delay.after_event(now)
+            link.ready_at = max(link.ready_at, self._slice_due_at)
+
         is_hurried = has_slice and now < self._woken_at + _HURRY_S
         link.pause(now, has_slice=has_slice, at_most_s=_MOMENT_S if is_hurried else math.inf)
