@@ -99,6 +99,8 @@ _FIFTY: Columns = (
     ("services", "services", 0),
     ("p50", "p50_ms", 1),
     ("p99", "p99_ms", 0),
+    ("plain p50", "plain_p50_ms", 1),
+    ("requests/s each", "requests_per_s", 1),
     ("cores of all", "cores", 3),
     ("MB of each", "resident_mb", 0),
     ("broker's cores", "broker_cores", 3),

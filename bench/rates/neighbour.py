@@ -24,7 +24,8 @@ from totalorder.bench.rates.services import Service
 from totalorder.bench.workload import Floats
 from totalorder.errors import Error
 
-_RATE, _ENDLESS = 50, 10**9
+_RATE, _ENDLESS = 500, 10**9
+"""At this rate, the offset sample with the commit nearly always has an event of the service too."""
 _TIMEOUT_S = 600.0
 _AROUND_S = 1.0
 
@@ -53,7 +54,7 @@ def _trials(plan: RatesPlan, flags: Sequence[str], release: Path | None) -> list
         service = Service(stack, deployment, "run", topics, client=plan.client, release=release)
         plain = Service(stack, deployment, "plain", topics)
         stack.enter_context(JavaProducer(deployment.servers, batched=False)).start(topics, 1, _RATE, _ENDLESS)
-        neighbour = Producer({"bootstrap.servers": deployment.servers, "transactional.id": "neighbour"})
+        neighbour = Producer({"bootstrap.servers": deployment.servers, "transactional.id": "neighbour", "log_level": 0})
         neighbour.init_transactions(_TIMEOUT_S)
         service.await_events(max(1, round(_RATE * plan.warm_up_s)))
 

@@ -174,20 +174,23 @@ def _measure_many(deployment: Deployment, traffic: _Traffic, plan: RatesPlan) ->
         for _ in range(plan.services):
             services.append(Service(stack, deployment, "run", traffic.topics, client=plan.client))
             services[max(0, len(services) - 8)].usage()  # More at once would only starve the broker and the job.
-        check_agreement(services, traffic.events)
+        everyone = [*services, plain := Service(stack, deployment, "plain", traffic.topics)]
+        check_agreement(everyone, traffic.events)
 
         progress("Measuring them")
         with traffic.flowing(_BESIDE, seconds):
-            first, broker, last = _usages(services), _broker_cores(deployment, seconds), _usages(services)
+            first, broker, last = _usages(everyone), _broker_cores(deployment, seconds), _usages(everyone)
         memory = median(resident_mb(service.pid) for service in services)
         traffic.publish(_RACE_EVENTS, _RACE_RATE)
-        check_agreement(services, traffic.events)
+        check_agreement(everyone, traffic.events)
 
     p50, p99 = percentiles_ms(*(delays_of(one.arrivals, first[one].at_s, last[one].at_s) for one in services))
     return {
         "services": plan.services,
         "p50_ms": p50,
         "p99_ms": p99,
+        "plain_p50_ms": _figures(plain, first[plain], last[plain])["p50_ms"],
+        "requests_per_s": median(_figures(one, first[one], last[one])["requests_per_s"] for one in services),
         "cores": sum(_figures(one, first[one], last[one])["cores"] for one in services),
         "resident_mb": memory,
         "broker_cores": broker,

@@ -83,6 +83,20 @@ def test_a_neighbours_slices_are_read_in_bulk_and_an_own_event_is_not_delayed(ki
     assert sim.stream.metrics().unconfirmed == 0
 
 
+def test_a_reader_that_has_fallen_behind_merges_the_slices_between_its_events():
+    """Otherwise a service that lacks CPU time would need more of it, and never catch up."""
+    sim = Neighbour()
+    sim.rest()
+    for number in range(5):
+        sim.write("a", f"{number}")
+        for _ in range(100):
+            sim.tick(SAMPLE_S)
+
+    assert sim.stream.poll(1).value == b"0"
+    assert len(sim.stream._source._live.machine.queue.slices) < 25
+    assert values([sim.stream.poll(1) for _ in range(4)]) == ["1", "2", "3", "4"]
+
+
 def test_a_reservation_stays_ahead_of_the_slices_that_were_not_read():
     sim = Neighbour()
     sim.write("a", "sizes the reservations")

@@ -9,7 +9,7 @@ from totalorder.kafka.block import Ints, RecordBlock
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import SliceLog
 from totalorder.sequencer.wire.slices.merging import LogRecord, merge_foreign
-from totalorder.sequencer.wire.slices.records import Layout, is_key
+from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.live.ordering.checkpoints import CONTROL, Checkpoint
 from totalorder.subscriber.live.ordering.floors import Floors
@@ -105,25 +105,26 @@ class SliceQueue:
     def add(self, records: RecordBlock) -> None:
         """Process the next records of the slice log."""
         listed = list(zip(records.offsets.tolist(), records.values(), strict=True))
-        if self.knows_own and self.log.layout is not None and not self.slices and len(listed) >= _FEW_RECORDS:
-            listed = listed[self._add_foreign(listed) :]
+        if self.knows_own and self.log.layout is not None and len(listed) >= _FEW_RECORDS:
+            listed = listed[self._add_merged(listed) :]
         self.knows_own = False
         self._add(listed)
 
-    def _add_foreign(self, records: Sequence[LogRecord]) -> int:
-        """Add the first records as far as they hold nothing for the reader, merged. Return their number.
+    def _add_merged(self, records: Sequence[LogRecord]) -> int:
+        """Add the first records, and merge those that hold nothing for the reader. Return their number.
 
-        No slice may be queued before them. It could hold a request that makes their partitions the reader's own.
+        It stops at a queued request, which could make their partitions the reader's own. It also stops once few have
+        been merged, because adding the rest at once is then faster.
         """
-        layout, start = self.log.layout, 0
-        numbers, is_own = self._numbers.data, self.partitions.is_own.data
-        while self.log.layout is layout:
+        layout, partitions, start, credit = self.log.layout, self.partitions, 0, _FEW_RECORDS - 1
+        numbers, is_own = self._numbers.data, partitions.is_own.data
+        while start < len(records) and credit > 0 and self.log.layout is layout:
+            if partitions.ends.item(CONTROL_NUMBER) > partitions.passed.item(CONTROL_NUMBER):
+                break
             merged, stop = merge_foreign(self.log, records, start, lambda place: is_own[numbers[place]])
             self.work += _MERGED_WORK * (stop - start)
-            self._add(merged)
-            if stop == len(records) or not is_key(records[stop][1]):
-                return stop
-            self._add(records[stop : (start := stop + 1)])
+            self._add([*merged, *records[stop : stop + 1]])
+            credit, start = credit + stop - start - len(merged) - 1, stop + 1
         return start
 
     def _add(self, records: Sequence[LogRecord]) -> None:
