@@ -89,14 +89,10 @@ class Workers(ABC):
             oldest, sizes = window[0].item if window else None, (len(window), scheduler.bytes, len(scheduler.ready))
             return Status(scheduler.collect(), oldest, *sizes, is_idle, retry_at)
 
-    async def _run(self, job: Job[Item], worker: int) -> float | None:
-        try:
-            if job.attempts == 1 and self._journal is not None:
-                self._journal.note_start(job.item.sequence)
-            return await self._attempt(job.item, job.attempts, worker)
-        except BaseException as error:
-            self.fail(error)
-            return 0.0
+    def _note_error(self, error: BaseException) -> float:
+        """Note that an attempt has raised. Return a delay, so that its job stays unfinished."""
+        self.fail(error)
+        return 0.0
 
     def _exchange(self, job: Job[Item] | None, wait_s: float | None) -> Job[Item] | None:
         """Give back a worker's job, if it has one, and return its next one."""
@@ -108,7 +104,10 @@ class Workers(ABC):
                 self._source.note_finished(last.sequence)
         if not self._may_start():
             return None
+
         job = scheduler.take()
+        if job.attempts == 1 and self._journal is not None:
+            self._journal.note_start(job.item.sequence)
         if scheduler.ready and self._waking < self._max_waking and scheduler.running + self._waking < self._count:
             self._recruit()
         return job
@@ -180,11 +179,15 @@ class Threads(Workers):
                 return
             finally:
                 lock.release()
-            if job is not None:
-                wait_s = await self._run(job, worker)
-            else:
+            if job is None:
                 self._attention.set()
                 alarm.acquire()
+                continue
+
+            try:
+                wait_s = await self._attempt(job.item, job.attempts, worker)
+            except BaseException as error:
+                wait_s = self._note_error(error)
 
     async def call(self, work: Callable[[], T]) -> T:
         """See Workers."""
@@ -244,7 +247,10 @@ class Tasks(Workers):
         job, wait_s, yield_at = None, None, time.monotonic() + _TURN_S
         try:
             while (job := self._exchange(job, wait_s)) is not None:
-                wait_s = await self._run(job, worker)
+                try:
+                    wait_s = await self._attempt(job.item, job.attempts, worker)
+                except BaseException as error:
+                    wait_s = self._note_error(error)
                 if time.monotonic() >= yield_at:
                     await asyncio.sleep(0)
                     yield_at = time.monotonic() + _TURN_S

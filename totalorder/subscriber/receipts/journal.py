@@ -132,11 +132,11 @@ class DeliveryJournal:
 
     def note_prefix(self, events: Sequence[Event | Lost]) -> None:
         """Note that the finished prefix of the window has grown by these events."""
-        take, started_ms = self._running.pop, self._started_ms
-        for event in events:
-            if (time_ms := int(take(event.sequence) * 1000)) != started_ms.last:
-                started_ms.set(event.sequence, time_ms)
-        self.handled = events[-1].sequence
+        numbers = [event.sequence for event in events]
+        times_ms = (np.fromiter(map(self._running.pop, numbers), float, len(numbers)) * 1000).astype(np.int64)
+        for at in (0, *(np.flatnonzero(times_ms[1:] != times_ms[:-1]) + 1).tolist()):
+            self._started_ms.set(numbers[at], times_ms.item(at))
+        self.handled = numbers[-1]
 
     def note_finished_early(self, number: int) -> None:
         """Note that `run` ends, and that this event was finished while an earlier one was not."""

@@ -91,7 +91,8 @@ class SubscriptionTracker(EndTracker):
 
     def note_finished(self, sequence: int) -> None:
         """See SubscriptionSource."""
-        self._finished = max(self._finished, sequence)
+        if sequence > self._finished:  # This runs for each event, and `max` would cost more than all the rest.
+            self._finished = sequence
         if self.horizon.is_used:
             with self.lock:
                 if self.horizon.acknowledge(sequence):
