@@ -99,7 +99,7 @@ def test_a_broker_that_lags_ends_nothing(
         end = cutter.end_after(end, 100, WAIT_S)
     brokers.stale[1 - lagging], _ = told(brokers, **ids), brokers.stale.pop(lagging)
     brokers.ends["orders", 0] = 9
-    assert orders(cutter.end_after(end, 100, WAIT_S)) == (9, 2)
+    wait_until(lambda: orders(cutter.end_after(end, 100, WAIT_S)) == (9, 2), "the new events are planned")
 
 
 @pytest.mark.parametrize("ids", [{}, {"orders": FORMER}])
