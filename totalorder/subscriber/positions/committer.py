@@ -136,8 +136,10 @@ class PositionCommitter:
         """Return the newest progress beyond the stamps, unless the position has reached it."""
         if self.inherited is not None:
             return self._ahead if self._ahead.events else None
-        ahead = self._ahead = self.acknowledged_ahead() or self._ahead
-        return ahead if (ahead.g, ahead.events) > (position.g, 0) else None
+        if (newest := self.acknowledged_ahead()) is not None:
+            # In a partly written batch, the position can pass requests that lie before these unconfirmed events.
+            self._ahead = newest._replace(g=max(newest.g, position.g))
+        return self._ahead if (self._ahead.g, self._ahead.events) > (position.g, 0) else None
 
     def _done(self, *, waits: bool = False) -> Progress | None:
         """Return the acknowledged position, or None while the store lags it. Kafka must never be ahead of the store.
