@@ -123,14 +123,15 @@ def test_live_delivery_of_large_events_needs_no_job(sim):
     assert peak < 3 * BUDGET
 
 
-def test_a_slice_that_exceeds_the_budget_waits_for_its_stamps(sim):
+def test_a_slice_that_exceeds_the_budget_is_delivered_without_the_job(sim):
     subscriber = sim.live("a")
     sim.running = False
-    sim.fill(SHAPES["many partitions in turn"], slice_events=10**6)
-    assert not subscriber.poll_batch(timeout_s=5)
-    assert sum(transport.events for transport in sim.transports) < sim.count / 2
+    sim.fill(list(range(12)) * 50, slice_events=10**6)
+    times, peak, _ = read(subscriber, sim.count)
+    assert times == list(range(1, sim.count + 1))
+    assert peak < 3 * BUDGET < sim.count * EVENT
+
     sim.running = True
-    assert read(subscriber, sim.count)[0] == list(range(1, sim.count + 1))
     assert not subscriber.poll_batch(timeout_s=5)
     sim.running = False
     sim.fill([3])
