@@ -269,11 +269,11 @@ def test_publish_at_a_terminal_prints_a_ctrl_d_hint(broker: LocalBroker, new_top
     os.close(terminal)
     try:
         os.write(ours, b"first\n\nsecond\n\4")
-        output, errors = process.communicate(timeout=60)
-        assert output == f"Published 2 events to {topic}.\n"
-        # On a busy machine, the command also says that it is waiting.
-        hints = [line for line in errors.splitlines() if not line.endswith("…")]
-        assert hints == [f"Each line becomes an event of {topic}. Press Ctrl-D to finish."]
+        said = process.communicate(timeout=60)
+        assert said == (
+            f"Published 2 events to {topic}.\n",
+            f"Each line becomes an event of {topic}. Press Ctrl-D to finish.\n",
+        )
     finally:
         process.kill()
         process.wait()
