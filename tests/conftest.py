@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Iterator
 import pytest
 from hypothesis import settings
 from kafka import KafkaAdminClient
-from kafka.errors import InvalidReplicationFactorError
+from kafka.errors import InvalidReplicationFactorError, TopicAlreadyExistsError
 from tiers import markers_of
 from waiting import wait_until
 
@@ -135,6 +135,8 @@ def _is_made(admin: KafkaAdminClient, name: str, partitions: int, configs: dict[
         admin.create_topics({name: {"num_partitions": partitions, "configs": configs}})
     except InvalidReplicationFactorError:
         return False
+    except TopicAlreadyExistsError:  # The name is unique, so the client has repeated a request that took effect.
+        pass
     return True
 
 
