@@ -4,7 +4,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +16,7 @@ from totalorder.bench.harness.latency import Receiver, arrivals, delays_of, perc
 from totalorder.bench.harness.outcome import progress
 from totalorder.bench.harness.readers import receive
 from totalorder.bench.rates.plan import RatesPlan
+from totalorder.bench.rates.steady import children_importing_from
 from totalorder.bench.workload import Floats
 
 LATE_MS, MAX_LATE_SECONDS = 200, 2
@@ -26,16 +27,23 @@ _SUSPENDED_SHARE = 0.6
 
 
 @contextmanager
-def _receivers(deployment: Deployment, plan: RatesPlan) -> Iterator[dict[str, Receiver]]:
+def _receivers(deployment: Deployment, plan: RatesPlan, release: str = "this") -> Iterator[dict[str, Receiver]]:
     ours, plain = (replace(deployment.reading(way, plan.client), batch=_BATCH) for way in ("subscriber", "plain"))
-    with Receiver(receive, plain) as plain_receiver, Receiver(receive, ours) as receiver:
+    with Receiver(receive, plain) as plain_receiver, ExitStack() as stack:
+        with children_importing_from(plan.against) if plan.against and release == "other" else nullcontext():
+            receiver = stack.enter_context(Receiver(receive, ours))
         yield {"subscriber": receiver, "plain": plain_receiver}
 
 
-def measure_burst(deployment: Deployment, producer: JavaProducer, plan: RatesPlan) -> dict[str, Any]:
-    """Runs one trial with new processes."""
+def measure_bursts(deployment: Deployment, producer: JavaProducer, plan: RatesPlan) -> list[dict[str, Any]]:
+    """Runs each trial with new processes. With another release, the two take turns."""
+    releases = ("this", "this") if plan.against is None else ("this", "other", "other", "this")
+    return [{"release": one} | _measure_burst(deployment, producer, plan, one) for one in releases * plan.trials]
+
+
+def _measure_burst(deployment: Deployment, producer: JavaProducer, plan: RatesPlan, release: str) -> dict[str, Any]:
     events = round(plan.burst_rate * plan.seconds)
-    with _receivers(deployment, plan) as receivers:
+    with _receivers(deployment, plan, release) as receivers:
         producer.start(deployment.topics, deployment.each, plan.burst_rate, events)
         published = producer.finish(deployment.processes.check)
         rows = arrivals(receivers, events)

@@ -41,6 +41,7 @@ _ADVANCES: Columns = (
 )
 _NARROW: Columns = (("kB/s", "kb_per_s", 1), ("cores", "cores", 3), ("p50", "p50_ms", 1), ("p99", "p99_ms", 0))
 _BURST: Columns = (
+    ("release", "release", 0),
     ("events/s", "published_per_s", 0),
     ("p50", "p50_ms", 1),
     ("plain", "plain_p50_ms", 1),
@@ -160,7 +161,7 @@ def run(request: Request) -> Outcome:
         progress("Starting a broker and the job to compare releases")
         data["releases"] = [{"partitions": plan.partitions[0]} | row for row in releases.measure(plan, flags)]
     quiet_flags = [*_QUIET_TRIGGER, *flags] if plan.trigger_ms is None else flags
-    if not {"quiet", "kinds", "fifty"}.isdisjoint(plan.parts):
+    if not {"quiet", "kinds", "fifty", "group"}.isdisjoint(plan.parts):
         data |= quiet.measure(plan, quiet_flags)
     if "neighbour" in plan.parts:
         data["neighbour"] = [neighbour.measure(plan, quiet_flags)]
@@ -178,7 +179,7 @@ def _measure_live(plan: RatesPlan, flags: Sequence[str]) -> dict[str, list[dict[
         producer.start(deployment.topics, deployment.each, plan.burst_rate, round(plan.burst_rate * plan.warm_up_s / 2))
         producer.finish(deployment.processes.check)
         if "burst" in plan.parts:
-            found["burst"] = [burst.measure_burst(deployment, producer, plan) for _ in range(2 * plan.trials)]
+            found["burst"] = burst.measure_bursts(deployment, producer, plan)
         if "suspension" in plan.parts:
             found["suspension"] = [burst.measure_suspension(deployment, producer, plan) for _ in range(plan.trials)]
         if "steady" in plan.parts:
@@ -202,6 +203,7 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
         ("The sampler's process and live latency in ms, beside another release", _SAMPLER, data.get("sampler")),
         ("A quiet service's CPU, requests and latency in ms, beside another release", _QUIET, data.get("quiet")),
         ("The same for other kinds of service", _QUIET, data.get("kinds")),
+        ("A service with group_id, beside one without", _QUIET, data.get("group")),
         ("Many services with 1 event/s beside 500, which agree: latency in ms and cost", _FIFTY, data.get("fifty")),
         ("The longest pause in seconds when a transaction commits in another topic", _NEIGHBOUR, data.get("neighbour")),
     )

@@ -10,7 +10,7 @@ from totalorder.errors import SettingsError
 from totalorder.kafka.factory import CLIENTS
 
 LIVE_PARTS = ("burst", "suspension", "steady")
-QUIET_PARTS = ("quiet", "kinds", "fifty", "neighbour")
+QUIET_PARTS = ("quiet", "kinds", "fifty", "neighbour", "group")
 PARTS = ("backlog", "latency", "large", "narrow", "advances", *LIVE_PARTS, "releases", "sampler", *QUIET_PARTS)
 WAYS = ("plain", "stamps", "live", "subscriber", "iterator", "stamps-subscriber", "export")
 COMPRESSIONS = ("lz4", "none")
@@ -24,10 +24,10 @@ _MAX_VALUES = {"partitions": 10_000, "rates": 1_000_000}
 _MAX_TRIGGER_MS = 30_000
 _ONLY_FOR = {
     "rates": ("latency",),
-    "seconds": ("latency", "narrow", *LIVE_PARTS, "releases", "sampler", "quiet", "kinds", "fifty"),
+    "seconds": ("latency", "narrow", *LIVE_PARTS, "releases", "sampler", "quiet", "kinds", "fifty", "group"),
     "trials": ("backlog", "latency", *LIVE_PARTS, "releases", "sampler", *QUIET_PARTS),
     "burst_rate": LIVE_PARTS,
-    "against": ("steady", "releases", "sampler", "quiet", "kinds", "neighbour"),
+    "against": ("burst", "steady", "releases", "sampler", "quiet", "kinds", "neighbour"),
     "linger_ms": ("backlog",),
     **dict.fromkeys(("events", "backlog_rate"), ("backlog", "releases")),
 }

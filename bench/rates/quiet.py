@@ -65,7 +65,7 @@ class _Traffic:
 
 
 def measure(plan: RatesPlan, flags: Sequence[str]) -> dict[str, list[dict[str, Any]]]:
-    """Returns the rows of those of the parts quiet, kinds and fifty that the plan has, from one broker and job."""
+    """Returns the rows of those of the parts quiet, kinds, group and fifty that the plan has, from one job."""
     progress("Starting a broker and the job for quiet services")
     found = {}
     with deployed(PARTITIONS) as deployment, ExitStack() as stack:
@@ -78,6 +78,8 @@ def measure(plan: RatesPlan, flags: Sequence[str]) -> dict[str, list[dict[str, A
             found["quiet"] = list(_compare(deployment, traffic, plan, ("run",), CASES))
         if "kinds" in plan.parts:
             found["kinds"] = list(_compare(deployment, traffic, plan, _KINDS, (CASES[0], _BESIDE)))
+        if "group" in plan.parts:
+            found["group"] = list(_compare_group(deployment, traffic, plan))
         if "fifty" in plan.parts:
             found["fifty"] = [_measure_many(deployment, traffic, plan)]
     return {part: [{"partitions": PARTITIONS} | row for row in rows] for part, rows in found.items()}
@@ -106,6 +108,22 @@ def _compare(
             for kind, group in groups.items():
                 own = {name: trials[service] for name, service in group.items()} | {"plain": trials[plain]}
                 yield {"service": kind, "case": f"{case[0]} + {case[1]}"} | row_of(own)
+
+
+def _compare_group(deployment: Deployment, traffic: _Traffic, plan: RatesPlan) -> Iterator[dict[str, Any]]:
+    """Yields the rows of a service that commits to a consumer group. "other" is the same service without one."""
+    with ExitStack() as stack:
+        kinds = {"this": "group", "other": "run", "plain": "plain"}
+        services = {
+            name: Service(stack, deployment, kind, traffic.topics, client=plan.client) for name, kind in kinds.items()
+        }
+        check_agreement(services.values(), traffic.events)
+
+        for case in (CASES[-1], CASES[-2]):
+            progress(f"Measuring {case[0]} + {case[1]} events/s")
+            trials = _trials(services.values(), traffic, plan, case)
+            own = {name: trials[service] for name, service in services.items()}
+            yield {"service": "group", "case": f"{case[0]} + {case[1]}"} | row_of(own)
 
 
 def _trials(

@@ -78,6 +78,7 @@ KINDS: dict[str, Callable[..., None]] = {
     "asyncio": _run_async,
     "concurrent": partial(_run, concurrency=8),
     "standby": partial(_run, standby=True),
+    "group": partial(_run, group_id="service"),
     "reader": _read,
     "plain": _consume,
 }

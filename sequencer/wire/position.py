@@ -127,6 +127,16 @@ class Ahead(NamedTuple):
     checksum: int = 0
 
 
+class GroupLink(NamedTuple):
+    """The consumer group whose offsets have agreed with the position, so that its later commits count as progress."""
+
+    name: str
+    handled: Mapping[Source, int]
+    """The offsets beyond the position below which the group's consumers have handled the events."""
+    row: str = ""
+    """The store's position when this was saved. A store that is before it has been restored."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class SavedPosition:
     """A position and the process that saved it.
@@ -151,7 +161,10 @@ class SavedPosition:
     ahead: Ahead | None = None
     """What a live subscriber without a store has acknowledged after `position`."""
     finished: Mapping[Source, int] | None = None
-    """The offsets beyond `position` below which a live subscriber has finished its events. Only monitoring uses it."""
+    """The offsets beyond `position` below which a live subscriber has finished its events. It never resumes there."""
+    group: GroupLink | None = None
+    closed: bool = False
+    """Whether this is the last record of a process that has closed."""
 
     def __post_init__(self) -> None:
         if self.anew and not self.stored:
@@ -175,7 +188,7 @@ class SavedPosition:
 def encode_saved(saved: SavedPosition) -> bytes:
     """Encodes a saved position as JSON."""
     position = saved.position
-    flags = {"stored": saved.stored, "anew": saved.anew}
+    flags = {"stored": saved.stored, "anew": saved.anew, "closed": saved.closed}
     record = {
         "v": VERSION,
         "id": saved.id,
@@ -199,6 +212,8 @@ def encode_saved(saved: SavedPosition) -> bytes:
         record["ahead"] = saved.ahead
     if saved.finished is not None:
         record["finished"] = _by_topic(saved.finished)
+    if saved.group is not None:
+        record["group"] = saved.group._asdict() | {"handled": _by_topic(saved.group.handled)}
     if position.patterns:
         record["patterns"] = sorted(position.patterns.items())
     return json.dumps(record, separators=(",", ":"), sort_keys=True).encode()
@@ -217,6 +232,10 @@ def _by_source(topics: Any) -> dict[Source, int]:
         for topic, topic_id, partitions in topics
         for partition, offset in partitions
     }
+
+
+def _group(group: Any) -> GroupLink:
+    return GroupLink(text(group["name"]), _by_source(group["handled"]), text(group["row"]))
 
 
 def decode_saved(value: bytes) -> SavedPosition:
@@ -288,4 +307,6 @@ def _saved(record: Mapping[str, Any]) -> SavedPosition:
         anew="anew" in record,
         ahead=Ahead._make(map(number, record["ahead"])) if "ahead" in record else None,
         finished=_by_source(record["finished"]) if "finished" in record else None,
+        group=_group(record["group"]) if "group" in record else None,
+        closed=record.get("closed") is True,
     )

@@ -48,5 +48,5 @@ def test_the_command_measures_quiet_services():
     flags = ["--smoke", "--json", "--parts", ",".join(QUIET_PARTS)]
     command = [sys.executable, "-m", "totalorder.cli", "bench", "rates", *flags]
     data = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
-    assert [len(table.rows) for table in tables(data)] == [len(CASES), 8, 1, 1]
+    assert [len(table.rows) for table in tables(data)] == [len(CASES), 8, 2, 1, 1]
     assert all(row["cores"] > 0 and row["requests_per_s"] > 0 for row in data["quiet"])

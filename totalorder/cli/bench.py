@@ -149,7 +149,7 @@ def _rates(
             "--parts",
             metavar="NAME,…",
             help="Any of backlog, latency, large, narrow, advances, burst, suspension, steady, releases, sampler, "
-            "quiet, kinds, fifty and neighbour.",
+            "quiet, kinds, fifty, neighbour and group.",
         ),
     ] = None,
     ways: Annotated[

@@ -77,6 +77,15 @@ def run(
             "now|earliest|saved|POSITION|TIME",
         ),
     ] = None,
+    group: Annotated[
+        str | None,
+        _option(
+            "--group",
+            "Replace this Kafka consumer group: wait until it has no members, start a new export at its offsets, and "
+            "commit the progress to it. --start then applies to partitions without an offset.",
+            "NAME",
+        ),
+    ] = None,
     partitions: Annotated[
         int | None, _option("--partitions", "The number of partitions of the ordered topic.  [default: 1 if it is new]")
     ] = None,

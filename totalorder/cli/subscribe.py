@@ -115,6 +115,15 @@ def run(
             help="Where to start if this id has no saved position. Unlike --start, it has no effect on later runs.",
         ),
     ] = "now",
+    group: Annotated[
+        str | None,
+        typer.Option(
+            "--group",
+            metavar="NAME",
+            help="Replace this Kafka consumer group: wait until it has no members, start a new id at its offsets, and "
+            "commit the progress to it.",
+        ),
+    ] = None,
     new: Annotated[bool, typer.Option("--new", help="The same as --start now.")] = False,
     where: Where = None,
     on_lost: OnLost = "fail",
@@ -155,6 +164,8 @@ def run(
     control_key = read_keys(control_key_file)[0] if control_key_file else None
     with printing_warnings(as_json=as_json) as log:
         awaited = "the active process to stop, or for the sequencer" if standby else "the sequencer"
+        if group is not None:
+            awaited = f"the group's consumers to stop, or for {awaited}"
         with notice_if_slow(
             f"waiting for {awaited} of {describe(federation, domain, bootstrap_servers)} … (Ctrl-C to stop)"
         ):
@@ -166,6 +177,7 @@ def run(
                 start=place_of("--start", start, "saved", "now", "earliest"),
                 initial=place_of("--initial", initial, "now", "earliest"),
                 on_lost=cast("Literal['fail', 'skip']", on_lost),  # Subscriber validates this and `client`.
+                group_id=group,
                 standby=standby,
                 live=live,
                 kafka_topics=kafka_topics or None,

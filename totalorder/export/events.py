@@ -14,9 +14,11 @@ from totalorder.export.sources import check_sources, is_live, parse_any_position
 from totalorder.export.topic import OrderedTopic
 from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.kafka.transport import NeedsRepair
+from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.subscriber import LivePosition, Position, Subscriber, parse_position
+from totalorder.subscriber.api.event_stream import StreamInternals
 from totalorder.subscriber.api.selection import Selection
-from totalorder.subscriber.live_position import LiveMismatch, confirmed_of, scope_of
+from totalorder.subscriber.live_position import LiveMismatch, RecordRef, confirmed_of, scope_of
 from totalorder.subscriber.monitoring.monitor import Changed
 from totalorder.subscriber.positions.kafka import KafkaPositions, KafkaTransaction
 from totalorder.subscriber.positions.store import Holder, Storable
@@ -30,6 +32,8 @@ class _ExportPositions(KafkaPositions):
         self._topic, self._scope = topic, scope
         self.start: Any = SAVED
         """The `start` of the next Subscriber."""
+        self.starts_at_group = False
+        """Whether the export is new, and starts at the offsets of a consumer group."""
         self.is_forced = False
         """Whether that start replaces any saved position."""
         self._expected: str | None = None
@@ -43,7 +47,8 @@ class _ExportPositions(KafkaPositions):
         self.start = confirmed_of(position) if unconfirmed else position
 
     def _taken_over(self) -> None:
-        if self.start != SAVED and (state := self._topic.state).scope is None and state.since == state.sequence:
+        has_start = self.start != SAVED or self.starts_at_group
+        if has_start and (state := self._topic.state).scope is None and state.since == state.sequence:
             state.scope = self._scope  # it applies from the start, not only from the grant
         if self.start == SAVED or self.is_forced or self._row is None:
             return
@@ -119,7 +124,10 @@ class EventFeed:
             raise SettingsError(
                 f"Target is in use: {self._topic.name} was written with --cdc", remedy="Use another --to"
             )
-        if saved is None or (self._resets and self._start != SAVED):
+        self._store.starts_at_group = saved is None and self._settings.group is not None and not self._resets
+        if self._store.starts_at_group:
+            self._store.start = SAVED
+        elif saved is None or (self._resets and self._start != SAVED):
             self._store.start, self._store.is_forced = self._start, self._resets
         elif self._resets:
             self._store.start_at_saved(saved["position"])
@@ -133,10 +141,12 @@ class EventFeed:
         try:
             with self._subscribe() as self._subscriber:
                 store.start, self._writing = SAVED, None
+                store.starts_at_group = False
                 if self.stands_by and not stood_by:
                     raise Restart("the start is saved")
                 if (state := self._topic.state).scope != self._scope:
                     state.scope, state.scope_g = self._scope, self._subscriber.granted_g
+                self._note_handled()
                 try:
                     yield self._subscriber
                 except LiveMismatch as error:  # the next start finds out whether the difference is committed
@@ -154,7 +164,7 @@ class EventFeed:
             )
             raise HistoryLost(error.what, remedy=remedy, start=error.start) from None
         except EventsLost as error:
-            if store.start != SAVED or isinstance(error, NeedsRepair):
+            if store.start != SAVED or store.starts_at_group or isinstance(error, NeedsRepair):
                 raise
             remedy = "To write a loss marker and continue, add `--on-lost skip`"
             if settings.on_lost == "skip":
@@ -173,6 +183,8 @@ class EventFeed:
                 live=is_live(settings),
                 positions=store,
                 start=store.start,
+                initial=self._start if store.starts_at_group and self._start != SAVED else "now",
+                group_id=settings.group,
                 standby=self.stands_by,
             )
         except LiveMismatch as error:
@@ -185,13 +197,22 @@ class EventFeed:
                 raise SettingsError(
                     f"Id is in use: {settings.id!r} has received events, but not for {topic.name}",
                     remedy="Each ordered topic needs its own --id. To move this id to the new topic, give a start, "
-                    "such as `--start earliest`",
+                    "such as `--start earliest`, and no --group",
                 ) from None
             raise StateError(
                 error.what,
                 remedy="If the target has lost its last transactions, run this command once with `--reset --start "
                 f"saved` to write them again. If the domain was restored or recreated, its order differs. {NEW_TOPIC}",
             ) from None
+
+    def _note_handled(self) -> None:
+        """Records the events that the Subscriber drops for a consumer group, so that `verify` does not miss them."""
+        state, selection = self._topic.state, StreamInternals(self._subscriber).source.selection
+        before = dict(state.ahead)
+        for (_, topic_id, partition), end in ({} if selection is None else selection.handled).items():
+            state.note_ahead(RecordRef(topic_ref(topic_id), partition, end - 1))
+        if state.ahead != before and state.sequence > state.since:
+            state.note_change((self._topic.saved or {}).get("position"))
 
     def _after_mismatch(self, error: LiveMismatch) -> Exception:
         """Goes back to the last stamped position, if the user allows it. Returns the exception to raise."""

@@ -26,7 +26,7 @@ from totalorder.kafka.producing.writer import MAX_ATTEMPTS, TransactionLost
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.event_stream import StreamInternals
 from totalorder.subscriber.api.selection import Selection
-from totalorder.subscriber.standby.turn import cancelled_when
+from totalorder.subscriber.cancellation import cancelled_when
 
 _POLL_S = 0.25
 

@@ -46,6 +46,9 @@ class ExportSettings(BaseSettings):
     start: str | None = None
     """Where a new export starts: "now" (the default), "earliest", a position or a time. An export that has a saved
     position resumes there instead, unless you give `--reset`. With that, "saved" keeps the position."""
+    group: str | None = Field(default=None, min_length=1)
+    """The Kafka consumer group that the export replaces. A new export starts at its offsets, and at `start` in
+    partitions without one. The progress is committed to it. Not available with `cdc` or `federation`."""
     on_lost: Literal["fail", "skip"] = "fail"
     """When Kafka has deleted events that are not exported yet: stop, or write a loss marker to every partition."""
     partitions: int | None = Field(default=None, ge=1, le=MAX_PARTITIONS)
@@ -177,6 +180,7 @@ def _check_cdc(settings: ExportSettings) -> None:
         return
     given = {
         "--pattern": settings.pattern is not None,
+        "--group": settings.group is not None,
         "--where": settings.where is not None,
         "--federation": settings.federation is not None,
         "--on-lost skip": settings.on_lost == "skip",

@@ -19,7 +19,7 @@ def warn_of_unused(settings: ExportSettings, given: Collection[str], mode: str |
     has_sites = settings.federation is not None
     for applies, names, when in (
         (mode == "--reset", (*_RUNNING, "skip", "resync"), "with --reset"),
-        (mode == "--verify", (*_RUNNING, *_WRITING, "start_timeout_s"), "with --verify"),
+        (mode == "--verify", (*_RUNNING, *_WRITING, "start_timeout_s", "group"), "with --verify"),
         (mode == "--verify", ("where", "partitions", "partition_by"), "with --verify, which uses the export's value"),
         (not mode and settings.metrics_port is None, ("metrics_host",), "without --metrics-port"),
         (not has_sites, ("home",), "without --federation"),

@@ -28,8 +28,8 @@ CLASSES: dict[Role, Any] = {"consumer": KafkaConsumer, "producer": KafkaProducer
 # Settings that the user may not set, with the reason.
 DECIDED = {
     "bootstrap.servers": "use the bootstrap_servers setting instead",
-    "group.id": "totalorder assigns partitions itself, and a consumer group would give some to other consumers",
-    "group.instance.id": "totalorder uses no consumer groups",
+    "group.id": "totalorder assigns partitions itself, and joins no group. To replace one, use group_id (--group)",
+    "group.instance.id": "totalorder joins no consumer group",
     "enable.auto.commit": "totalorder saves positions only for acknowledged events",
     "auto.offset.reset": "an automatic reset would hide lost records",
     "isolation.level": "events of aborted transactions must not be read",

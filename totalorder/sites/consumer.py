@@ -23,7 +23,7 @@ from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Hold, Wait
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.start import check_start
+from totalorder.subscriber.start import check_start, refuse_published
 from totalorder.subscriber.validation import check_choice
 
 _MAX_DROPPED = 1_000
@@ -34,6 +34,7 @@ _REMEDIES = {
     "kafka": "Put client settings in the federation file, under [sites.NAME.kafka]",
     "pattern": "List the topics",
     "kafka_topics": "Leave it out",
+    "group_id": "A consumer group has offsets in only one cluster. Leave it out",
     "lease_s": "An id of a federation holds nothing at the sequencers, so it needs no lease",
     "control_key": "An id of a federation sends no requests. Restrict writes to <domain>.positions with ACLs",
     **dict.fromkeys(
@@ -89,6 +90,7 @@ class FederationSource(StreamSource):
 
     def _check_point(self, name: str, point: object, *words: str) -> None:
         """Raise SettingsError unless the value is one of `words`, a time or a position of this federation."""
+        refuse_published(name, point, "a federation")
         if isinstance(point, FederationPosition):
             point.check_federation(self._federation.name)
         elif isinstance(point, AnyPosition):

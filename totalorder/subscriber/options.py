@@ -56,6 +56,7 @@ class Options:
     # Only for a Subscriber.
     id: str = ""
     initial: Any = "now"
+    group_id: str | None = None
     standby: bool = False
     lease_s: int = 86_400
     save_interval_s: float = 0.0

@@ -23,6 +23,16 @@ def check_name(subscriber_id: object, domain: object) -> None:
         )
 
 
+def check_group(group_id: object) -> None:
+    """Raise SettingsError unless the value is None or the name of a consumer group."""
+    is_name = isinstance(group_id, str) and group_id.isprintable() and 0 < len(group_id.strip()) <= len(group_id) < 256
+    if group_id is not None and not is_name:
+        raise SettingsError(
+            f"Invalid group_id: {group_id!r:.300}",
+            remedy="Give the name of a Kafka consumer group, in 1 to 255 printable characters",
+        )
+
+
 def check_lease(lease_s: object) -> None:
     """Raise SettingsError if the sequencer would reject the lease."""
     _check_whole("lease_s", lease_s)

@@ -86,6 +86,8 @@ class ManagedBroker(LocalBroker):
             user = options["--allow-principal"][0].removeprefix("User:")
             if "--transactional-id" in options:
                 self.allow(user, options["--operation"], options["--transactional-id"], ResourceType.TRANSACTIONAL_ID)
+            elif "--group" in options:
+                self.allow(user, options["--operation"], options["--group"], ResourceType.GROUP)
             else:
                 self.allow(user, options["--operation"], options["--topic"])
         else:

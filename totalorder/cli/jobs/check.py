@@ -22,6 +22,7 @@ The exit code is 1 if a check fails. Warnings do not change it.
 """
 _ADDITIONS = {
     "live-subscriber": ", in addition to a subscriber's",
+    "group-subscriber": ", which has group_id (--group), in addition to a subscriber's",
     "export": " on the ordered topic's cluster, in addition to a live subscriber's",
 }
 
@@ -43,25 +44,35 @@ def run(
             help="Also print the ACLs of an export to this topic. Repeatable.  [default: a placeholder]",
         ),
     ] = None,
+    groups: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--group",
+            metavar="NAME",
+            help="Also print the ACL of a subscriber that replaces this consumer group. Repeatable.  "
+            "[default: a placeholder]",
+        ),
+    ] = None,
     as_json: Json = False,
     **shared: Any,
 ) -> None:
     """Loads the settings, with flags taking precedence, and runs the checks."""
-    given = given_flags(locals(), without=("config", "acls", "exports", "as_json"))
+    given = given_flags(locals(), without=("config", "acls", "exports", "groups", "as_json"))
     from totalorder.config import load_settings
 
     settings = load_settings(config, given, command="check")
-    from totalorder.jobs.topics.permissions import export_acls
+    from totalorder.jobs.topics.permissions import READ, GroupAcl, export_acls
     from totalorder.streaming.driver.diagnosis import diagnose
     from totalorder.streaming.recover import _store
 
     found = diagnose(settings, partial(_store, settings, check=True))
+    found.acls["group-subscriber"] = [GroupAcl((READ,), tuple(groups or ["GROUP"]))]
     found.acls["export"] = [acl for name in exports or ["ORDERED_TOPIC"] for acl in export_acls(name)]
     if as_json:
         print(json_line(_as_json(found)))
     else:
         is_lacking = any(finding.text.startswith("Missing permission") for finding in found.findings)
-        with_acls = acls or is_lacking or bool(exports)
+        with_acls = acls or is_lacking or bool(exports or groups)
         print(escape_controls("\n".join(_lines(found, with_acls=with_acls, pattern=settings.topic_pattern))))
     if found.failures:
         raise typer.Exit(1)

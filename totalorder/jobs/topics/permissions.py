@@ -1,6 +1,7 @@
 """The Kafka permissions that each role needs, and the commands that grant them. It does no I/O."""
 
 import re
+import shlex
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -23,7 +24,7 @@ class Acl(NamedTuple):
         """Returns the command that grants them, without the options that connect it to a cluster."""
         words = [
             *(f"--operation {name}" for name in self.operations),
-            *(f"{self._flag} {name}" for name in self.topics),
+            *(f"{self._flag} {shlex.quote(name)}" for name in self.topics),
         ]
         return " ".join([f"kafka-acls.sh --add --allow-principal {principal}", *words])
 
@@ -39,6 +40,19 @@ class TransactionalIdAcl(Acl):
 
     def _asdict(self) -> dict[str, Any]:
         return {"operations": self.operations, "topics": (), "transactional_ids": self.topics}
+
+
+class GroupAcl(Acl):
+    """An Acl whose `topics` are consumer groups."""
+
+    __slots__ = ()
+
+    @property
+    def _flag(self) -> str:
+        return "--group"
+
+    def _asdict(self) -> dict[str, Any]:
+        return {"operations": self.operations, "topics": (), "groups": self.topics}
 
 
 def acls(settings: Settings, events: Collection[str], missing: Collection[str] = ()) -> dict[str, list[Acl]]:

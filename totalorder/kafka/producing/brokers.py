@@ -1,4 +1,4 @@
-"""A producer's connections: to the leaders of its partitions, and to its transaction coordinator."""
+"""Connections to the leaders of partitions, and to the coordinators of transactions and consumer groups."""
 
 import threading
 import time
@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from kafka.errors import InvalidTopicError, UnknownTopicOrPartitionError, for_code
-from kafka.protocol import metadata, producer
+from kafka.protocol import admin, consumer, metadata, producer
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.connection.broker import WAIT_S, BrokerConnection, Connector, receive_all
@@ -26,7 +26,6 @@ _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.5
 _CONCURRENT_TRANSACTIONS, _NOT_ATTEMPTED = 51, 55
 TOO_LARGE = (10, 18)
 """The error codes for a batch above the topic's max.message.bytes or segment.bytes."""
-_TRANSACTION_KEY = 1
 PRODUCE, FIND_COORDINATOR = Api("Produce", 0, 3, 8), Api("FindCoordinator", 10, 1, 2)
 INIT_PRODUCER_ID, END_TRANSACTION = Api("InitProducerId", 22, 0, 1), Api("EndTxn", 26, 0, 1)
 ADD_PARTITIONS = Api("AddPartitionsToTxn", 24, 0, 1)
@@ -72,7 +71,7 @@ class Brokers:
         self._metadata = MetadataClient(bootstrap_servers, kafka, timeout_s=connect_s)
         self._wires: dict[Address, BrokerConnection] = {}
         self._cluster: Cluster | None = None
-        self._coordinator: Address | None = None
+        self._coordinators: dict[str, Address] = {}
         self._topic_ids: dict[str, str] = {}
         self._turn = 0
         self._left_s = self._checked_at = self._refresh_at = 0.0
@@ -87,7 +86,7 @@ class Brokers:
                 if self._is_overdue():
                     raise
                 if not isinstance(error, _Busy):
-                    self._cluster = self._coordinator = None
+                    self._cluster, self._coordinators = None, {}
             time.sleep(pause_s)
             pause_s = min(_LONGEST_PAUSE_S, 1.5 * pause_s)
 
@@ -126,23 +125,40 @@ class Brokers:
             found.setdefault(cluster.brokers[leaders[at.partition]], []).append(at)
         return found
 
-    def _members(self) -> list[Address]:
+    def members(self) -> list[Address]:
+        """Returns the addresses of the running brokers."""
         return sorted(self._metadata.describe((), from_next=True).brokers.values())
 
-    def request_coordinator(self, api: Api, *fields: object) -> Any:
-        """Returns the coordinator's response. See `send`."""
-        if self._coordinator is None:
-            members, self._turn = self._members(), self._turn + 1
-            wire = self.send(members[self._turn % len(members)], FIND_COORDINATOR, _TRANSACTION_KEY)
-            found = self.receive(wire, FIND_COORDINATOR)
+    def coordinator(self, key: str, *, is_group: bool = False) -> Address:
+        """Returns the coordinator of a transactional id or of a consumer group."""
+        if key not in self._coordinators:
+            members, self._turn = self.members(), self._turn + 1
+            at = members[self._turn % len(members)]
+            found = self.request(at, FIND_COORDINATOR, key=key, key_type=0 if is_group else 1)
             check(found.error_code)
-            self._coordinator = Address(found.host, found.port)
-        return self.receive(self.send(self._coordinator, api, *fields), api)
+            self._coordinators[key] = Address(found.host, found.port)
+        return self._coordinators[key]
+
+    def request_coordinator(self, api: Api, *fields: object) -> Any:
+        """Returns the transaction coordinator's response. See `send`."""
+        return self.receive(self.send(self.coordinator(self._id), api, *fields), api)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def send(self, address: Address, api: Api, *fields: object) -> BrokerConnection:
-        """Starts a request with the transactional id and these fields. It replaces a connection that is busy."""
+        """Starts a request with the transactional id and these fields."""
+        return self._start(address, api, self._id, *fields)
+
+    def request(self, address: Address, api: Api, **fields: object) -> Any:
+        """Returns the response to a request with these fields."""
+        return self.receive(self._start(address, api, **fields), api)
+
+    def version(self, address: Address, api: Api) -> int:
+        """Returns the version in which a request is sent to a broker."""
+        return self._wire_to(address).version(api)
+
+    def _wire_to(self, address: Address) -> BrokerConnection:
+        """It replaces a connection that is busy."""
         self._await_quota(address)
         if self._cancelled.is_set():
             raise BrokerUnavailable("the producer was closed")
@@ -150,8 +166,11 @@ class Brokers:
             self._wires.pop(address).close()
         if address not in self._wires:
             self._wires[address] = self._connector.open(address, self._connect_s)
-        wire = self._wires[address]
-        request = _message_class(wire, api, "Request")(self._id, *fields)
+        return self._wires[address]
+
+    def _start(self, address: Address, api: Api, *fields: object, **named: object) -> BrokerConnection:
+        wire = self._wire_to(address)
+        request = _message_class(wire, api, "Request")(*fields, **named)
         request.with_header(client_id=self._metadata.client_id)
         wire.send_request(request.encode(header=True, framed=True), ends_with_throttle=api == PRODUCE)
         return wire
@@ -184,7 +203,7 @@ class Brokers:
 
     def _has_left(self, address: Address) -> bool:
         with suppress(BrokerUnavailable):
-            return address not in self._members()
+            return address not in self.members()
         return False
 
     def close(self) -> None:
@@ -196,4 +215,6 @@ class Brokers:
 
 def _message_class(wire: BrokerConnection, api: Api, kind: str) -> Any:
     """Returns kafka-python's class for the request or the response, in the negotiated version."""
-    return getattr(metadata if api == FIND_COORDINATOR else producer, api.name + kind)[wire.version(api)]
+    name = api.name + kind
+    package = next(one for one in (producer, metadata, consumer, admin) if hasattr(one, name))
+    return getattr(package, name)[wire.version(api)]

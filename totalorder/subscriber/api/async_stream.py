@@ -16,9 +16,9 @@ from totalorder.subscriber.api.reader import Reader
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.api.worker_thread import WorkerThread
 from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.cancellation import cancelled_when
 from totalorder.subscriber.event import Handed
 from totalorder.subscriber.monitoring.metrics import Metrics
-from totalorder.subscriber.standby.turn import cancelled_when
 from totalorder.subscriber.validation import check_count, check_timeout
 
 P = ParamSpec("P")

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from totalorder.errors import (
     BrokerUnavailable,
@@ -17,6 +17,7 @@ from totalorder.errors import (
 from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
 from totalorder.subscriber.api.dead_letter import DeadLetterWriter
 from totalorder.subscriber.api.domain_source import DomainSource
+from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.api.source import Delivered, SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, is_rebuilt
@@ -35,9 +36,14 @@ from totalorder.subscriber.standby.turn import Turn, check_standby
 from totalorder.subscriber.start import check_start
 from totalorder.subscriber.sync.call import SyncCall
 from totalorder.subscriber.sync.subscribing import SubscriptionTracker
-from totalorder.subscriber.validation import check_lease, check_name, checked_choice
+from totalorder.subscriber.validation import check_group, check_lease, check_name, checked_choice
+
+if TYPE_CHECKING:
+    from totalorder.subscriber.group.committer import GroupCommitter
 
 _LIVE = (LiveEvent, LiveBatch)
+_SKIP_S = 0.5
+"""How often a store's position passes dropped events."""
 
 
 class DomainSubscriptionSource(DomainSource, SubscriptionSource):
@@ -47,6 +53,8 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
     _delivery: Session | LiveSubscription
     _live: LiveSubscription | None = None
     _turn: Turn | None = None
+    _commits: "GroupCommitter | None" = None
+    _skip_at = 0.0
 
     def __init__(self, options: Options, guard: CallGuard) -> None:
         super().__init__(options)
@@ -71,6 +79,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         check_standby(options.standby, options.start, has_transport=options.transport is not None)
         check_name(options.id, options.domain)
         check_lease(options.lease_s)
+        check_group(options.group_id)
         options.signer()
         if options.live and options.positions is not None:
             check_domain(options.domain)
@@ -91,24 +100,48 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         try:
             if options.live:
                 self._delivery = self._live = LiveSubscription(self.session, self._connect_live(), self.options)
-                if self.selection is None and options.positions is None:
-                    self.acknowledge_at_once = self._live.acknowledge_newest
             self._tracker = SubscriptionTracker(self.session, self._live, options, self._last_returned)
             if self._live is not None:
                 self._live.before_rest(self._tracker.before_rest)
-            at_once: Callable[[], Any] = self._delivery.at_once
-            if self.selection is not None:
-                at_once = partial(self._next_passing, self.selection, at_once)
-            self.has_fast_path = True
-            self.take_at_once = at_once  # type: ignore[method-assign]
             self.session.start(choice)
+            if handled := self.session.group.handled:
+                self.selection = Selection(options.where, handled)
+            self._open_fast_path()
+            if options.group_id is not None:
+                self._start_commits()
             self._warn_of_unseen()
             if self._turn is not None:
                 self._turn.respond(self._sync_for_standbys)
         except BaseException:
+            self._end_commits(commits=False)
             self._end_turn()
             self._close_sessions(save=False, failure=None)
             raise
+
+    def _open_fast_path(self) -> None:
+        at_once: Callable[[], Any] = self._delivery.at_once
+        if self.selection is not None:
+            at_once = partial(self._next_passing, self.selection, at_once)
+        elif self._live is not None and self.options.positions is None:
+            self.acknowledge_at_once = self._live.acknowledge_newest
+        self.has_fast_path = True
+        self.take_at_once = at_once  # type: ignore[method-assign]
+
+    def _start_commits(self) -> None:
+        """A group that is new to the id gets a commit at once, because its offsets count only after one."""
+        from totalorder.subscriber.group.committer import GroupCommitter  # the library must not import a client
+
+        session, (link, reached) = self.session, self.session.group
+        self._commits = GroupCommitter(self.options, session.last_saved, reached, session.link_to)
+        is_linked = link is not None and link.name == self.options.group_id
+        self._commits.start(commits_first=not is_linked or not reached)
+        if not is_linked:
+            session.save()
+
+    def _end_commits(self, *, commits: bool) -> None:
+        committer, self._commits = self._commits, None
+        if committer is not None:
+            committer.close(commits=commits)
 
     def _sync_for_standbys(self, wake: Callable[[], object]) -> SyncCall:
         return SyncCall(self, self._guard, self._check_failure, math.inf, wake, needs_acks=True)
@@ -128,6 +161,8 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         """See DomainSource. Raises if the subscription has ended."""
         if self._tracker.requests:
             self._tracker.polls(is_idle=False)
+        if self.selection is not None:
+            self._skip_in_store(self.selection)
         self._delivery.tick()
         if self.is_draining and self._is_drained():
             self.is_stopped = True
@@ -155,12 +190,25 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         if self.selection and self.session.stored is None and self._acknowledged >= self.selection.returned:
             self._delivery.acknowledge_filtered()
 
+    def _skip_in_store(self, selection: Selection) -> None:
+        """Do the same in a store, if there is a group. It may have handled more events than may be unacknowledged."""
+        session, last = self.session, selection.last_dropped
+        has_group = self._commits is not None or session.group.link is not None
+        if session.stored is None or last is None or not has_group or self.clock() < self._skip_at:
+            return
+
+        self._skip_at = self.clock() + _SKIP_S
+        if selection.returned <= session.committed_sequence() < last.sequence and not session.subscription.is_over:
+            session.stored.skip(last.sequence, last.position)
+        if session.committed_sequence() >= last.sequence:
+            selection.last_dropped = None
+
     def pump(self, timeout_s: float) -> None:
         """See StreamSource. Before it sleeps, it records its progress for calls of `sync` that have yet to begin."""
         if self._tracker.horizon.is_used:
             self._tracker.polls(is_idle=True)
         if self._live is not None:
-            self._live.is_watched = bool(self._tracker.requests)
+            self._live.is_watched = self._tracker.is_watched
             self._live.follows_topics = self.session.subscription.selector.pattern is not None
         self._delivery.pump(timeout_s)
 
@@ -378,6 +426,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
             else:
                 self._close_sessions(save=not isinstance(failure, Fenced), failure=failure)
         finally:
+            self._end_commits(commits=not isinstance(failure, Fenced))
             self._end_turn()
 
     def _close_sessions(self, *, save: bool, failure: Error | None) -> None:

@@ -1,39 +1,71 @@
-"""Applies `where=` to the events that a session delivers."""
+"""Drops the delivered events that `where=` rejects, or that a consumer group has handled."""
 
+from collections.abc import Mapping
+from itertools import compress
 from typing import Any
 
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.filters import EventFields, Filter
 
 
 class Selection:
-    """Drops the events that a filter rejects, and tracks which of them an acknowledgement covers.
+    """Drops events, and tracks which of them an acknowledgement covers.
 
-    A `Lost` always passes, because nobody knows whether the lost events would have matched.
+    A `Lost` always passes the filter, because nobody knows whether the lost events would have matched.
     """
 
-    def __init__(self, where: str) -> None:
-        self._filter = Filter.parse(where)
+    def __init__(self, where: str | None, handled: Mapping[Source, int] | None = None) -> None:
+        self._filter = None if where is None else Filter.parse(where)
+        self.handled: dict[tuple[str, str, int], int] = dict((handled or {}).items())
+        """The group's offsets that delivery has not reached yet."""
         self.dropped = 0
-        """The number of events that the filter has rejected."""
+        """The number of items that were dropped."""
         self.returned = 0
         """The delivery number of the last event that passed."""
+        self.last_dropped: Event | Lost | EventBatch[Any] | None = None
+        """The last item that was dropped, or the batch that ends with it."""
 
     def passes(self, event: Event | Lost) -> bool:
         """Return whether the application receives the item."""
-        if isinstance(event, Lost) or self._filter.matches(
-            topic=event.topic, key=event.key, value=event.value, headers=event.headers
-        ):
+        if self.handled and self._is_handled(event):
+            passes = False
+        elif self._filter is None or isinstance(event, Lost):
+            passes = True
+        else:
+            passes = self._filter.matches(topic=event.topic, key=event.key, value=event.value, headers=event.headers)
+
+        if passes:
             self.returned = event.sequence
-            return True
-        self.dropped += 1
-        return False
+        else:
+            self.dropped, self.last_dropped = self.dropped + 1, event
+        return passes
 
     def of_batch(self, batch: EventBatch[Any]) -> EventBatch[Any]:
         """Return the part of a batch that passes."""
-        columns = zip(batch.topic, batch.key, batch.value, batch.headers, strict=True)
-        selected = batch.select([self._filter.accepts(EventFields(*fields)) for fields in columns])
-        self.dropped += len(batch) - len(selected)
+        selected = self._unhandled(batch) if self.handled and batch else batch
+        if self._filter is not None:
+            columns = zip(selected.topic, selected.key, selected.value, selected.headers, strict=True)
+            selected = selected.select([self._filter.accepts(EventFields(*fields)) for fields in columns])
+
+        self.dropped += len(batch) + len(batch.lost) - len(selected) - len(selected.lost)
         self.returned = selected.sequence or self.returned
+        if batch.sequence > self.returned:
+            self.last_dropped = batch
         return selected
+
+    def _unhandled(self, batch: EventBatch[Any]) -> EventBatch[Any]:
+        passes = [not self._is_handled(item) for item in batch]
+        selected = batch.select(passes[len(batch.lost) :])
+        selected.lost = tuple(compress(batch.lost, passes))
+        return selected
+
+    def _is_handled(self, item: Event | Lost) -> bool:
+        source = item.kafka_topic, item.topic_id, item.partition
+        if (end := self.handled.get(source)) is None:
+            return False
+        offset = item.last_offset if isinstance(item, Lost) else item.offset
+        if offset + 1 >= end and isinstance(item, Event):
+            del self.handled[source]
+        return offset < end

@@ -87,6 +87,11 @@ class Subscriber(Hostable[Handed]):
             A new process resumes from the store. The position in Kafka follows it every two seconds, or every
             `save_interval_s`. Once an id uses a store, it cannot be opened without one unless `start` gives a new
             starting point.
+        group_id: The Kafka consumer group that this subscriber replaces (docs/guides/migrating.md). The constructor
+            waits, without a limit, until the group has no members. An id without a position then receives the events
+            that the group has not committed, and `initial` applies to partitions without an offset. Progress is
+            committed to the group about every 5 s and by `close`, for lag monitoring and for a rollback. What the
+            group's consumers commit during a rollback is skipped afterwards, and counts as filtered.
 
     Args for choosing events:
         pattern: A regular expression that must match the whole name of a Kafka topic. At least one topic that the
@@ -196,6 +201,7 @@ class Subscriber(Hostable[Handed]):
         live: bool = False,
         initial: Start = "now",
         positions: PositionStore | None = None,
+        group_id: str | None = None,
         pattern: str | None = None,
         where: str | None = None,
         start: Start | Literal["saved", "new"] = "saved",

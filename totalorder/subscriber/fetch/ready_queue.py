@@ -1,7 +1,7 @@
 """The queue of ordered events and loss notices that wait for the application."""
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery import budget
@@ -23,6 +23,8 @@ class ReadyQueue:
         self._skips_lost, self._loss_remedy = skips_lost, loss_remedy
         self.origin: Position | None = None
         """The origin of the events' positions. None before the first grant, or if the domain has no positions."""
+        self.handled: Mapping[Source, int] = {}
+        """The offsets below which a consumer group has handled the events. A loss among those blocks nothing."""
         self._items: deque[Deliveries | DeliverLost] = deque()
         self._count = self._bytes = 0
         self._at = 0
@@ -51,9 +53,16 @@ class ReadyQueue:
         """Whether losses are delivered as notices. That needs `min_subscriptions = 1`, which fixes their place."""
         return self._skips_lost and self.origin is not None
 
+    def is_handled(self, loss: DeliverLost) -> bool:
+        """Return whether a consumer group has handled all of the lost records."""
+        return loss.end <= self.handled.get(loss.source, -1)
+
+    def _blocks(self, loss: DeliverLost) -> bool:
+        return not (self.skips_lost or self.is_handled(loss))
+
     def check_next(self) -> None:
         """Raise EventsLost if the next item is a loss that may not be skipped. The loss stays in the queue."""
-        if self._items and isinstance(loss := self._items[0], DeliverLost) and not self.skips_lost:
+        if self._items and isinstance(loss := self._items[0], DeliverLost) and self._blocks(loss):
             raise not_skipped(loss, self._loss_remedy)
 
     def clear(self) -> None:
@@ -124,7 +133,7 @@ class ReadyQueue:
             if max_events <= 0:
                 break
             if isinstance(item, DeliverLost):
-                if not self.skips_lost:
+                if self._blocks(item):
                     break
                 found, max_events = max(found, item.g), max_events - 1
             else:
@@ -152,7 +161,7 @@ class ReadyQueue:
             return None
         item = self._items[0]
         if isinstance(item, DeliverLost):
-            return None if events_only or item.g > through else self.pop()[1]
+            return None if events_only or item.g > through or self._blocks(item) else self.pop()[1]
         end = self._end(item, max_events)
         if item.rows.g.item(end - 1) > through:
             end = self._at + int(item.rows.g[self._at : end].searchsorted(through, side="right"))

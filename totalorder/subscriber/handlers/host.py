@@ -12,6 +12,7 @@ from totalorder.errors import Error
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.monitoring.monitor import News
+from totalorder.subscriber.options import Options
 from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.store import StoreConnections
 from totalorder.subscriber.receipts.journal import DeliveryJournal
@@ -39,6 +40,7 @@ class Source(Protocol):
     marked_filter: Any
     has_fast_path: bool
     is_paused: bool
+    options: Options
     is_stopped: bool
     is_draining: bool
     oldest_unfinished: Callable[[], Item | None]

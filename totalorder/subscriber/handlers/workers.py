@@ -22,6 +22,7 @@ from totalorder.subscriber.handlers.scheduler import Job, Keys, Scheduler
 T = TypeVar("T")
 Attempt = Callable[[Item, int, int], Awaitable[float | None]]
 _BACK_OFF_S = 0.000_05
+_GAP_S = 10.0
 _TURN_S = 0.002
 """A task whose handlers never suspend lets other tasks run this often."""
 
@@ -57,14 +58,32 @@ class Workers(ABC):
         self._is_held = False
         self._waking = 0
         """The number of workers that were woken or started and have not looked for a job yet."""
+        self._gap: tuple[int, float] | None = None
+        """After `stop`, the newest job that had started, and the time until which earlier ones may start."""
         self._context = contextvars.copy_context()
 
     def is_halted(self) -> bool:
-        """Return whether no handler will start any more."""
+        """Return whether `run` is ending."""
         return self.error is not None or self._host.is_stopped or self._guard.failure is not None
 
     def _may_start(self) -> bool:
-        return not (not self.scheduler.ready or self._is_held or self._source.is_paused or self.is_halted())
+        if not self.scheduler.ready or self._is_held or self._source.is_paused:
+            return False
+        return not self.is_halted() or self._closes_gap()
+
+    def _closes_gap(self) -> bool:
+        """Return whether the next job starts after `stop`, because a later one has started.
+
+        A consumer group's offsets cannot record a gap, so its consumers would repeat the events after one.
+        """
+        if self._source.options.group_id is None or self.error is not None or self._guard.failure is not None:
+            return False
+        if self._gap is None:
+            newest = max((job.index for job in self.scheduler.window if job.attempts), default=0)
+            self._gap = newest, self._source.clock() + _GAP_S
+
+        newest, deadline = self._gap
+        return self.scheduler.ready[0][0] < newest and self._source.clock() < deadline
 
     def fail(self, error: BaseException) -> None:
         """Start no more handlers, and make `run` raise this error unless there was an earlier one."""

@@ -1,16 +1,18 @@
 """Saves a process's progress in a safe order: the application's store, then receipts, then the position in Kafka."""
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
 from totalorder.errors import (
+    BrokerUnavailable,
     SettingsError,
     StoreUnavailable,
 )
 from totalorder.sequencer.wire.control import (
     Grant,
 )
-from totalorder.sequencer.wire.position import Ahead, Progress, SavedPosition
+from totalorder.sequencer.wire.position import Ahead, GroupLink, Progress, SavedPosition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Granted
 from totalorder.subscriber.delivery.machine import DeliveryMachine
@@ -19,6 +21,8 @@ from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.kafka_log import KafkaPositionLog
 from totalorder.subscriber.positions.store_sync import StoreSync
 from totalorder.subscriber.receipts.log import ReceiptLog
+
+_CLOSED_S = 2.0
 
 
 class PreviousProgress(NamedTuple):
@@ -58,6 +62,12 @@ class PositionCommitter:
         """See Observer."""
         self.inherited: SavedPosition | None = None
         """The progress to save for as long as the previous process's unstamped part of it is not verified."""
+        self.group: GroupLink | None = None
+        """After the start, only `link_to` writes it."""
+
+    def link_to(self, name: str) -> None:
+        """Note that a consumer group's offsets now agree with the position. Safe in one other thread."""
+        self.group = GroupLink(name, {} if self.group is None else self.group.handled)
 
     def predicted(self, generation: int, origin: Position, saved: SavedPosition, done: Ahead) -> None:
         """Like `granted`, for a grant that has yet to come. The store's row must be claimed already."""
@@ -120,11 +130,23 @@ class PositionCommitter:
         """Save for the last time, after the last receipts. Shrink the reservation to the delivered events."""
         position = self._done()
         if position is not None and (self._has_changed(position) or delivered_g < self._positions.reserved_g):
-            self._write_position(position, delivered_g, None)
+            self._write_position(position, delivered_g, None, closed=True)
+        elif self._positions.saved is not None and not self.must_reset_store:
+            with suppress(BrokerUnavailable):  # only `subscriptions reset` needs this record
+                self._write_position(self._positions.saved, self._positions.reserved_g, _CLOSED_S, closed=True)
 
     def _has_changed(self, position: Progress) -> bool:
-        log = self._positions
-        return position != log.saved or self._ahead_of(position) != log.ahead or self._beyond(position) != log.finished
+        if (last := self._positions.last) is None or position != last.position:
+            return True
+        beyond = self._ahead_of(position), self._beyond(position), self._group_at(position)
+        return beyond != (last.ahead, last.finished, last.group)
+
+    def _group_at(self, position: Progress) -> GroupLink | None:
+        if (group := self.group) is None:
+            return None
+        handled = {source: end for source, end in group.handled.items() if end > position.sources.get(source, 0)}
+        row = None if self._stored is None else self._stored.row
+        return GroupLink(group.name, handled, "" if row is None else str(row))
 
     def _beyond(self, position: Progress) -> Mapping[Source, int] | None:
         """Return the finished offsets that the position has not reached, or None unless delivery is live."""
@@ -158,7 +180,13 @@ class PositionCommitter:
         return position if self._stored.covers(reached, waits=waits) else None
 
     def _write_position(
-        self, position: Progress, through: int, timeout_s: float | None, *, resets_store: bool = False
+        self,
+        position: Progress,
+        through: int,
+        timeout_s: float | None,
+        *,
+        resets_store: bool = False,
+        closed: bool = False,
     ) -> None:
         through = max(through, self.machine.delivered_through)
         generation, headers = self._generation, self._receipt_log.headers
@@ -170,6 +198,8 @@ class PositionCommitter:
             resets_store=resets_store,
             ahead=self._ahead_of(position),
             finished=self._beyond(position),
+            group=self._group_at(position),
+            closed=closed,
             headers=headers,
         )
 

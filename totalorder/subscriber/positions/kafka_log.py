@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from totalorder.errors import WireError
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.limits import MAX_COUNT
-from totalorder.sequencer.wire.position import Ahead, Progress, SavedPosition, decode_saved, encode_saved
+from totalorder.sequencer.wire.position import Ahead, GroupLink, Progress, SavedPosition, decode_saved, encode_saved
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.witness import Witnesses
 
@@ -38,10 +38,8 @@ class KafkaPositionLog:
         """The last position that this process saved."""
         self.reserved_g = 0
         """The reservation (a g) saved with it."""
-        self.ahead: Ahead | None = None
-        """The progress beyond the stamps that was saved with it."""
-        self.finished: Mapping[Source, int] | None = None
-        """The same as offsets, for monitoring."""
+        self.last: SavedPosition | None = None
+        """The whole record. Other threads may read it."""
         self.keeps_former = False
         """Whether to keep the records of previous processes, which extend their reservations until they see a grant."""
         self._keys: set[bytes] = set()
@@ -103,6 +101,8 @@ class KafkaPositionLog:
         resets_store: bool = False,
         ahead: Ahead | None = None,
         finished: Mapping[Source, int] | None = None,
+        group: GroupLink | None = None,
+        closed: bool = False,
         headers: Sequence[tuple[str, bytes]] = (),
     ) -> None:
         """Write a position with a reservation: no event after g `through` has been delivered or may be yet.
@@ -120,10 +120,12 @@ class KafkaPositionLog:
             witness=str(self._witnesses.newest or ""),
             ahead=ahead,
             finished=finished,
+            group=group,
+            closed=closed,
         )
         self._transport.send(self.partition, saved.key, encode_saved(saved), headers=headers, timeout_s=timeout_s)
         self.saved, self.reserved_g = position, through
-        self.ahead, self.finished = ahead, finished
+        self.last = saved
         if self.keeps_former:
             return
         for key in sorted(self._keys - {saved.key}):

@@ -226,6 +226,23 @@ class StoreSync:
             self._acked.pop()  # that transaction was rolled back, and its events are being processed again
         self._acked.append((sequence, position))
 
+    def skip(self, sequence: int, position: AnyPosition) -> None:
+        """Acknowledge dropped events in a transaction of its own, unless the store is busy.
+
+        Every earlier event that the application has received must be committed.
+        """
+        assert self._holder is not None
+        assert self.row is not None
+        if not self._acked:
+            with suppress(StoreUnavailable):
+                self._store.move(self._holder, self.row, position, waits=False, forward=False)
+                self._acked.append((sequence, position))
+
+    @property
+    def row(self) -> AnyPosition | None:
+        """The last position that the row is known to have had."""
+        return self._live_row or self.done
+
     def end_transaction(self) -> None:
         """Commit the open transaction, if the store is allowed to."""
         self._store._end_transaction()

@@ -13,6 +13,7 @@ from typing import Any
 from totalorder.errors import BrokerUnavailable, Error, EventsLost
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer
+from totalorder.sequencer.wire.position import SavedPosition
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import topics_in
 from totalorder.subscriber.batch import EventBatch
@@ -43,6 +44,7 @@ from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.receipts.log import ReceiptLog
 from totalorder.subscriber.session.deadline import TIMED_SEND_S, WAIT_S, RequestDeadline
 from totalorder.subscriber.session.drain import DrainTracker
+from totalorder.subscriber.session.group_start import GroupStart
 from totalorder.subscriber.session.ownership import OwnershipCheck
 from totalorder.subscriber.session.reservation_sizer import ReservationSizer
 from totalorder.subscriber.session.reservations import Reservations
@@ -83,6 +85,8 @@ class Session(StampedSession[DeliveryMachine]):
         """The live position that this process started from, if it did."""
         self.early: Resumption | None = None
         """Where live delivery started, if it did not wait for the stamps to reach this process's grant."""
+        self.group = GroupStart()
+        """What a consumer group had handled when this process started."""
         self.already_done = 0
         """The number of deliveries dropped because a previous process had finished them."""
         self.compacted = 0
@@ -129,7 +133,7 @@ class Session(StampedSession[DeliveryMachine]):
         assert self._takeover is not None
         self._origin, self._positions = self._takeover.prepare()
         try:
-            self._adopt(self._takeover.take_over(choice, self._origin, self._positions, self._tails))
+            self._adopt(self._takeover.take_over(choice, self._tails))
             self.observer.started()
             while not self._reservations.still_holds() or self._fetcher.has_gap:
                 self._await(Wait(kind="log", topic=self._names.grants))
@@ -149,6 +153,8 @@ class Session(StampedSession[DeliveryMachine]):
         """Switch to this process's own machine, and replay the responses that arrived before it existed."""
         self._takeover, self._machine, self._committer = None, taken.machine, taken.committer
         self.resumed, self.early = taken.resumed, taken.early
+        self.group = taken.group
+        self.ready.handled = taken.group.handled
         self._committer.acknowledged_ahead = self.observer.acknowledged_ahead
         self._committer.finished_offsets = self.observer.finished_offsets
         self._reservations = Reservations(
@@ -609,7 +615,7 @@ class Session(StampedSession[DeliveryMachine]):
         if done == size:
             return
         if isinstance(effect, DeliverLost):
-            if self.ready.skips_lost:
+            if self.ready.skips_lost and not self.ready.is_handled(effect):
                 self.reporter.lost(effect)
             self.ready.append(effect)
         else:
@@ -646,11 +652,21 @@ class Session(StampedSession[DeliveryMachine]):
     def save(self, *, always: bool = False, timeout_s: float | None = None, carries: bool = False) -> None:
         """Write the acknowledged position to Kafka. See PositionCommitter.save."""
         interval = self._options.save_interval_s or (_REFRESH_S if self.stored is None else _FOLLOW_S)
+        if self._options.group_id is not None:  # only saved positions are committed
+            interval = min(interval, _FOLLOW_S)
         try:
             if self.subscription.generation:
                 self._committer.save(self._reservations.next_g, always=always, timeout_s=timeout_s, carries=carries)
         finally:
             self._save_at = self._clock() + interval  # from the end, so that slow saves do not run back to back
+
+    def last_saved(self) -> SavedPosition | None:
+        """Return the last position that this process has saved. Safe in any thread."""
+        return self._positions.last
+
+    def link_to(self, group: str) -> None:
+        """See PositionCommitter."""
+        self._committer.link_to(group)
 
     def _stop_reading(self) -> None:
         super()._stop_reading()

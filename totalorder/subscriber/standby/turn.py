@@ -3,13 +3,13 @@
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from collections.abc import Callable
+from contextlib import suppress
 
 from totalorder.errors import BrokerUnavailable, Error, SequencerUnavailable, SettingsError, SubscriptionEnded
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
+from totalorder.subscriber.cancellation import is_cancelled
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.standby.channel import Receiver, Sender
 from totalorder.subscriber.standby.election import (
@@ -31,17 +31,6 @@ _FEW_RECORDS = 100
 _SEND_S = 2.0
 _DEAF_S = 2.0
 """After a longer gap between two polls, this process was suspended or Kafka was unreachable."""
-_is_cancelled: ContextVar[Callable[[], bool]] = ContextVar("is_cancelled", default=lambda: False)
-
-
-@contextmanager
-def cancelled_when(condition: Callable[[], bool]) -> Iterator[None]:
-    """Makes a standby that waits in this block raise SubscriptionEnded once the condition holds."""
-    token = _is_cancelled.set(condition)
-    try:
-        yield
-    finally:
-        _is_cancelled.reset(token)
 
 
 def check_standby(standby: object, start: object, *, has_transport: bool) -> None:
@@ -150,7 +139,7 @@ class Turn:
 
     def _poll(self, *, is_news: bool = True) -> int:
         """Reads on, and returns the number of records. Only a new one shows a living process with other topics."""
-        if _is_cancelled.get()():
+        if is_cancelled():
             raise SubscriptionEnded(f"Standby was stopped: {self._who} did not become active")
         records = self._transport.poll(_POLL_S)
         for record in records:

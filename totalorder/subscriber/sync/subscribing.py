@@ -10,6 +10,8 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.session import Session
 from totalorder.subscriber.sync.tracker import EndTracker, Request, Scope
 
+_WATCH_S = 2.0
+
 
 class SubscriptionTracker(EndTracker):
     """Tracks how far a subscription is delivered and acknowledged. Create it before the session is started.
@@ -25,6 +27,7 @@ class SubscriptionTracker(EndTracker):
         self.polled_at = 0.0
         """When the polling thread last called `observe`."""
         self._finished = 0
+        self._watched_until = 0.0
         self._grant: Grant | None = None
         self._has_caught_up = False
         self._readiness: Request | None = None
@@ -59,7 +62,13 @@ class SubscriptionTracker(EndTracker):
                 "sync(), catch_up() and caught_up need min_subscriptions = 1: with 2, events do not follow one order",
                 remedy="Use stop(drain=True) to receive what is stamped",
             )
+        self._watched_until = time.monotonic() + _WATCH_S
         return super().open(wake, needs_acks=needs_acks)
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether a call is waiting, or is likely to come soon. Ending a rest from the slice log would delay it."""
+        return self.horizon.is_used and (bool(self.requests) or time.monotonic() < self._watched_until)
 
     def observe(self, *, reads_store: bool, is_idle: bool = True) -> None:
         """Pass the session's progress to the horizon. Hold the call guard, and call it only between deliveries."""

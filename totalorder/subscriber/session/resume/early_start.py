@@ -18,7 +18,14 @@ from totalorder.subscriber.positions.store_sync import StoreSync
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.deadline import RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
-from totalorder.subscriber.session.resume.prediction import SIGNED, NeedsJob, Prediction, last_grant, predict
+from totalorder.subscriber.session.resume.prediction import (
+    SIGNED,
+    JobResponded,
+    NeedsJob,
+    Prediction,
+    last_grant,
+    predict,
+)
 from totalorder.subscriber.session.subscription import SubscriptionManager
 
 _ATTEMPTS = 5
@@ -96,8 +103,8 @@ class EarlyStart:
             raise NeedsJob("its stored position was issued for other topics")
         return base
 
-    def request(self, base: Grant, saved_generation: int, ends: dict[int, int], tails: LogTails) -> Prediction | None:
-        """Request the next free generation. Return the predicted grant, or None if the job has responded."""
+    def request(self, base: Grant, saved_generation: int, ends: dict[int, int], tails: LogTails) -> Prediction:
+        """Request the next free generation, and return the predicted grant."""
         subscription, options = self._subscription, self._options
         answered = subscription.answered
         begin = max(base.offset, answered - _ANSWERED)
@@ -115,7 +122,7 @@ class EarlyStart:
             offset = subscription.offer(base.topics, ends, before.generation + 1)
             wait_s = 0.0 if tails.is_job_down() else min(JOB_WAIT_S, options.start_timeout_s / 2)
             if subscription.await_response(wait_s):
-                return None
+                raise JobResponded
             if (before := last()).nonce == options.nonce:
                 return before
             if before.offset > offset:

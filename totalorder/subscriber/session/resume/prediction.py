@@ -30,6 +30,10 @@ class NeedsJob(Exception):
     """A process cannot start without the job. The message is the reason."""
 
 
+class JobResponded(NeedsJob):
+    """The job has responded to the request, so the start uses that response."""
+
+
 class Prediction(NamedTuple):
     """The request at control offset `offset` will be granted `generation`, with the topics of the grant `base`."""
 

@@ -1,0 +1,42 @@
+"""A plain consumer, and the service that replaces it. Each appends its events to one file, and ends at SIGTERM."""
+
+import json
+import os
+import signal
+import sys
+import threading
+
+
+def consume(write, topics, group, servers, protocol, **_):
+    from confluent_kafka import Consumer
+
+    stopped = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopped.set())
+    settings = {"bootstrap.servers": servers, "group.id": group, "group.protocol": protocol}
+    settings |= {"auto.offset.reset": "earliest", "enable.auto.commit": False}
+    if protocol == "classic":
+        settings |= {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 500}
+
+    consumer = Consumer(settings)
+    consumer.subscribe(topics)
+    while not stopped.is_set():
+        if (message := consumer.poll(0.1)) is not None and message.error() is None:
+            write(message.value())
+            consumer.commit(message, asynchronous=False)
+    consumer.close()
+
+
+def serve(write, topics, group, servers, domain, concurrency=None, **_):
+    import totalorder as to
+
+    where = {"domain": domain, "bootstrap_servers": servers, "start_timeout_s": 240}
+    with to.Subscriber(topics, id=group, group_id=group, live=True, initial="earliest", **where) as subscriber:
+        subscriber.run(lambda event: write(event.value), concurrency=concurrency)
+
+
+if __name__ == "__main__":
+    task = json.loads(sys.argv[1])
+    log = os.open(task["log"], os.O_WRONLY | os.O_APPEND)
+    {"consumer": consume, "service": serve}[task["kind"]](
+        lambda value: os.write(log, b"%d %s\n" % (os.getpid(), value)), **task
+    )

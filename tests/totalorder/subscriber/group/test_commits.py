@@ -1,0 +1,93 @@
+"""Commits follow the saved position, report what they overwrite, and never stop delivery."""
+
+import logging
+import threading
+from itertools import repeat
+
+import pytest
+from harness.logs import by_us
+from live_delivery.domain import drain
+from waiting import wait_until
+
+from totalorder import BrokerUnavailable, Fenced
+
+
+@pytest.fixture
+def service(sim):
+    sim.commit(a0=10, a1=10, b0=10, b1=10)
+    return sim.service()
+
+
+def test_a_reset_is_reported_once_and_the_adopted_offsets_are_not(sim, service, caplog):
+    sim.fill(1)
+    drain(service, ack=True)
+    service.poll(3)
+    sim.commit_round()
+    assert not by_us(caplog, logging.WARNING)
+
+    sim.commit(a0=10, b1=0)
+    sim.commit_round()
+    sim.commit_round()
+    (warning,) = by_us(caplog, logging.WARNING)
+    assert "a[0] from 10 to 11, b[1] from 0 to 11" in warning
+
+
+def test_a_reset_of_a_stopped_service_is_reported(sim, service, caplog):
+    service.close()
+    sim.commit(a0=2)
+    sim.service().close()
+    assert "a[0] from 2 to 10" in caplog.text
+
+
+def test_expired_offsets_return(sim, service):
+    sim.commit_round()
+    sim.groups.commits.clear()
+    service.close()
+    assert sim.offsets() == {"a0": 10, "a1": 10, "b0": 10, "b1": 10}
+
+
+@pytest.mark.parametrize("problem", ["has joined", "no coordinator"])
+def test_delivery_continues_while_commits_are_impossible(sim, service, caplog, problem):
+    sim.groups.members, sim.groups.failure = repeat(problem == "has joined"), BrokerUnavailable("no coordinator")
+    for _ in range(2):
+        sim.fill(1)
+        assert len(drain(service, ack=True)) == 4
+        sim.commit_round()
+    assert caplog.text.count(problem) == 1
+
+    sim.groups.members, sim.groups.failure = iter(()), None
+    service.close()
+    assert set(sim.offsets().values()) == {12}
+
+
+def test_a_replaced_process_makes_no_last_commit(sim, service):
+    sim.fill(1)
+    with sim.service() as successor:
+        drain(successor, ack=True)
+    with pytest.raises(Fenced), service:
+        drain(service)
+    assert set(sim.offsets().values()) == {11}
+
+
+def test_a_recreated_topic_does_not_get_the_offsets_of_the_deleted_one(sim, service):
+    sim.kafka.delete("b")
+    sim.kafka.create("b", 2)
+    service.close()
+    assert sim.offsets() == {"a0": 10, "a1": 10, "b0": 0, "b1": 0}
+
+
+def test_a_stopped_concurrent_run_leaves_no_finished_event_uncommitted(sim, service):
+    handled, stopped = [], threading.Event()
+
+    def handle(event):
+        if event.value == b"b0@11":
+            wait_until(lambda: service.metrics().window == 12, "all events are in the window")
+            service.stop()
+            stopped.set()
+        assert event.topic == "b" or stopped.wait(60)
+        handled.append(event.value)
+
+    sim.fill(3)
+    with service:
+        service.run(handle, concurrency=2, keys=lambda event: [event.topic])
+    assert (len(handled), sim.offsets()) == (7, {"a0": 12, "a1": 12, "b0": 12, "b1": 11})

@@ -1,0 +1,149 @@
+"""Reads what a consumer group has committed, once its consumers have left, and checks that a start can use it."""
+
+import logging
+import time
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from difflib import get_close_matches
+from typing import NamedTuple
+
+from totalorder.errors import BrokerUnavailable, EventsLost, SettingsError, StateError, SubscriptionEnded
+from totalorder.kafka import groups
+from totalorder.sequencer.wire.position import SavedPosition
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber.cancellation import is_cancelled
+from totalorder.subscriber.group.offsets import Offsets, beyond, committed, finished, foreign, listed
+from totalorder.subscriber.options import Options
+from totalorder.text import few
+
+_LOG = logging.getLogger("totalorder.subscriber")
+_POLL_S, _WARN_S = 0.2, 60.0
+_SIMILAR = 0.75
+_MAX_NAMED = 5
+
+
+class GroupOffsets(NamedTuple):
+    """A group's offsets in a subscription's partitions, and the log of each of those partitions."""
+
+    committed: dict[Source, int]
+    logs: Mapping[Source, range]
+
+
+class Handover:
+    """The group's part in one start. Call `await_empty` before the request, and `close` at the end."""
+
+    def __init__(self, options: Options) -> None:
+        assert options.group_id is not None
+        self.name, self._options = options.group_id, options
+        self._client = groups.GroupClient(
+            options.bootstrap_servers, options.kafka or {}, timeout_s=options.outage_timeout_s
+        )
+        self.close = self._client.close
+        self.ends: dict[Source, int] = {}
+        """The ends of the logs when this process began to wait. For `initial`, that moment is "now"."""
+
+    def await_empty(self, topics: Collection[str]) -> None:
+        """Wait without a limit until the group has no members."""
+        options, warn_at = self._options, 0.0
+        while self._client.has_members(self.name):
+            if is_cancelled():
+                raise SubscriptionEnded(f"Stopped while consumer group {self.name!r} still had members")
+            if not warn_at:
+                self._note_ends(topics)
+            if time.monotonic() >= warn_at:
+                warn_at = time.monotonic() + _WARN_S
+                _LOG.warning(
+                    "subscriber %r waits until consumer group %r has no members. Stop the group's consumers",
+                    *(options.id, self.name),
+                )
+            time.sleep(_POLL_S)
+
+    def _note_ends(self, topics: Collection[str]) -> None:
+        with suppress(BrokerUnavailable):  # the grant then stands for "now"
+            logs = self._client.logs(self._client.sources(topics))
+            self.ends = {source: log.stop for source, log in logs.items()} | self.ends
+
+    def _commits(self, topics: Collection[str]) -> groups.Commits:
+        self.await_empty(topics)  # the consumers may have returned while the request waited
+        return self._client.offsets(self.name)
+
+    # --- an id without a position -------------------------------------------------------------------------------------
+
+    def read(self, topics: Collection[str]) -> GroupOffsets:
+        """Return the group's offsets. Raises Error if the name or an offset cannot be right."""
+        commits = self._commits(topics)
+        logs = self._client.logs(self._client.sources(topics))
+        if not (offsets := committed(commits, logs)):
+            self._check_name(topics, {topic for topic, _ in commits})
+        self._check_ends(offsets, logs)
+        self._check_starts(offsets, logs)
+
+        if uncommitted := [source for source, log in logs.items() if log and source not in offsets]:
+            _LOG.warning(
+                "consumer group %r has no offset for %s, so initial=%s applies there",
+                *(self.name, listed(dict.fromkeys(uncommitted, "")), self._options.initial),
+            )
+        return GroupOffsets(offsets, logs)
+
+    def first_events(self, offsets: Offsets, logs: Mapping[Source, range], ends: Offsets) -> dict[Source, int]:
+        """Return the first event from each offset on, in the partitions that have one before `ends`."""
+        ranges = {at: range(max(offset, logs[at].start), ends.get(at, 0)) for at, offset in offsets.items()}
+        return {at: first for at, first in self._client.first_events(ranges).items() if first in ranges[at]}
+
+    def _check_name(self, topics: Collection[str], other_topics: Collection[str]) -> None:
+        """A group without offsets in the topics is new, unless it reads other topics or a similar one reads these."""
+        remedy = f"If the name is right, give the group offsets first: {self._reset_command(topics)}"
+        if other_topics:
+            raise SettingsError(
+                f"Consumer group {self.name!r} reads other topics: it has offsets only for "
+                f"{few(sorted(other_topics), _MAX_NAMED)}",
+                remedy=f"Check group_id (--group). {remedy}",
+            )
+
+        names = {name.lower(): name for name in self._client.groups() if name != self.name}
+        for similar in get_close_matches(self.name.lower(), names, _MAX_NAMED, _SIMILAR):
+            if any(topic in topics for topic, _ in self._client.offsets(names[similar])):
+                raise SettingsError(
+                    f"Unknown consumer group: {self.name!r} has no offsets",
+                    remedy=f"Did you mean {names[similar]!r}? {remedy}",
+                )
+
+    def _check_starts(self, offsets: Offsets, logs: Mapping[Source, range]) -> None:
+        gone = {source: logs[source].start for source, offset in offsets.items() if offset < logs[source].start}
+        if not gone:
+            return
+        where = listed({source: f"from {offsets[source]} to {start - 1}" for source, start in gone.items()})
+        what = f"Kafka has deleted offsets that consumer group {self.name!r} has not committed: {where}"
+        if self._options.on_lost != "skip":
+            remedy = 'To start at the oldest remaining records, run once with on_lost="skip" (--on-lost skip)'
+            raise EventsLost(what, remedy=remedy, gone=gone)
+        _LOG.warning("%s", what)
+
+    # --- an id with a position ----------------------------------------------------------------------------------------
+
+    def advances(self, topics: Collection[str], saved: SavedPosition) -> dict[Source, int]:
+        """Return the offsets that others have committed beyond the saved position."""
+        if not (commits := foreign(self._commits(topics), self._options.domain, saved.id)):
+            return {}
+        offsets = beyond(committed(commits, self._client.sources(topics)), finished(saved))
+        self._check_ends(offsets, self._client.logs(offsets))
+        return offsets
+
+    # --- both ---------------------------------------------------------------------------------------------------------
+
+    def _check_ends(self, offsets: Offsets, logs: Mapping[Source, range]) -> None:
+        if not (doubtful := beyond(offsets, {source: log.stop for source, log in logs.items()})):
+            return
+        ends = self._client.high_watermarks(doubtful)  # a read_uncommitted consumer passes open transactions
+        if wrong := beyond(doubtful, ends):
+            where = listed({at: f"is at {offset} but ends at {ends[at]}" for at, offset in wrong.items()})
+            partitions = [f"{source.topic}:{source.partition}" for source in wrong]
+            raise StateError(
+                f"Consumer group {self.name!r} is beyond the end of the log: {where}",
+                remedy="The topic was truncated, or the offsets come from another cluster. Choose valid ones, for "
+                f"example with {self._reset_command(partitions)}",
+            )
+
+    def _reset_command(self, topics: Collection[str]) -> str:
+        flags = " ".join(f"--topic {topic}" for topic in sorted(topics)[:_MAX_NAMED])
+        return f"`kafka-consumer-groups.sh --group {self.name} --reset-offsets --to-earliest {flags} --execute`"
