@@ -120,7 +120,7 @@ def command_name(context: Any) -> str:
 def help_row(parameter: Any, context: Any) -> Row | None:
     """Returns a parameter's current spellings and its description, or None if it is hidden."""
     shown = copy.copy(parameter)
-    shown.opts = [flag for flag in parameter.opts if flag not in FORMER_FLAGS]
+    shown.opts = [flag for flag in parameter.opts if FORMER_FLAGS.get(flag) not in parameter.opts]
     row: Row | None = shown.get_help_record(context)
     return row
 

@@ -100,6 +100,10 @@ def test_reshard_shows_no_default_for_a_required_flag(helps, flag):
     assert (notes("reshard"), notes("recover")) == (["required"], ["default"])
 
 
+def test_a_flag_that_is_a_former_spelling_elsewhere_keeps_its_name(helps):
+    assert re.search(r"^  --wait +Wait for Kafka", helps["sample"], re.M)
+
+
 def test_no_option_shows_two_defaults(helps):
     for words, text in helps.items():
         for row in re.findall(r"^  -.*(?:\n   .*)*", text, re.M):
