@@ -12,7 +12,7 @@ from sim.outage_checker import check, check_audits
 from sim.outages import OutageSimulation
 
 SEEDS = range(int(os.environ.get("TOTALORDER_SIM_FROM", "0")), int(os.environ.get("TOTALORDER_SIM_TO", "200")))
-EARLIER = "b187d39d"
+EARLIER = "0.5.0-b187d39d"
 STEPS = 2_500
 
 
@@ -23,8 +23,6 @@ STEPS = 2_500
 )
 def test_racing_processes_keep_the_guarantees_without_the_job(seeds, has_earlier, tmp_path):
     earlier = subscriber_of(EARLIER, tmp_path) if has_earlier else None
-    if has_earlier and earlier is None:
-        pytest.skip(f"git does not have commit {EARLIER}")
 
     seeds, early, failed = [seed for seed in seeds if seed % 2 == has_earlier], 0, {}
     for seed in seeds:

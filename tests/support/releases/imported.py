@@ -1,21 +1,25 @@
-"""Imports the subscriber of an earlier commit beside the current one, so that both can run in one simulation."""
+"""Imports the subscriber of an earlier release beside the current one, so that both can run in one simulation.
+
+Its source is a fixture, because a shallow clone lacks the commit. This command writes it:
+
+    git archive COMMIT sequencer totalorder/subscriber totalorder/kafka ':(glob)totalorder/*.py' | xz
+"""
 
 import importlib
-import subprocess
 import sys
+import tarfile
 from pathlib import Path
 from types import ModuleType
 
-_ROOT = Path(__file__).resolve().parents[3]
+_SOURCES = Path(__file__).resolve().parents[2] / "fixtures" / "subscribers"
 
 
-def subscriber_of(commit: str, folder: Path) -> ModuleType | None:
-    """Return that commit's `totalorder.subscriber`, unpacked into `folder`, or None if git does not have it."""
-    for package, parent in (("totalorder", folder), ("sequencer", folder / "totalorder")):
-        archive = subprocess.run(["git", "-C", _ROOT, "archive", commit, package], capture_output=True, check=False)
-        if archive.returncode:
-            return None
-        subprocess.run(["tar", "-x", "-C", parent], input=archive.stdout, check=True)
+def subscriber_of(release: str, folder: Path) -> ModuleType:
+    """Return that release's `totalorder.subscriber`, unpacked into `folder`."""
+    with tarfile.open(_SOURCES / f"{release}.tar.xz") as packed:
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        packed.extractall(folder)
+    (folder / "sequencer").rename(folder / "totalorder" / "sequencer")
 
     current, finders = _take_modules(), sys.meta_path[:]
     sys.path.insert(0, str(folder))
