@@ -45,7 +45,7 @@ demo:
 
 # Three workers, because broker tests wait so much that two would leave a third of two cores idle. Each starts its own
 # broker and Spark when a test first needs them. A file stays on one worker, so its own servers start only once.
-# tests/support/tiers.py defines the tiers.
+# A test's markers and the rules in tests/support/tiers.py give its tier.
 PYTEST := $(VENV)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder --durations 10
 test: classes
 	@$(PYTEST) -m "not slow and not long" $(ARGS)

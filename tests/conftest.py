@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Generator, Iterator
 
 import pytest
+import skips
 from hypothesis import settings
 from kafka import KafkaAdminClient
 from kafka.errors import InvalidReplicationFactorError, TopicAlreadyExistsError
@@ -33,8 +34,12 @@ _EARLIER_CLIENTS = pytest.StashKey[set[threading.Thread]]()
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def pytest_configure() -> None:
-    """Restore Ctrl-C: a shell starts background jobs with SIGINT ignored, and child processes would inherit that."""
+def pytest_configure(config: pytest.Config) -> None:
+    """Register the check of skips, and restore Ctrl-C.
+
+    A shell starts background jobs with SIGINT ignored, and child processes would inherit that.
+    """
+    config.pluginmanager.register(skips)
     gc.set_threshold(10_000)  # Collection and the simulations create many objects that live long.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -30,6 +30,7 @@ def test_counting_tcp_bytes_leaks_no_descriptors():
             assert len(os.listdir("/proc/self/fd")) - before < 3, "a leak copies at least the three standard streams"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_command_measures_an_edge_group_and_nats(tmp_path):
     outcome = command.run(Request(size=Size.SMOKE, out=tmp_path))

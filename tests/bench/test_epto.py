@@ -121,6 +121,7 @@ def test_cyclon_purges_dead_processes_and_spreads_newcomers():
     assert all(owner not in view and len(view) <= CYCLON_VIEW for owner, view in views.views.items())
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_command_writes_plots_and_data(tmp_path):
     outcome = command.run(Request(size=Size.SMOKE, out=tmp_path))

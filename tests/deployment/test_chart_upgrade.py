@@ -12,7 +12,7 @@ from operations.domain import free_port
 from operations.programs import program
 from waiting import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1200), pytest.mark.may_skip("is not on PATH")]
 ROOT, CHART = Path(__file__).resolve().parents[2], "docker/helm/totalorder"
 FIRST_CHART = "a2db517f"
 """A commit whose chart has no service account, variables or podManagementPolicy."""

@@ -114,6 +114,7 @@ def objects_of(tmp_path, values, kind):
     return {each["metadata"]["name"]: each["spec"] for each in objects if each["kind"] == kind}
 
 
+@pytest.mark.may_skip("docker-compose is not on PATH")
 @pytest.mark.long
 def test_compose_is_valid():
     subprocess.run([program("docker-compose"), "-f", COMPOSE, "config", "--quiet"], check=True)
@@ -345,6 +346,7 @@ def servers(own_broker):
     return own_broker.bootstrap_servers
 
 
+@pytest.mark.may_skip("prometheus is not on PATH")
 @pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.timeout(2400)

@@ -9,7 +9,7 @@ import pytest
 from deployment.jobs import QUICK, TOTALORDER, Domain, Job, output_of
 from deployment.servers import BOUND_S, S3, bucket_at, forbidding, s3
 
-pytestmark = [pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(2400), pytest.mark.may_skip("needs SeaweedFS")]
 
 
 @pytest.fixture(scope="module")

@@ -31,6 +31,8 @@ from totalorder.kafka.transport import Partition
 from totalorder.local.broker import LocalBroker
 from totalorder.subscriber import AsyncSubscriber, Event, Subscriber
 
+pytestmark = pytest.mark.both_clients
+
 EACH = 6
 ROOT = Path(__file__).parents[2]
 BOUND_S = 60

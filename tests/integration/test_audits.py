@@ -159,6 +159,7 @@ def test_a_planted_fault_is_found_and_nothing_else(engine: Engine, world: World,
     assert found == []
 
 
+@pytest.mark.long  # In CI, test_spark_versions.py audits on Spark.
 @pytest.mark.spark
 def test_both_engines_find_the_same_rows_where_every_audit_is_violated(on_spark: Engine, world: World) -> None:
     for plant in dict(reversed(FAULTS)).values():

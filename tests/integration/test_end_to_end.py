@@ -16,7 +16,7 @@ from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 
-pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(900), pytest.mark.fast]
 NewTopic = Callable[..., str]
 Place = tuple[str, int, int]
 Told = tuple[str, str, str, int, int, int, int]

@@ -19,7 +19,7 @@ from totalorder.streaming.checkpoint.directory import RECORD
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.runner import Sequencer
 
-pytestmark = [pytest.mark.broker, pytest.mark.spark]
+pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.may_skip("no disk can be mounted")]
 BOUND_S = 150.0
 
 

@@ -54,6 +54,7 @@ def shop(broker):
         yield running
 
 
+@pytest.mark.may_skip("block all greenlets")
 @pytest.mark.parametrize(
     ("program", "live"),
     [

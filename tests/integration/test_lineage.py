@@ -52,7 +52,7 @@ from totalorder.local.broker import LocalBroker
 from totalorder.sequencer.wire.cuts import Cut, encode_cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sinks import chunking
+from totalorder.sinks import chunking, delta_api
 from totalorder.sinks.audit.auditor import Auditor, choose
 from totalorder.sinks.bulk import plan
 from totalorder.sinks.dedup import unseen
@@ -453,8 +453,10 @@ def test_one_of_two_drivers_without_a_lock_stops(spark: SparkSession, tmp_path: 
 
 def test_the_jobs_use_no_private_class_of_delta() -> None:
     """Databricks has only the public ones, in io.delta."""
-    files = Path(source.__file__).parent.rglob("*.py")
-    assert [file.name for file in files if "jvm.org.apache.spark.sql.delta" in file.read_text()] == []
+    root = Path(__file__).resolve().parents[2]
+    files = [file for package in ("sinks", "streaming", "totalorder") for file in (root / package).rglob("*.py")]
+    assert Path(delta_api.__file__).resolve() in files
+    assert [file.name for file in files if b"jvm.org.apache.spark.sql.delta" in file.read_bytes()] == []
 
 
 @pytest.mark.long
@@ -785,6 +787,7 @@ def test_the_job_proves_the_order_and_continues_after_retention(make_world: Make
     assert auditor.query("SELECT max(proven_g) FROM proofs")[1] == [(17,)]
 
 
+@pytest.mark.fast
 def test_the_lineage_of_a_real_job_and_a_real_subscriber(
     broker: LocalBroker,
     new_topic: Callable[..., str],

@@ -15,7 +15,7 @@ from totalorder.errors import Fenced
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.subscriber import Reader, SqlitePositions, Subscriber
 
-pytestmark = pytest.mark.broker
+pytestmark = [pytest.mark.broker, pytest.mark.fast, pytest.mark.both_clients]
 
 
 @contextmanager

@@ -55,6 +55,7 @@ def take(subscriber: Subscriber, count: int) -> list[Any]:
     return events
 
 
+@pytest.mark.both_clients
 def test_three_subscribers_agree_through_a_restart_and_a_change(
     broker: LocalBroker, producer: KafkaProducer, new_topic: NewTopic, unique_name: Callable[[str], str], client: Client
 ) -> None:

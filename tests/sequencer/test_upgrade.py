@@ -153,6 +153,7 @@ def contains(found: Any, kept: Any) -> bool:
     return bool(found == kept)
 
 
+@pytest.mark.may_skip("it was not there yet")
 @pytest.mark.parametrize("name", sorted(READ))
 @pytest.mark.parametrize("folder", sorted(FILES))
 def test_stored_records_are_read_or_refused_by_their_version(folder: str, name: str) -> None:
@@ -184,6 +185,7 @@ def test_record_keys_and_partitions_match_earlier_releases(folder: str) -> None:
         assert stamps_partition(one["names"][str(row["topic"])], one["partitions"]) == one["partition"]
 
 
+@pytest.mark.may_skip("its state is refused")
 @pytest.mark.parametrize("folder", sorted(FILES))
 def test_engine_continues_from_a_stored_state(folder: str) -> None:
     if not is_read(folder, "state", "control", "grants", "stamps"):
@@ -204,6 +206,7 @@ def test_engine_continues_from_a_stored_state(folder: str) -> None:
     assert digests == last["digests"]
 
 
+@pytest.mark.may_skip("its snapshots are refused")
 @pytest.mark.parametrize("folder", sorted(FILES))
 def test_stored_snapshot_gives_the_stored_state(folder: str) -> None:
     """The recovered states must equal those that the snapshot was made from."""
@@ -222,6 +225,7 @@ def test_stored_snapshot_gives_the_stored_state(folder: str) -> None:
         assert encode_cold(state.cold) == parts[shard, "cold"]
 
 
+@pytest.mark.may_skip("its positions or stamps are refused")
 @pytest.mark.parametrize("saved", ["", "nothing is acknowledged", "a change lies behind", "behind the change"])
 @pytest.mark.parametrize("folder", sorted(FILES))
 def test_subscriber_continues_from_a_stored_position(folder: str, saved: str) -> None:

@@ -7,6 +7,8 @@ from sim.restores import RestoreRun
 
 from totalorder.subscriber.fetch.history import HistoryCheck
 
+pytestmark = pytest.mark.slow
+
 
 def refusals_in(seeds, tmp_path):
     refusals = Counter()

@@ -9,6 +9,8 @@ from sim.run import Case, run, shrink
 
 from totalorder.subscriber.delivery.order import Line
 
+pytestmark = pytest.mark.slow
+
 STEPS = 120
 
 

@@ -9,6 +9,8 @@ import traceback
 import pytest
 from sim.takeovers import TakeoverSimulation
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(int(os.environ.get("TOTALORDER_SIM_FROM", "0")), int(os.environ.get("TOTALORDER_SIM_TO", "60")))
 STEPS = 800
 

@@ -50,6 +50,7 @@ GROUPS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("cases", GROUPS)
 def test_guarantees_hold_in_every_simulation_run(cases) -> None:

@@ -25,6 +25,8 @@ from totalorder.sinks.audit.progress import Checkpoint
 from totalorder.sinks.audit.window import Boundary
 from totalorder.sinks.schema import TABLES
 
+pytestmark = pytest.mark.slow
+
 BATCHES = 12
 
 

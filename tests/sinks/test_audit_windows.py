@@ -22,6 +22,8 @@ from totalorder.sinks.audit.continuous import ContinuousAudit
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.schema import RETENTION
 
+pytestmark = pytest.mark.slow
+
 LATER = datetime(2030, 1, 1, tzinfo=UTC)
 
 

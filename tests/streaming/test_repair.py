@@ -109,7 +109,7 @@ def truncated(tmp_path_factory):
         yield domains
 
 
-@pytest.mark.parametrize(("new", "after"), [(2, "p0 o11"), (8, "o11 o12 p0 o13")])
+@pytest.mark.parametrize(("new", "after"), [pytest.param(2, "p0 o11", marks=pytest.mark.long), (8, "o11 o12 p0 o13")])
 def test_a_truncation_costs_only_the_reused_offsets(truncated, new, after):
     shop, job = truncated[f"new{new}"]
     shop.publish(shop.orders, new, b"new")
@@ -172,6 +172,7 @@ def test_a_repair_can_be_interrupted_at_each_step_and_survives_a_recovery(trunca
         assert [each[1:] for each in read_checkpoint(store, "").record.damaged] == [(5, 11, "truncated")]
 
 
+@pytest.mark.long  # a rare option
 def test_without_leader_epochs_the_operator_gives_the_offset(truncated, monkeypatch):
     monkeypatch.setattr(LogMarks, "marks", lambda *_: {})  # as in a slice log of release 0.6.0
     shop, job = truncated["unmarked"]
@@ -276,7 +277,7 @@ def test_a_standby_leaves_out_a_truncated_partition_and_its_unstamped_start_is_k
 # --- corruption -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("limit", [1_000, 4], ids=["slice", "divided"])
+@pytest.mark.parametrize("limit", [1_000, pytest.param(4, marks=pytest.mark.long)], ids=["slice", "divided"])
 def test_corrupt_batches_before_stamping_are_skipped_in_order(broker, unique_name, tmp_path, limit):
     shop, job = started(broker, unique_name("shop"), tmp_path, max_events_per_batch=limit)
     first_ms = time.time_ns() // 1_000_000 - 1_000

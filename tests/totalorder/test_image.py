@@ -9,6 +9,8 @@ from harness.fresh_python import FreshPython
 
 from totalorder.local.jars import cache_dir
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 DOCKERFILE = ROOT / "docker" / "job.Dockerfile"
 IGNORED = (ROOT / ".dockerignore").read_text().split()

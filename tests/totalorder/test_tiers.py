@@ -1,13 +1,73 @@
-"""The tier lists name tests that exist. A stale name would silently take Spark out of `make test`."""
+"""The rules for tiers and skips, in a small suite of their own."""
 
+import os
+import re
+import subprocess
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
-from tiers import FAST_WITH_JAVA, LONG, ON_BOTH_CLIENTS, SLOW
+from tiers import markers_of
+
+SKIPPING = """
+import pytest
+
+@pytest.fixture
+def server(): pytest.skip("no server")
+
+def test_in_body(): pytest.skip("no disk")
+
+def test_in_fixture(server): pass
+
+@pytest.mark.skipif(True, reason="no disk")
+def test_by_marker(): pass
+
+@pytest.mark.may_skip("no disk")
+def test_other_reason(server): pass
+
+@pytest.mark.may_skip("no server")
+def test_declared(server): pass
+
+@pytest.mark.xfail
+def test_expected_failure(): assert False
+"""
 
 
-@pytest.mark.parametrize("name", [*FAST_WITH_JAVA, *LONG, *ON_BOTH_CLIENTS, *SLOW])
-def test_a_listed_test_exists(name):
-    file, _, function = name.partition("::")
-    source = (Path(__file__).parents[1] / file).read_text(encoding="utf-8")
-    assert (f"def {function}(" if function else "def test_") in source
+@pytest.mark.parametrize(
+    ("declared", "parameters", "added"),
+    [
+        ([], {}, []),
+        (["spark"], {}, ["slow"]),
+        (["spark", "fast"], {}, []),
+        ([], {"client": "confluent"}, ["long"]),
+        (["both_clients"], {"client": "confluent"}, []),
+        ([], {"seed": 4}, []),
+        ([], {"seed": 5}, ["slow", "long"]),
+        ([], {"seed": 25}, ["slow"]),
+    ],
+)
+def test_rules_add_to_the_declared_tier(declared, parameters, added):
+    item = SimpleNamespace(
+        nodeid="tests/integration/test_a.py::test_a",
+        fixturenames=[],
+        callspec=SimpleNamespace(params=parameters),
+        get_closest_marker=lambda name: name in declared,
+    )
+    assert markers_of(item) == added
+
+
+@pytest.mark.parametrize(
+    ("strict", "failed"), [("", set()), ("1", {"in_body", "in_fixture", "by_marker", "other_reason", "module"})]
+)
+def test_only_undeclared_skips_fail_and_only_in_ci(strict, failed, tmp_path):
+    (tmp_path / "test_cases.py").write_text(SKIPPING)
+    (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('not_installed')\n")
+    support = str(Path(__file__).parents[1] / "support")
+    env = os.environ | {"STRICT_SKIPS": strict, "PYTHONPATH": support, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-p", "skips", "--color=no", "--continue-on-collection-errors"]
+
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+
+    assert set(re.findall(r"^(?:FAILED|ERROR) \S*test_(\w+)", done.stdout, re.M)) == failed, done.stdout
+    assert done.returncode == bool(failed)

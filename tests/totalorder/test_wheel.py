@@ -8,6 +8,8 @@ import pytest
 from builders.record_batches import batch
 from harness.fresh_python import FreshPython
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 NOWHERE = ("--bootstrap-servers", "127.0.0.1:1")
 DECODE = f"""

@@ -23,6 +23,8 @@ from totalorder.cli.help import FORMER_FLAGS
 from totalorder.config import Settings, TopicSettings
 from totalorder.local.broker import LocalBroker
 
+pytestmark = pytest.mark.slow
+
 COMMANDS = sorted(typer.main.get_command(build_app()).commands)
 
 NOWHERE = "127.0.0.1:1"
@@ -362,6 +364,7 @@ def test_a_failed_broker_operation_prints_a_one_line_error(broker: LocalBroker, 
     assert len(done.stderr.strip().splitlines()) == 1
 
 
+@pytest.mark.long  # a rare mistake
 @pytest.mark.broker
 @pytest.mark.parametrize(
     "words",

@@ -371,6 +371,7 @@ async def test_a_clock_a_year_ahead_is_reported_and_keeps_causes_first(member, m
         assert "Clocks differ: the group's time is 31,53" in (await b.status())["problems"][0]
 
 
+@pytest.mark.may_skip("cannot mount a small disk")
 @in_loop
 async def test_a_full_disk_stops_the_member_and_keeps_every_confirmed_event(member, tmp_path):
     with contextlib.ExitStack() as stack:

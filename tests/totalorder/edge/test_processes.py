@@ -95,6 +95,8 @@ def two_switches(hosts):
         yield names[:-1], switch
 
 
+@pytest.mark.may_skip("cannot create a network namespace")
+@pytest.mark.may_skip("needs iproute2")
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not shutil.which("ip"), reason="needs iproute2")

@@ -153,6 +153,7 @@ def test_an_event_that_the_target_cannot_hold_stops_the_export_after_the_earlier
     assert shop.verify() == Verdict(equal=6)
 
 
+@pytest.mark.long  # a rare mistake
 def test_two_exports_that_feed_each_other_stop_before_a_repeat(broker, unique_name):
     with Shop(broker.bootstrap_servers, unique_name("shop"), "there") as shop:
         (there,) = shop.more

@@ -15,7 +15,8 @@ from waiting import wait_until
 from totalorder import LocalCluster
 from totalorder.export.topic import OrderedTopic
 
-pytestmark = pytest.mark.broker
+# In CI, test_export.py restarts and fences exports, and test_expiry.py lets a transaction expire.
+pytestmark = [pytest.mark.broker, pytest.mark.long]
 BOUND_S = 300
 
 

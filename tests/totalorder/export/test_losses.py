@@ -170,7 +170,15 @@ def test_a_position_whose_stamps_were_deleted_continues_after_the_advised_reset(
 # --- the target and the position --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("loser", ["target", "target of the first release", "position", "both"])
+@pytest.mark.parametrize(
+    "loser",
+    [
+        "target",
+        pytest.param("target of the first release", marks=pytest.mark.long),
+        "position",
+        pytest.param("both", marks=pytest.mark.long),
+    ],
+)
 def test_the_loss_of_the_last_transaction_is_noticed_and_repaired(shop, loser):
     *_, older, _, last = export_singly(shop, 3)
     if loser == "position":

@@ -199,6 +199,7 @@ class Terminals(contextlib.ExitStack):
         process.wait(600)
 
 
+@pytest.mark.may_skip("port 9092 is in use")
 @pytest.mark.long
 @pytest.mark.broker
 @pytest.mark.timeout(3600)

@@ -190,7 +190,13 @@ def schema_versions(domain):
 
 
 @pytest.mark.spark
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.long) if name in ("0.1.0-f912771", "0.5.0-b187d39d") else name
+        for name in NAMES
+    ],
+)
 def test_the_domain_of_each_release_continues(name, spark, tmp_path):
     with opened(name, tmp_path) as domain:
         if name == FIRST:

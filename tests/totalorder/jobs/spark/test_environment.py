@@ -12,6 +12,8 @@ from totalorder.errors import EnvironmentProblem
 from totalorder.jobs.spark import environment as installation
 from totalorder.local.jars import spark_home
 
+pytestmark = pytest.mark.slow
+
 FOREIGN = {
     "SPARK_HOME": "/nonexistent/spark-3.5",
     "SPARK_CONF_DIR": "/nonexistent/conf",

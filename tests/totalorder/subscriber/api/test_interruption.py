@@ -12,6 +12,8 @@ from sim.small_domain import Simulation, await_ready
 from totalorder.errors import Error
 from totalorder.subscriber import Event, Subscriber
 
+pytestmark = pytest.mark.slow
+
 COUNT = 30
 Call = Callable[[Subscriber[Event], list[Event]], None]
 """Takes the next item, records it and acknowledges it."""
@@ -107,8 +109,15 @@ def test_interrupted_subscriber_raises_and_delivers_nothing() -> None:
     subscriber.close()
 
 
-@pytest.mark.parametrize("call", [take_one, take_some])
-@pytest.mark.parametrize("error", [KeyboardInterrupt, TimeIsOver])
+@pytest.mark.parametrize(
+    ("error", "call"),
+    [
+        (KeyboardInterrupt, take_one),
+        pytest.param(KeyboardInterrupt, take_some, marks=pytest.mark.long),
+        pytest.param(TimeIsOver, take_one, marks=pytest.mark.long),
+        (TimeIsOver, take_some),
+    ],
+)
 def test_next_process_resumes_after_an_interruption_at_any_line(call: Call, error: type[BaseException]) -> None:
     """No event is redelivered without a tag, and none is missing."""
     tried = 0

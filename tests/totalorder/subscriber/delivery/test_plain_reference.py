@@ -39,6 +39,8 @@ from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.delivery.events import EventBlock
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 
+pytestmark = pytest.mark.slow
+
 TOPICS = [next(c for c in ascii_lowercase if stamps_partition(c, 4) == number) for number in range(4)]
 """Each topic has its stamps in a different partition."""
 ME = "me"

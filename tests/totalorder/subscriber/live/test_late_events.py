@@ -8,6 +8,8 @@ from live_delivery.domain import CutSimulation, drain, values
 from totalorder.errors import Fenced, SettingsError
 from totalorder.kafka.transport import Partition
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def sim():

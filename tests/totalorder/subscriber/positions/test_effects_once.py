@@ -24,6 +24,8 @@ from totalorder.subscriber import Event, SqlitePositions
 from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions
 from totalorder.subscriber.positions.store import PositionStore
 
+pytestmark = pytest.mark.slow
+
 EVENTS = 3
 _FORK = multiprocessing.get_context("fork")
 _EFFECT = "INSERT INTO effects VALUES (?, ?)"
@@ -186,7 +188,7 @@ def run(*given: Any) -> int:
     return process.exitcode
 
 
-@pytest.mark.parametrize("store", [by_sqlite, by_sqlalchemy])
+@pytest.mark.parametrize("store", [pytest.param(by_sqlite, marks=pytest.mark.long), by_sqlalchemy])
 def test_each_event_has_its_effect_once_wherever_a_process_was_killed(tmp_path: Path, store: Store) -> None:
     warm = Simulation()  # load compiled modules once instead of in each process
     warm.publish("a")

@@ -26,6 +26,8 @@ from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions
 from totalorder.subscriber.positions.store import Holder
 from totalorder.subscriber.positions.store_sync import StoreSync
 
+pytestmark = pytest.mark.may_skip("PostgreSQL is not installed")  # CI installs it only after `make test`.
+
 TABLE = "totalorder_positions"
 
 

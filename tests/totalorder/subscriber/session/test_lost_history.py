@@ -16,6 +16,8 @@ from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Position, SqlitePositions, parse_position
 from totalorder.subscriber.positions.kafka import KafkaPositions
 
+pytestmark = pytest.mark.slow
+
 both_modes = pytest.mark.parametrize("live", [False, True], ids=["stamps", "live"])
 
 
