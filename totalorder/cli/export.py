@@ -73,7 +73,8 @@ def run(
         str | None,
         _option(
             "--start",
-            "Where a new export starts. One that has a saved position resumes there instead.  [default: now]",
+            "Where a new export starts. published:TIME is a time of publication, and a plain time that of the stamps. "
+            "An export that has a saved position resumes there instead.  [default: now]",
             "now|earliest|saved|POSITION|TIME",
         ),
     ] = None,

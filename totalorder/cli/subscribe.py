@@ -103,8 +103,9 @@ def run(
             metavar="saved|now|earliest|POSITION|TIME",
             help='Where to start. "saved" resumes at this id\'s position. "now" starts after all existing events. '
             '"earliest" starts at the oldest point from which Kafka has every event of the topics. You can also give a '
-            "position that --json printed, to start after it, or a time such as 2026-11-30T18:00Z or milliseconds "
-            'since 1970. Any value other than "saved" discards undelivered events before the new start position.',
+            "position that --json printed, to start after it, or a time of publication such as "
+            "published:2026-11-30T18:00Z. A plain time, also in milliseconds since 1970, is that of the stamps. "
+            'Any value other than "saved" discards undelivered events before the new start position.',
         ),
     ] = "saved",
     initial: Annotated[

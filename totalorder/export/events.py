@@ -173,6 +173,7 @@ class EventFeed:
 
     def _subscribe(self) -> Subscriber[Any]:
         settings, store, topic = self._settings, self._store, self._topic
+        initial: Any = self._start if store.starts_at_group and self._start != SAVED else "now"
         try:
             return Subscriber(
                 **settings.source(),
@@ -183,7 +184,7 @@ class EventFeed:
                 live=is_live(settings),
                 positions=store,
                 start=store.start,
-                initial=self._start if store.starts_at_group and self._start != SAVED else "now",
+                initial=initial,
                 group_id=settings.group,
                 standby=self.stands_by,
             )

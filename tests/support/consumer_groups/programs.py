@@ -6,10 +6,19 @@ import signal
 import sys
 import threading
 
+from confluent_kafka import Consumer, KafkaError, KafkaException
+
+
+def commits(consumer, message):
+    try:
+        return consumer.commit(message, asynchronous=False)
+    except KafkaException as error:
+        if error.args[0].code() != KafkaError.STALE_MEMBER_EPOCH:  # the next heartbeat brings the new epoch
+            raise
+    return None
+
 
 def consume(write, topics, group, servers, protocol, **_):
-    from confluent_kafka import Consumer
-
     stopped = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopped.set())
     settings = {"bootstrap.servers": servers, "group.id": group, "group.protocol": protocol}
@@ -22,7 +31,7 @@ def consume(write, topics, group, servers, protocol, **_):
     while not stopped.is_set():
         if (message := consumer.poll(0.1)) is not None and message.error() is None:
             write(message.value())
-            consumer.commit(message, asynchronous=False)
+            assert any(commits(consumer, message) for _ in range(10_000))
     consumer.close()
 
 

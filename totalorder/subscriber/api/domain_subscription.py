@@ -128,15 +128,12 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         self.take_at_once = at_once  # type: ignore[method-assign]
 
     def _start_commits(self) -> None:
-        """A group that is new to the id gets a commit at once, because its offsets count only after one."""
         from totalorder.subscriber.group.committer import GroupCommitter  # the library must not import a client
 
-        session, (link, reached) = self.session, self.session.group
-        self._commits = GroupCommitter(self.options, session.last_saved, reached, session.link_to)
-        is_linked = link is not None and link.name == self.options.group_id
-        self._commits.start(commits_first=not is_linked or not reached)
-        if not is_linked:
-            session.save()
+        session = self.session
+        self._commits = GroupCommitter(self.options, session.last_saved, session.group.reached, session.link_to)
+        self._commits.start()
+        session.save()  # the first commit may have linked the id to the group
 
     def _end_commits(self, *, commits: bool) -> None:
         committer, self._commits = self._commits, None

@@ -80,8 +80,8 @@ class Subscriber(Hostable[Handed]):
             for Kafka. With `positions`, your transaction commits before the stamp arrives. Not available with
             `min_subscriptions = 2`.
         initial: Where an id starts that has no saved position, like Kafka's `auto.offset.reset`: "now", "earliest", a
-            position or a datetime. It has no effect once a process of the id has started, even after `unsubscribe`,
-            or if `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
+            position, a Published or a datetime. It has no effect once a process of the id has started, even after
+            `unsubscribe`, or if `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
         positions: A position store (SqlitePositions, SqlAlchemyPositions or KafkaPositions). `run` or `ack` then writes
             the position in the application's transaction, so each event takes effect exactly once, even across crashes.
             A new process resumes from the store. The position in Kafka follows it every two seconds, or every
@@ -103,7 +103,7 @@ class Subscriber(Hostable[Handed]):
             others are reported as filtered and are acknowledged automatically, never ahead of a returned event.
             With `positions`, the next `ack` covers them.
         start: Where to start. "saved" resumes after the last acknowledged event; any other value discards undelivered
-            events before the new start. "now" starts with new events. A Position, a datetime or "earliest" (see Reader)
+            events before the new start. "now" starts with new events. A position, a time or "earliest" (see Reader)
             may lie before the id first subscribed. Events from before the subscription are delivered after all stamps
             since that point have been read; the lease is not renewed during that read. Later processes should use
             "saved" or a position stored since. If a process is killed while it applies such a start, the next one
@@ -135,7 +135,8 @@ class Subscriber(Hostable[Handed]):
             uses less CPU.
         control_key: The key that signs requests if the domain requires signatures: the id's own key, the secret key of
             its key pair (`totalorder control-key` creates both kinds), or the domain's key.
-        start_timeout_s: How many seconds to wait for the sequencer to respond to a request.
+        start_timeout_s: How many seconds to wait for the sequencer to respond to a request. At the start, this time
+            begins again whenever the job has stamped a batch of older events.
         outage_timeout_s: How many seconds to retry while no broker responds.
         max_buffered: The approximate maximum number of buffered events per Kafka partition.
 

@@ -57,10 +57,9 @@ class GroupCommitter:
         """Offsets that are known to hold an event."""
         self._problem, self._warn_at = "", 0.0
 
-    def start(self, *, commits_first: bool) -> None:
-        """Start the thread. With `commits_first`, try one commit before that."""
-        if commits_first:
-            self._attempt(commits=True)
+    def start(self) -> None:
+        """Try one commit, so that every partition has an offset before any event is delivered. Start the thread."""
+        self._attempt(commits=True)
         self._thread.start()
 
     def close(self, *, commits: bool) -> None:
@@ -112,11 +111,12 @@ class GroupCommitter:
         if not offsets:
             return
 
-        # 2. Markers matter only where no later event has passed them.
+        # 2. Markers matter only where no later event has passed them. A start does not wait for that search.
         is_last = self._closing.is_set()
         resting = {at: offset for at, offset in offsets.items() if is_last or offset == self._reached.get(at, 0)}
-        with suppress(Error):  # an offline partition must not stop the commit
-            offsets |= self._after_markers(resting)
+        if self._thread.is_alive():
+            with suppress(Error):  # an offline partition must not stop the commit
+                offsets |= self._after_markers(resting)
         self._reached = reached | offsets
 
         # 3. Kafka has no conditional commit, so the check comes right before it.

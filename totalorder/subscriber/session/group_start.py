@@ -94,19 +94,22 @@ def adopt(
 def follow(
     group: "Handover | None",
     saved: SavedPosition | None,
-    position: Progress | None,
+    chosen: Progress | None,
     topics: Collection[str],
     is_restored: Callable[[str, bool], bool],
 ) -> GroupStart:
     """Continue a saved link, and add what the group's consumers have committed since.
 
-    A start before the saved position is a replay, which ends the link. `is_restored` returns whether the store is now
-    before a position that it had. In doubt it returns True, unless its second argument lets it wait for the stamps.
+    `chosen` is an explicit start. One before a finished event is a replay, which ends the link. `is_restored` returns
+    whether the store is now before a position that it had. In doubt it returns True, unless its second argument lets it
+    wait for the stamps.
     """
     if saved is None or (link := saved.group) is None or not saved.position.topics:
         return GroupStart()
-    if position is not None and position.g < saved.position.g:
+    if chosen is not None and chosen.g < saved.position.g:
         return GroupStart()
+    if chosen is not None and beyond(saved.finished or {}, chosen.sources):
+        return GroupStart(GroupLink("", link.handled))
     if group is None or group.name != link.name:
         return GroupStart(link)
 

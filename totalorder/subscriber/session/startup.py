@@ -177,7 +177,8 @@ class Takeover:
                 start = self._with_unstamped(start, claim, choice)
             if plan.basis is not Basis.GROUP:
                 is_restored = partial(self._is_restored, plan, claim)
-                start = start._replace(group=follow(group, claim.saved, start.position, topics, is_restored))
+                chosen = start.position if start.is_chosen else None
+                start = start._replace(group=follow(group, claim.saved, chosen, topics, is_restored))
 
         # 5. Build the machine.
         self._waiting.restart()
@@ -295,7 +296,9 @@ class Takeover:
                 self._check_initial()
                 return self._at_point("initial", options.initial, grant, choice)
             case Basis.FIRST_GRANT:
-                return _Start(unsaved and Progress.at(unsaved, if_all_match(choice.pattern, unsaved.topics)))
+                if unsaved is None:
+                    return _Start(None)
+                return _Start(Progress.at(unsaved, if_all_match(choice.pattern, unsaved.topics)))
 
     def _check_initial(self) -> None:
         initial = self._options.initial

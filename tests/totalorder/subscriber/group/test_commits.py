@@ -39,6 +39,12 @@ def test_a_reset_of_a_stopped_service_is_reported(sim, service, caplog):
     assert "a[0] from 2 to 10" in caplog.text
 
 
+def test_every_partition_has_an_offset_before_the_first_delivery(sim):
+    sim.commit(a0=3)
+    sim.service()
+    assert sim.offsets() == {"a0": 3, "a1": 10, "b0": 10, "b1": 10}
+
+
 def test_expired_offsets_return(sim, service):
     sim.commit_round()
     sim.groups.commits.clear()

@@ -162,6 +162,18 @@ def test_a_replay_gets_the_events_that_the_group_has_committed(sim):
     assert received(sim) == sim.stamped_values()
 
 
+def test_so_does_a_replay_of_events_that_had_no_stamps(sim):
+    with sim.service() as service:
+        assert service.poll(5) is None
+        start, sim.running = service.position, False
+        sim.fill(1)
+        events = values(drain(service, ack=True))
+    sim.running = True
+    sim.service(start=start).close()
+    assert set(sim.offsets().values()) == {10}
+    assert received(sim) == events
+
+
 def test_a_group_that_is_new_to_an_id_does_not_move_it(sim, caplog):
     received(sim, group_id=None)
     sim.fill(1)

@@ -102,7 +102,5 @@ def test_no_event_is_missed_and_only_a_kill_repeats_one(sim, tmp_path, live, has
     assert kills or counts == Counter(order)
     assert not has_store or len(switches.by_service) == len(set(switches.by_service))
     assert all(run == sorted(run, key=order.index) for run in switches.runs)
-    assert [sim.offsets()[f"{topic}{at}"] for topic, at in PLACES] == [
-        sim.kafka.end(Partition(*at)) for at in PLACES
-    ]
+    assert [sim.offsets()[f"{topic}{at}"] for topic, at in PLACES] == [sim.kafka.end(Partition(*at)) for at in PLACES]
     assert seed or sim.violations() == {}
