@@ -348,7 +348,7 @@ TABLES: Mapping[str, Table] = MappingProxyType(
                     (
                         '"acknowledged" or "parked". If the process ended before that: "failed", "unacknowledged", or '
                         '"unstarted" if the handler had not started. The application did not get an event that is '
-                        '"filtered" (by `where`) or "skipped" (compacted). Null if unknown.'
+                        '"filtered" (by `where`) or "skipped" (compacted, or by a reset). Null if unknown.'
                     ),
                 ),
                 ("attempts", "INT?", "Times that this process gave it to the application. Null if unknown."),

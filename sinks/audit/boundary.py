@@ -112,7 +112,7 @@ FROM (
   UNION ALL
   SELECT subscriber, CAST(stretch AS BIGINT), granted_g, owed.g
   FROM owed CROSS JOIN edge
-  WHERE owed.g <= edge.g AND NOT was_received
+  WHERE owed.g <= edge.g AND NOT was_received AND NOT was_reset
     AND CASE WHEN was_passed_over THEN notice_g > edge.g ELSE owed.g > last_received_g END
 )
 GROUP BY subscriber, stretch, granted_g""",

@@ -25,7 +25,7 @@ heard AS (
   SELECT subscriber, nonce FROM deliveries UNION SELECT subscriber, nonce FROM baseline WHERE kind = 'process'
 ),
 pending AS (
-  SELECT subscriber, granted_g FROM owed WHERE NOT was_received AND NOT was_passed_over
+  SELECT subscriber, granted_g FROM owed WHERE NOT was_received AND NOT was_passed_over AND NOT was_reset
   UNION
   SELECT subscriber, granted_g FROM baseline WHERE kind = 'pending'
 ),

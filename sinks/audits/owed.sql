@@ -8,7 +8,8 @@
 --   was_passed_over means that the subscriber's next delivery after the event is a notice of expired stamps,
 --   whose position is notice_g. is_discarded means that the event comes after the last one received in its stretch, and
 --   that the subscriber has since unsubscribed or received an event of a later stretch. Until then it is_pending, because
---   a new process normally resumes where the previous one stopped.
+--   a new process normally resumes where the previous one stopped. was_reset means that `subscriptions reset` skipped the
+--   event, and that no process has reported it. Such an event is discarded too.
 WITH changes AS (
   SELECT *,
     lead(g, 1, 9223372036854775807) OVER changed AS until_g,
@@ -38,7 +39,10 @@ owing AS (
   WHERE g > (SELECT after_g FROM complete)
 ),
 received AS (
-  SELECT DISTINCT subscriber, kafka_topic, topic_id, partition, offset FROM deliveries
+  SELECT subscriber, kafka_topic, topic_id, partition, offset,
+    bool_or(coalesce(outcome, '') <> 'skipped' OR coalesce(tag, '') = 'compacted') AS by_process
+  FROM deliveries
+  GROUP BY subscriber, kafka_topic, topic_id, partition, offset
 ),
 leaps AS (
   SELECT subscriber, after_g, g
@@ -52,7 +56,7 @@ leaps AS (
 ),
 joined AS (
   SELECT held.*, owing.n, owing.g, owing.kafka_topic, owing.topic_id, owing.partition, owing.offset,
-    received.subscriber IS NOT NULL AS was_received,
+    coalesce(by_process, false) AS was_received, coalesce(NOT by_process, false) AS was_reset,
     received.subscriber IS NULL AND leaps.g IS NOT NULL AS was_passed_over, leaps.g AS notice_g
   FROM held
   JOIN owing ON owing.topic = held.topic AND owing.g > held.granted_g AND owing.g <= held.until_g
@@ -71,6 +75,6 @@ placed AS (
   FROM joined
 )
 SELECT *,
-  NOT was_received AND NOT was_passed_over AND g > last_received_g AND has_moved_on AS is_discarded,
-  NOT was_received AND NOT was_passed_over AND g > last_received_g AND NOT has_moved_on AS is_pending
+  was_reset OR (NOT was_received AND NOT was_passed_over AND g > last_received_g AND has_moved_on) AS is_discarded,
+  NOT was_received AND NOT was_passed_over AND NOT was_reset AND g > last_received_g AND NOT has_moved_on AS is_pending
 FROM placed

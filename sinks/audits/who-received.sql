@@ -3,10 +3,16 @@
 -- how: The neighbours are taken from the subscriber's own delivery order. Events that the application did not get are
 --   left out. An inferred row has the tag "inferred", and neither a time nor neighbours.
 -- judges: never
-WITH told AS (
-  SELECT *, concat(topic, '#', n) AS name FROM deliveries
+WITH reported AS (
+  SELECT *, min(CASE WHEN outcome = 'skipped' AND coalesce(tag, '') <> 'compacted' THEN generation END)
+    OVER (PARTITION BY subscriber, g) AS reset_generation
+  FROM deliveries
   WHERE subscriber IN (SELECT subscriber FROM deliveries WHERE topic = :topic AND n = :n)
     AND coalesce(outcome, '') NOT IN ('filtered', 'unstarted')
+),
+told AS (
+  SELECT *, concat(topic, '#', n) AS name FROM reported
+  WHERE NOT coalesce(generation >= reset_generation AND (inferred OR outcome = 'skipped'), false)
 ),
 neighbours AS (
   SELECT *, lag(name) OVER one AS before, lead(name) OVER one AS after

@@ -9,7 +9,7 @@ from typing import Literal
 _UNFINISHED = ("failed", "unacknowledged", "unstarted")
 """The outcomes after which the event is still pending, so that the id's next process gets it."""
 
-State = Literal["finished", "waiting", "skipped", "unsubscribed", "unknown"]
+State = Literal["finished", "reset", "waiting", "skipped", "unsubscribed", "unknown"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,6 +24,11 @@ class Delivery:
     attempts: int | None
     error: str | None
     inferred: bool | None
+
+    @property
+    def is_reset(self) -> bool:
+        """Whether the row says that `subscriptions reset` skipped the event."""
+        return self.outcome == "skipped" and self.tag != "compacted"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,8 +54,9 @@ class SubscriberTrace:
     """What became of one event at one subscriber.
 
     Attributes:
-        state: "finished" if a delivery completed it. Otherwise "skipped" if the subscriber has finished a later event,
-            "unsubscribed" if it left first, "unknown" if it has never sent a receipt, and else "waiting".
+        state: "finished" if a delivery completed it. Otherwise "reset" if an operator skipped it, "skipped" if the
+            subscriber has finished a later event, "unsubscribed" if it left first, "unknown" if it has never sent a
+            receipt, and else "waiting".
     """
 
     subscriber: str
@@ -104,6 +110,15 @@ class Trace:
     is_lost: bool = False
 
 
+def _without_echoes(deliveries: Iterable[Delivery]) -> tuple[Delivery, ...]:
+    """Drops the inferred rows that follow a reset. In a store, a skipped event looks like a finished one."""
+    kept: list[Delivery] = []
+    for delivery in deliveries:
+        if not (delivery.inferred and kept and kept[-1].is_reset):
+            kept.append(delivery)
+    return tuple(kept)
+
+
 class Subscribers:
     """The subscriptions and progress of all subscribers.
 
@@ -127,7 +142,7 @@ class Subscribers:
 
         traces = []
         for name in sorted(names):
-            own = tuple(delivery for delivery in deliveries if delivery.subscriber == name)
+            own = _without_echoes(delivery for delivery in deliveries if delivery.subscriber == name)
             progress = self._progress.get(name)
             traces.append(
                 SubscriberTrace(
@@ -147,8 +162,10 @@ class Subscribers:
         return earlier > 0 and event.topic in self._changes[name][earlier - 1].topics
 
     def _state(self, name: str, event: EventTrace, deliveries: Sequence[Delivery]) -> State:
-        if any(delivery.outcome not in _UNFINISHED for delivery in deliveries):
+        if any(delivery.outcome not in _UNFINISHED and not delivery.is_reset for delivery in deliveries):
             return "finished"
+        if deliveries and deliveries[-1].is_reset:
+            return "reset"
         if name not in self._progress:
             return "unknown"
 

@@ -65,7 +65,7 @@ def _event_lines(event: EventTrace) -> Iterator[str]:
                 untimed.append(f"{name}: finished, as inferred by a later process")
             else:
                 timed.append((delivery.time_ms, f"{name}: {_delivery_text(delivery)}"))
-        if subscriber.state != "finished":
+        if subscriber.state in _STATES:
             untimed.append(f"{name}: {_state_text(subscriber)}")
 
     for time_ms, text in sorted(timed, key=lambda step: step[0]):
@@ -77,6 +77,8 @@ def _event_lines(event: EventTrace) -> Iterator[str]:
 
 
 def _delivery_text(delivery: Delivery) -> str:
+    if delivery.is_reset:
+        return "skipped by a reset"
     text = _OUTCOMES.get(delivery.outcome) or _text(delivery.outcome or "")
     if delivery.tag in ("lost", "lost again"):
         text = "got a loss notice instead"
