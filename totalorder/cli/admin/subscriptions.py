@@ -1,8 +1,11 @@
-"""`totalorder subscriptions end`: ends a subscription that no process will resume."""
+"""`totalorder subscriptions`: moves a stopped subscriber, or ends a subscription that no process will resume."""
 
 import secrets
 import time
+from collections import Counter
+from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -16,20 +19,28 @@ from totalorder.cli.options import (
     Json,
     Kafka,
     ResponseTimeout,
+    escape_controls,
     json_line,
     kafka_settings,
     notice_if_slow,
+    place_of,
 )
 from totalorder.errors import Error, Rejected, SequencerUnavailable, SettingsError
-from totalorder.text import did_you_mean
+from totalorder.text import did_you_mean, few
 
 if TYPE_CHECKING:
     from totalorder.kafka.transport import Transport
+    from totalorder.reset.procedure import Result
     from totalorder.sequencer.wire.control import Ended, Link
     from totalorder.sequencer.wire.names import DomainTopics
     from totalorder.sequencer.wire.signing import Signer
 
 _POLL_S = 0.2
+_MAX_TOPICS = 10
+_RESET_HELP = """Move a stopped subscriber to a time or a position, or past one bad event.
+
+The sequencer must be running. Unlike kafka-consumer-groups, this needs no --execute: use --check first.
+"""
 _HELP = """End an abandoned or expired subscription for good. The sequencer must be running.
 
 Its undelivered events are discarded. A process that still holds the id stops, and the next one starts with new events.
@@ -40,7 +51,140 @@ def register(app: typer.Typer) -> None:
     """Add the command group."""
     group = typer.Typer(rich_markup_mode=None, no_args_is_help=True)
     group.command("end", help=_HELP)(end)
-    app.add_typer(group, name="subscriptions", help="End a subscription. `totalorder status` lists them.")
+    group.command("reset", help=_RESET_HELP)(reset)
+    app.add_typer(group, name="subscriptions", help="Reset or end a subscription. `totalorder status` lists them.")
+
+
+def reset(
+    id: Annotated[str, typer.Argument(metavar="ID", help="The subscriber id.")],  # noqa: A002
+    to: Annotated[
+        str | None,
+        typer.Option(
+            "--to",
+            metavar="POINT",
+            help="earliest, now, a position, or a time of publication such as published:2026-11-30T18:00Z. A plain "
+            "time is that of the stamps.",
+        ),
+    ] = None,
+    skip: Annotated[
+        list[str] | None,
+        typer.Option("--skip", metavar="TOPIC:PARTITION:OFFSET", help="Skip this event, and no other."),
+    ] = None,
+    where: Annotated[
+        str | None, typer.Option("--where", metavar="CONDITION", help="With --skip: the subscriber's filter.")
+    ] = None,
+    check: Annotated[
+        bool, typer.Option("--check", "--dry-run", help="Count what would be repeated or skipped, and change nothing.")
+    ] = False,
+    database: Annotated[
+        str | None,
+        typer.Option("--database", metavar="FILE|URL", help="The position store: a SQLite file or a SQLAlchemy URL."),
+    ] = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="Reset although the last process has not closed. If it runs, it is fenced.")
+    ] = False,
+    receipts: Annotated[
+        bool, typer.Option("--receipts/--no-receipts", help="Record the skipped events for the lineage tables.")
+    ] = True,
+    timeout_s: Annotated[
+        float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Wait this long for the sequencer.")
+    ] = 30.0,
+    domain: Domain = DEFAULT_DOMAIN,
+    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
+    kafka: Kafka = None,
+    control_key_file: ControlKeyFile = None,
+    as_json: Json = False,
+) -> None:
+    """Plans a reset, applies it unless `check` is set, and prints its counts."""
+    settings = kafka_settings(kafka)
+    if (to is not None) + len(skip or ()) != 1:
+        raise SettingsError(
+            "Give either --to or one --skip", remedy="For example: --to published:2026-11-30T18:00Z --check"
+        )
+    if where is not None and not skip:
+        raise SettingsError("--where needs --skip: a position applies to all events", remedy="Leave out --where")
+
+    from totalorder.control_keys import read_keys
+    from totalorder.kafka.builtin.transport import BuiltinTransport
+    from totalorder.reset import procedure
+    from totalorder.reset.database import open_store
+    from totalorder.reset.plan import Location
+    from totalorder.sequencer.wire.names import DomainTopics
+    from totalorder.subscriber.options import Options
+    from totalorder.subscriber.validation import check_name
+
+    check_name(id, domain)
+    target = Location.parse(skip[0]) if skip else place_of("--to", to or "", "earliest", "now")
+    connect = partial(BuiltinTransport, bootstrap_servers, settings, prompt=DomainTopics(domain=domain).own())
+    run = procedure.check if check else partial(procedure.reset, force=force)
+
+    with open_store(database) as store, notice_if_slow(f"Waiting for the stamps of domain {domain} …"):
+        options = Options(
+            topics=None,
+            start="saved",
+            id=id,
+            domain=domain,
+            bootstrap_servers=bootstrap_servers,
+            kafka=settings,
+            positions=store,
+            where=where,
+            receipts=receipts,
+            control_key=read_keys(control_key_file)[0] if control_key_file else None,
+            start_timeout_s=timeout_s,
+        )
+        result = run(connect, options, target)
+
+    if as_json:
+        print(json_line(_reset_object(id, result, is_applied=not check)))
+    else:
+        print(escape_controls("\n".join(_reset_lines(id, result, is_applied=not check))))
+
+
+def _reset_object(id_: str, result: "Result", *, is_applied: bool) -> dict[str, object]:
+    return {
+        "id": id_,
+        "applied": is_applied,
+        "from": str(result.before),
+        "to": str(result.after),
+        "repeated": result.plan.repeated,
+        "skipped": result.plan.skipped,
+        "warnings": list(_reset_warnings(result, is_applied=is_applied)),
+    }
+
+
+def _reset_lines(id_: str, result: "Result", *, is_applied: bool) -> Iterator[str]:
+    yield f"Reset the subscription {id_}." if is_applied else f"Checked a reset of {id_}. Nothing was changed."
+    yield f"  from      {result.before}"
+    yield f"  to        {'the same position, with the event marked in the store' if result.plan.mark else result.after}"
+    yield f"  repeats   {_events(result.plan.repeated)}"
+    yield f"  skips     {_events(result.plan.skipped)}"
+    yield from _reset_warnings(result, is_applied=is_applied)
+
+
+def _events(counts: Counter[str]) -> str:
+    if not counts:
+        return "no events"
+    topics = few([f"{count:,} of {topic}" for topic, count in counts.most_common()], _MAX_TOPICS)
+    return f"{counts.total():,} event{'s' if counts.total() > 1 else ''}: {topics}"
+
+
+def _reset_warnings(result: "Result", *, is_applied: bool) -> Iterator[str]:
+    plan = result.plan
+    if plan.doubt:
+        yield f"The subscriber's counts are incomplete, because {plan.doubt}."
+    if plan.losses:
+        yield "It also skips the notices of events that Kafka deleted before they were stamped."
+    if plan.deleted:
+        yield (
+            f"Kafka has deleted {plan.deleted:,} of the repeated events, so the service needs "
+            'on_lost="skip". --to earliest starts after them.'
+        )
+    if plan.repeated and plan.subscription.saved.stored:
+        yield "Repeated events take effect again. The reset does not undo their changes to the database."
+    if not result.is_stopped and is_applied:
+        yield "Its last process had not closed. If it is running, it stops with Fenced."
+    elif not result.is_stopped:
+        yield "Its last process has not closed. Stop it before the reset, or add --force if it was killed."
 
 
 def end(

@@ -6,6 +6,7 @@ connection. Steps that need both Kafka and the store run wholly in the polling t
 
 import asyncio
 import inspect
+import shlex
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -20,6 +21,7 @@ from totalorder.subscriber.handlers.policy import RULES, End, FailurePolicy, Kin
 from totalorder.subscriber.handlers.retries import Retries
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
+from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.failures import Cause, cause_of
 from totalorder.subscriber.positions.store import StoreConnections
 
@@ -137,8 +139,21 @@ class Attempts:
             raised = HandlerFailed if self._store is None else failure.error_class(history)
             is_rejected = kind is Kind.UNAVAILABLE and cause_of(error, self._unrelated) is Cause.REJECTED
             remedy = _REJECTED if is_rejected else _REMEDIES[kind]
+            if kind is Kind.EVENT:
+                remedy += self._how_to_skip(event)
             raise raised(f"{what}: {describe_error(error)}", remedy=remedy) from error
         return None if decision is End.PARK else decision
+
+    def _how_to_skip(self, event: Item) -> str:
+        """Return a sentence with the command that skips the event, if its subscription can be reset."""
+        if not isinstance(event, Event) or not isinstance(event.origin, Position) or hasattr(event, "site"):
+            return ""
+        location = f"{event.kafka_topic}:{event.partition}:{event.offset}"
+        command = f"totalorder subscriptions reset {self._host.id} --domain {event.origin.domain} --skip {location}"
+        if (where := self._host.source.options.where) is not None:
+            command += f" --where {shlex.quote(where)}"
+        database = "" if self._store is None else ", with --database for a SQL store"
+        return f". To skip only this event, stop the service and run `{command}`{database}"
 
     # --- the handler --------------------------------------------------------------------------------------------------
 

@@ -23,6 +23,7 @@ from totalorder.subscriber.positions.store import (
     MARKS_TABLE,
     Execute,
     Holder,
+    PositionRow,
     PositionStore,
     Storable,
     split_note,
@@ -61,6 +62,7 @@ _LOCK = f"UPDATE totalorder_positions SET nonce = nonce WHERE {_OWN} AND {HAS_NO
 _AT_ONCE = 100
 """The number of marks that one statement deletes."""
 _NOT_CLAIMED = "Create a new Subscriber when the database is available; nothing is lost"
+_NOT_MARKED = "Try again with a login that may create the table totalorder_marks and write to totalorder_schema"
 _NOT_READY = (
     "Nothing is lost; try again when the database is available. The first run with concurrency must be allowed to "
     "create the table totalorder_marks and to write to totalorder_schema"
@@ -98,7 +100,7 @@ class Marks:
         self.inherited: set[str] = set()
         """The marks that previous processes have left."""
         self.lost: list[str] = []
-        """Marks from a lost history, which `take_over` deletes."""
+        """Marks from a lost history or before a new position, which `take_over` deletes."""
 
     def witnesses(self) -> dict[str, Witness]:
         """Return the witness of each stored mark that has one."""
@@ -108,6 +110,16 @@ class Marks:
             with self._store._own(waits=True) as execute:
                 rows = execute(_READ_NOTES, self._values)[1]
         return {mark: witness for mark, noted in rows if (witness := Witness.parse(split_note(noted)[1][1:]))}
+
+    def peek(self) -> tuple[PositionRow | None, frozenset[str]]:
+        """Return the id's row with its note, and the marks of finished events. It claims neither."""
+        store = self._store
+        with store._wrapping_errors("be read", "Check the database's address and the login"):
+            row = store._peek(self._holder) if store._has_table("totalorder_positions") else None
+            if not store._has_table(MARKS_TABLE):
+                return row, frozenset()
+            with store._own(waits=True) as execute:
+                return row, frozenset(mark for (mark,) in execute(_READ, self._values)[1] if mark.startswith(DONE))
 
     def is_at(self, start: object) -> bool:
         """Return whether there may be marks and `start` is the stored position, so that the marks still apply."""
@@ -177,6 +189,16 @@ class Marks:
             raise
         if not is_held:
             raise self._fenced()
+
+    def add(self, mark: str) -> None:
+        """Commit a mark without a handler, so that the next process skips its event. The id's row must be claimed."""
+        store = self._store
+        with store._wrapping_errors("mark an event", _NOT_MARKED):
+            require_marks_version(store)
+            store._create_table(MARKS_TABLE, _CREATE)
+            with store._own(waits=True) as execute:
+                self._dismiss_workers(execute)
+                execute(_INSERT, {**self._values, "mark": mark})
 
     def note_parking(self, event: Event | Lost) -> str:
         """Commit a mark that says that the event is about to be parked, and return it."""

@@ -1,0 +1,53 @@
+"""Opens the position store that `--database` names."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from totalorder.errors import EnvironmentProblem, SettingsError
+from totalorder.subscriber.positions.sqlite import SqlitePositions
+from totalorder.subscriber.positions.store import PositionStore
+from totalorder.user_input import user_path
+
+_FORMS = "Give a SQLite file, or a SQLAlchemy URL such as postgresql+psycopg://USER@HOST/DATABASE"
+
+
+@contextmanager
+def open_store(database: str | None) -> Iterator[PositionStore | None]:
+    """Yield the store in a SQLite file or at a SQLAlchemy URL. No error shows the text, which may have a password."""
+    if database is None:
+        yield None
+    elif "://" not in database:
+        yield _in_file(database)
+    elif database.startswith("sqlite"):
+        yield _in_file(database.partition(":///")[2].partition("?")[0])
+    else:
+        with _at_url(database) as store:
+            yield store
+
+
+def _in_file(name: str) -> PositionStore:
+    if not (path := user_path(name)).is_file():
+        raise SettingsError("--database is neither an existing file nor the URL of a database", remedy=_FORMS)
+    return SqlitePositions(path)
+
+
+@contextmanager
+def _at_url(url: str) -> Iterator[PositionStore]:
+    from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions  # it names the extra, if that is missing
+
+    # isort: split
+    from sqlalchemy import create_engine
+    from sqlalchemy.exc import ArgumentError
+
+    try:
+        engine = create_engine(url)
+    except (ArgumentError, ValueError):
+        raise SettingsError("--database is not a URL that SQLAlchemy knows", remedy=_FORMS) from None
+    except ImportError as error:
+        raise EnvironmentProblem(
+            f"The driver for --database is missing: {error}", remedy="Install it, or name another driver in the URL"
+        ) from None
+
+    store = SqlAlchemyPositions(engine)
+    with store._reserved():
+        yield store
