@@ -44,11 +44,11 @@ from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.receipts.log import ReceiptLog
 from totalorder.subscriber.session.deadline import TIMED_SEND_S, WAIT_S, RequestDeadline
 from totalorder.subscriber.session.drain import DrainTracker
-from totalorder.subscriber.session.group_start import GroupStart
 from totalorder.subscriber.session.ownership import OwnershipCheck
 from totalorder.subscriber.session.reservation_sizer import ReservationSizer
 from totalorder.subscriber.session.reservations import Reservations
 from totalorder.subscriber.session.resume.early_start import Resumption
+from totalorder.subscriber.session.resume.group_start import GroupStart
 from totalorder.subscriber.session.stamp_gap import StampGapRecovery
 from totalorder.subscriber.session.stamped import StampedSession
 from totalorder.subscriber.session.startup import StartupState, Takeover

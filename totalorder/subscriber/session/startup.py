@@ -24,12 +24,12 @@ from totalorder.subscriber.receipts.carried import carried_in
 from totalorder.subscriber.receipts.log import ReceiptLog
 from totalorder.subscriber.session.deadline import WARN_S, RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
-from totalorder.subscriber.session.group_start import GroupStart, adopt, check_domain, follow
 from totalorder.subscriber.session.inheritance import InheritanceCheck
 from totalorder.subscriber.session.resume.early_start import EarlyStart, Resumption, check_options
+from totalorder.subscriber.session.resume.group_start import GroupStart, adopt, check_domain, follow
 from totalorder.subscriber.session.resume.prediction import JobResponded, NeedsJob
-from totalorder.subscriber.session.start_plan import Basis, StartFacts, StartPlan, plan_start
-from totalorder.subscriber.session.start_points import StartPoints
+from totalorder.subscriber.session.resume.start_plan import Basis, StartFacts, StartPlan, plan_start
+from totalorder.subscriber.session.resume.start_points import StartPoints
 from totalorder.subscriber.session.subscription import SubscriptionManager
 from totalorder.subscriber.start import Start, check_start_point
 from totalorder.subscriber.witness import Witnesses

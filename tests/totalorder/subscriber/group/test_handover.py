@@ -12,7 +12,7 @@ from live_delivery.domain import drain, values
 
 from totalorder import EventsLost, SettingsError, SqlitePositions, StateError, SubscriptionEnded
 from totalorder.kafka.transport import Partition
-from totalorder.subscriber.session.start_plan import Basis, StartFacts, plan_start
+from totalorder.subscriber.session.resume.start_plan import Basis, StartFacts, plan_start
 
 
 def received(sim, **settings):

@@ -1,4 +1,6 @@
-"""Lets an existing live id resume before the job has granted it (docs/adr/0065).
+"""Finds where a process starts. `session.startup` has the procedure.
 
-`prediction` has the rules, without I/O. `early_start` sends the request and finds where to resume.
+`start_plan` decides, `start_points` searches the stamps, and `group_start` adds a consumer group's offsets. An existing
+live id can resume before the job has granted it (docs/adr/0065): `prediction` has those rules, without I/O, and
+`early_start` sends the request.
 """

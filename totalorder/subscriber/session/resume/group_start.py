@@ -16,7 +16,7 @@ from totalorder.subscriber.group.offsets import Offsets, beyond, finished, highe
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.subscriber.session.start_points import StartPoints
+from totalorder.subscriber.session.resume.start_points import StartPoints
 
 if TYPE_CHECKING:
     from totalorder.subscriber.group.handover import Handover
