@@ -162,7 +162,8 @@ class Settings(BaseSettings):
     starting_offsets: str = "earliest"
     """Where a new domain starts reading its event topics: "earliest", "latest", a time with a zone such as
     `2026-03-01T09:00Z`, or an offset for every partition such as `{"orders": {"0": 42, "1": -2}}`. As in Spark, -2 is
-    the earliest offset and -1 the latest. After a restart, the job resumes from its checkpoint."""
+    the earliest offset and -1 the latest. `groups:billing,shipping` starts each partition at the lowest offset that
+    these consumer groups still need. After a restart, the job resumes from its checkpoint."""
     unroutable: Literal["skip", "fail"] = "skip"
     """What to do with an event that has no valid pub/sub topic. "skip" logs and counts it, and "fail" stops the job."""
     on_topic_deleted: Literal["retire", "stop"] = "retire"

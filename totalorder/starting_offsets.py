@@ -5,9 +5,10 @@ from collections.abc import Mapping
 from datetime import datetime
 
 EARLIEST, LATEST = -2, -1
-StartingOffsets = int | datetime | Mapping[tuple[str, int], int]
-"""`EARLIEST` or `LATEST`, a time, or an offset for each topic and partition."""
+StartingOffsets = int | datetime | Mapping[tuple[str, int], int] | frozenset[str]
+"""`EARLIEST` or `LATEST`, a time, an offset for each topic and partition, or the names of consumer groups."""
 
+_GROUPS = "groups:"
 _WORDS = {"earliest": EARLIEST, "latest": LATEST}
 _TABLE = '{"orders": {"0": 42, "1": -2}}'
 
@@ -19,12 +20,18 @@ def parse_starting_offsets(text: str) -> StartingOffsets:
         return _WORDS[text]
     if text.startswith("{"):
         return _table(text)
+    if text.startswith(_GROUPS):
+        names = frozenset(name.strip() for name in text.removeprefix(_GROUPS).split(","))
+        if "" in names:
+            raise ValueError("a consumer group needs a name, as in groups:billing,shipping")
+        return names
 
     try:
         time = datetime.fromisoformat(text)
     except ValueError:
         raise ValueError(
-            f"must be 'earliest', 'latest', a time such as 2026-03-01T09:00Z, or offsets such as {_TABLE}"
+            "must be 'earliest', 'latest', a time such as 2026-03-01T09:00Z, consumer groups such as "
+            f"groups:billing,shipping, or offsets such as {_TABLE}"
         ) from None
     if time.tzinfo is None:
         raise ValueError("the time needs a zone, as in 2026-03-01T09:00Z or 2026-03-01T09:00+01:00")

@@ -1,14 +1,20 @@
 """Logs finished batches: a summary every few seconds, or one line per batch."""
 
 import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
 from statistics import median
 from typing import Any
 
+from totalorder.monitoring.assessment import duration
 from totalorder.streaming.query.progress import BatchProgress
 
 PERIOD_S = 5.0
 """The minimum time between summaries. The first batch after a longer idle period is logged immediately."""
+_MIN_BATCHES = 3
+"""A backlog is logged if it needs more batches than this."""
+_KEPT = 6
+"""The time left is estimated from the last few lines only, because the first batches are slow."""
 
 
 class BatchLog:
@@ -32,6 +38,7 @@ class BatchLog:
         self._logged_s: float | None = None
         self._gathered: list[BatchProgress] = []
         self._warned_of_unsigned = False
+        self._catch_up = CatchUpLog(log)
 
     def add(self, batch: BatchProgress) -> None:
         """Records a finished batch."""
@@ -57,6 +64,7 @@ class BatchLog:
         else:
             stood_s = self._stood_s()
             self._log.info("batches", **_several(batches), **({"stood_s": round(stood_s, 1)} if stood_s else {}))
+        self._catch_up.note(batches, self._logged_s)
 
     def _warn_of_unroutable(self, batches: list[BatchProgress]) -> None:
         count = sum(batch.figures["unroutable"] for batch in batches)
@@ -122,3 +130,37 @@ def _several(batches: list[BatchProgress]) -> dict[str, Any]:
 
 def _range(first: int, last: int) -> str:
     return f"{first}..{last}" if last >= first else "-"
+
+
+class CatchUpLog:
+    """Logs the progress through a backlog, from the source's count of the offsets that no batch has taken."""
+
+    def __init__(self, log: Any) -> None:
+        self._log = log
+        self._lines: deque[tuple[float, int]] = deque(maxlen=_KEPT)
+        """The time and the offsets left at the last lines. It is empty unless the job is catching up."""
+        self._stamped = 0
+
+    def note(self, batches: Sequence[BatchProgress], now_s: float) -> None:
+        """Counts finished batches, and logs a line if one is due."""
+        left = batches[-1].looks.get("left")
+        sizes = [batch.figures["events"] for batch in batches]
+        is_long = left is not None and left > _MIN_BATCHES * max(sizes) > 0
+        if not (self._lines or is_long):
+            return
+
+        self._stamped += sum(sizes)
+        if left == 0:
+            self._log.info("caught up")
+            self._lines.clear()
+            self._stamped = 0
+        elif left is not None and (not self._lines or now_s >= self._lines[-1][0] + PERIOD_S):
+            done = f"{100 * self._stamped // (self._stamped + left)}%"
+            self._log.info("catching up", done=done, events_left=left, time_left=self._time_left(left, now_s))
+            self._lines.append((now_s, left))
+
+    def _time_left(self, left: int, now_s: float) -> str:
+        if not self._lines:
+            return "unknown"
+        since_s, former = self._lines[0]
+        return duration(left * (now_s - since_s) / (former - left)) if left < former else "not gaining"

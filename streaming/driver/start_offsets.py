@@ -9,6 +9,9 @@ import structlog
 from totalorder.config import Settings
 from totalorder.jobs.topics.facts import TopicFacts, refuse
 from totalorder.kafka.connection.metadata import MetadataClient
+from totalorder.kafka.groups import GroupClient
+from totalorder.kafka.kafka_python.probe import KafkaProbe
+from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.starting_offsets import EARLIEST, LATEST, parse_starting_offsets
 from totalorder.streaming.checkpoint.domain_record import EventTopic
 from totalorder.text import few
@@ -27,6 +30,9 @@ def first_topics(settings: Settings, found: Mapping[str, TopicFacts]) -> tuple[E
         offsets = dict.fromkeys(_partitions(topics), start)
     elif isinstance(start, datetime):
         offsets = _at_time(settings, topics, start)
+    elif isinstance(start, frozenset):
+        committed = _committed(settings, start)
+        offsets = of_groups(topics, committed, _high_watermarks(settings, topics))
     else:
         refuse(list(_problems(topics, start)))
         offsets = start
@@ -87,6 +93,67 @@ def _at_time(settings: Settings, topics: Mapping[str, TopicFacts], time: datetim
             reason="Kafka has deleted records of these partitions, and has none from before that time",
         )
     return offsets
+
+
+def _committed(settings: Settings, groups: frozenset[str]) -> dict[str, Offsets]:
+    with closing(GroupClient(settings.bootstrap_servers, settings.kafka)) as client:
+        return {group: {at: one.offset for at, one in client.offsets(group).items()} for group in sorted(groups)}
+
+
+def _high_watermarks(settings: Settings, topics: Mapping[str, TopicFacts]) -> Offsets:
+    with closing(KafkaProbe(settings.bootstrap_servers, settings.kafka)) as probe, probe.session():
+        ends = probe.ends([NamedPartition(*at) for at in _partitions(topics)], committed=False)
+    return {(at.topic, at.partition): end for at, end in ends.items()}
+
+
+def _group_problems(committed: Mapping[str, Offsets], highs: Offsets) -> Iterator[str]:
+    for group, offsets in committed.items():
+        if offsets.keys().isdisjoint(highs):
+            yield (
+                f"Consumer group {group!r} has no committed offset in the domain's topics. Check its name with "
+                "`kafka-consumer-groups.sh --list`, or remove it from starting_offsets"
+            )
+        if beyond := sorted(at for at, offset in offsets.items() if offset > highs.get(at, offset)):
+            yield (
+                f"Consumer group {group!r} has committed beyond the end of {_names(beyond)}. Correct that with "
+                "`kafka-consumer-groups.sh --reset-offsets`, or remove the group from starting_offsets"
+            )
+
+
+def of_groups(topics: Mapping[str, TopicFacts], committed: Mapping[str, Offsets], highs: Offsets) -> Offsets:
+    """Returns the lowest offset that any group needs in each partition. Raises PreflightFailed for an unusable group.
+
+    A start cannot be moved back later, so a partition starts at its earliest offset in case of doubt: if no group reads
+    its topic, or if one that does has committed nothing there. `highs` are end offsets from after `committed`.
+    """
+    read = {group: {name for name, _ in offsets} & topics.keys() for group, offsets in committed.items()}
+    refuse(list(_group_problems(committed, highs)))
+
+    starts, uncommitted, expired = {}, [], []
+    for at in _partitions(topics):
+        name, partition = at
+        earliest, latest = topics[name].earliest[partition], topics[name].latest[partition]
+        lowest = min((committed[group].get(at, EARLIEST) for group in read if name in read[group]), default=EARLIEST)
+        starts[at] = min(max(lowest, earliest), latest)  # A running group may have passed `latest` since it was read.
+        if lowest == EARLIEST and earliest < latest:
+            uncommitted.append(at)
+        elif 0 <= lowest < earliest:
+            expired.append(at)
+
+    log = structlog.get_logger()
+    for partitions, reason in (
+        (uncommitted, "no group reads their topic, or one that does has no offset for them"),
+        (expired, "Kafka has deleted records that a group has not committed"),
+    ):
+        if partitions:
+            log.warning("partitions start at their earliest offset", partitions=_names(partitions), reason=reason)
+    log.info(
+        "starting at the groups' offsets",
+        groups=",".join(committed),
+        skipped=sum(start - topics[name].earliest[partition] for (name, partition), start in starts.items()),
+        to_stamp=sum(topics[name].latest[partition] - start for (name, partition), start in starts.items()),
+    )
+    return starts
 
 
 def _names(partitions: list[tuple[str, int]]) -> str:

@@ -52,7 +52,7 @@ from totalorder.streaming.checkpoint.offset_log import (
     slices_of,
 )
 from totalorder.streaming.source.damage import NO_BARRIER, prefix_ends, slices_before, split_request
-from totalorder.streaming.source.pace import Pace
+from totalorder.streaming.source.pace import Pace, Unstamped
 from totalorder.streaming.source.planner import PlannedBatch, end_at, plan
 from totalorder.streaming.source.prefetch import MAX_EVENTS, Prefetcher
 from totalorder.streaming.source.settings import SourceSettings
@@ -102,7 +102,7 @@ class SourceCoordinator:
         self._pace = Pace()
         self._grows_s = 0.0
         self._reported_s = -math.inf
-        self._reported_first_trigger = False
+        self._reported_first_trigger = self._was_behind = False
 
     def _take_record(self) -> None:
         self._record = self._mailbox.record()
@@ -205,8 +205,8 @@ class SourceCoordinator:
         if self._planned.taken <= MAX_EVENTS:
             for wanted in self._plans(begin, end):
                 self._prefetcher.begin(wanted)
-        self._report_statistics()
         has_caught_up = self._planned.taken == self._planned.waiting and barriers is None and not self._feed.is_full
+        self._report_statistics(end, is_behind=not has_caught_up)
         self._pace.note_batch(time.monotonic(), has_caught_up=has_caught_up)
         return end
 
@@ -318,11 +318,14 @@ class SourceCoordinator:
             self._reported_losses[source] = bounds, self._write_request(request)
         return self._reported_losses[source][1]
 
-    def _report_statistics(self) -> None:
-        """Passes the sampling statistics to the driver, at most once per second."""
-        if time.monotonic() >= self._reported_s + _REPORT_EVERY_S:
+    def _report_statistics(self, end: BatchEnd, *, is_behind: bool) -> None:
+        """Passes the sampling statistics and the backlog after `end` to the driver, once a second and when it ends."""
+        has_ended = self._was_behind and not is_behind
+        if has_ended or time.monotonic() >= self._reported_s + _REPORT_EVERY_S:
             self._reported_s = time.monotonic()
-            self._mailbox.report_sampling(self.figures())
+            self._was_behind = is_behind
+            left = self._feed.unstamped(end.flat) if is_behind else Unstamped(offsets=0, requests=0)
+            self._mailbox.report_sampling(self.figures() | ({} if left is None else {"left": left.offsets}))
 
     def _tie_order(self, topic_order: Sequence[str]) -> list[int]:
         """Returns the numbers of the topics in `topic_order`, in that order."""

@@ -49,6 +49,14 @@ class Problem:
 
 
 @dataclass(frozen=True, kw_only=True)
+class CatchUp:
+    """The job's pace through older events. `left_s` is None if new ones arrive at least as fast."""
+
+    events_per_s: int
+    left_s: float | None
+
+
+@dataclass(frozen=True, kw_only=True)
 class JobStatus:
     """The sequencer job. Unknown values are None."""
 
@@ -62,6 +70,7 @@ class JobStatus:
     incarnation: int | None
     batch_age_s: float | None
     lost_events: int | None
+    catch_up: CatchUp | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -258,7 +267,22 @@ def _job(now: Observation, before: Observation | None) -> JobStatus:
         incarnation=frontier.incarnation if frontier else None,
         batch_age_s=_age_s(now, frontier.time_ms if frontier else None),
         lost_events=_lost(now.backlog, before.backlog if before else None),
+        catch_up=_catch_up(now, before) if state == "running" else None,
     )
+
+
+def _catch_up(now: Observation, before: Observation | None) -> CatchUp | None:
+    if now.backlog is None or not now.stamped_per_s:
+        return None
+
+    gained_per_s = now.stamped_per_s
+    if before is not None and before.backlog is not None and now.time_ms > before.time_ms:
+        earlier = before.backlog.targets
+        arrived = sum(end - earlier.get(at, end) for at, end in now.backlog.targets.items())
+        gained_per_s -= 1000 * arrived / (now.time_ms - before.time_ms)
+
+    left_s = round(sum(now.backlog.pending.values()) / gained_per_s, 1) if gained_per_s > 0 else None
+    return CatchUp(events_per_s=round(now.stamped_per_s), left_s=left_s)
 
 
 def _delivery(job: JobStatus, now: Observation) -> DeliveryStatus:
@@ -400,6 +424,8 @@ def _job_problems(job: JobStatus, delivery: DeliveryStatus, lag_remedy: str, *, 
             remedy="Read the end of its log, and start `totalorder sequence` with the same checkpoint",
         )
     elif is_behind:
+        if job.catch_up is not None and job.catch_up.left_s is not None:
+            lag_remedy = f"It catches up in about {duration(job.catch_up.left_s)}. {lag_remedy}"
         yield Problem(
             kind="job_behind",
             what=f"The job is behind: {job.lag_events:,} events have no stamp, the oldest for {duration(job.lag_s)}",

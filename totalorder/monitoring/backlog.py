@@ -5,12 +5,14 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, Span, TopicInfo
 from totalorder.monitoring.observation import Backlog, Expiry, ExpiryKind
+from totalorder.sequencer.wire.cuts import Cut
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
 
 MAX_FETCHES = 400
 """The most partitions whose first pending record is fetched, for all readers together."""
 _MIN_FETCHES = 4
+_STALLED_MS = 30_000
 _POLICY, _RETENTION, _COMPACTION_LAG = "cleanup.policy", "retention.ms", "min.compaction.lag.ms"
 
 
@@ -30,6 +32,19 @@ def backlogs(probe: KafkaProbe, readers: Sequence[tuple[Offsets, Offsets]], now_
 def first_pending(backlog: Backlog, topics: Mapping[str, TopicInfo]) -> dict[Source, int]:
     """Returns the first pending offset of each partition that has one."""
     return {Source(at.topic, topics[at.topic].topic_id, at.partition): backlog.offsets[at] for at in backlog.pending}
+
+
+def stamping_rate(cuts: Sequence[tuple[int, Cut]], since_ms: int | None, now_ms: int) -> float | None:
+    """Returns the offsets per second of the batches planned after `since_ms`, or None if they are too few or stalled.
+
+    `cuts` are the newest ones, each with its time. A batch has finished when the next cut is written.
+    """
+    later = [(time_ms, cut) for time_ms, cut in cuts if since_ms is not None and time_ms >= since_ms]
+    if not later or (took_ms := later[-1][0] - later[0][0]) <= 0:
+        return None
+    if now_ms - later[-1][0] > max(took_ms, _STALLED_MS):
+        return None
+    return 1000 * sum(int(cut.count.sum()) for _, cut in later[:-1]) / took_ms
 
 
 def plausible(time_ms: int | None, now_ms: int | None) -> int | None:

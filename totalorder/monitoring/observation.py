@@ -156,6 +156,8 @@ class Observation:
     control_records: int | None = None
     cut_events: int = 0
     """The number of offsets in the newest cut."""
+    stamped_per_s: float | None = None
+    """How many offsets the last batches took per second, if all of them left the oldest unstamped event waiting."""
     expiries: tuple[Expiry, ...] = ()
     """It is read only while the job seems to be down, like the next attribute."""
     backlog_slices: BacklogSlices = field(default_factory=BacklogSlices)

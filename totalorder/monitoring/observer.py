@@ -8,6 +8,7 @@ Ages come from the times in the domain's own topics wherever possible, because p
 """
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -17,7 +18,7 @@ from totalorder.errors import BrokerUnavailable, SettingsError, WireError
 from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, TopicInfo, by_partition
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.monitoring.assessment import MAX_LAG_S, SILENCE_S, DomainStatus, assess
-from totalorder.monitoring.backlog import backlogs, expiries, first_pending, plausible
+from totalorder.monitoring.backlog import backlogs, expiries, first_pending, plausible, stamping_rate
 from totalorder.monitoring.damage import CorruptionScan, lost_histories, stop_note, truncations
 from totalorder.monitoring.observation import (
     Backlog,
@@ -102,7 +103,8 @@ class DomainObserver:
             while self._may_hide_dead_job(first, now):
                 time.sleep(CONFIRM_S)
                 self._previous, now = now, self.observe()
-            if assess(now, None, self._max_lag_s).problems and now is first:
+            suspected = assess(now, None, self._max_lag_s)
+            if (suspected.problems or suspected.job.catch_up) and now is first:
                 time.sleep(CONFIRM_S)
                 self._previous, now = now, self.observe()
         status = assess(now, self._previous, self._max_lag_s)
@@ -157,12 +159,14 @@ class DomainObserver:
             sampled = {source[::2] for source in key.layout.sources}
             facts["unsampled"] = tuple(at for at in partitions if ends[at] and at not in sampled)
             facts["late"] = key.late
-        cut = self._newest_cut()
+        cuts = self._last_cuts()
+        cut = cuts[-1][1] if cuts else None
         facts["frontier"], stamped = self._stamped(cut, partitions, topics)
         if cut is not None and stamped is not None:
             stamped[control] = self._after_claims(control, stamped[control], ends[control])
             facts["cut_events"] = int((cut.ends - cut.begins).sum())
             facts["backlog"] = self._job_backlog(cut, stamped, ends, topics, slices)
+            facts["stamped_per_s"] = stamping_rate(cuts, facts["backlog"].since_ms, self._now_ms())
         facts["transactions"] = self._transactions(ends, highs)
         if self._with_subscriptions:
             facts["subscriptions"] = self._subscriptions(topics, stamped, ends, slices)
@@ -252,20 +256,22 @@ class DomainObserver:
         if layout is not None:
             listed = {topic for topic, _ in layout.topics}
         else:  # A job of an earlier release writes no slice log.
-            cut = self._newest_cut()
-            listed = {source.kafka_topic for source in cut.sources} if cut else set()
+            listed = {source.kafka_topic for _, cut in self._last_cuts()[-1:] for source in cut.sources}
         listed -= self._table.retired
         found = self._probe.topics({name for name, _ in listed} - {self._names.control})
         return {name: topic for name, topic in found.items() if KafkaTopic(name, topic.topic_id) in listed}
 
-    def _newest_cut(self) -> Cut | None:
+    def _last_cuts(self) -> list[tuple[int, Cut]]:
+        """Returns the last few cuts with the times of their records. A restart writes a key cut, so none spans one."""
         at, _, end = self._range(self._names.cuts)
-        records = [(each.value, dict(each.headers)) for each in self._records(at, end - 2 * KEY_EVERY, end)]
-        keys = [index for index, (_, headers) in enumerate(records) if is_key_cut(headers)]
+        records = list(self._records(at, end - 2 * KEY_EVERY, end))
+        keys = [index for index, record in enumerate(records) if is_key_cut(dict(record.headers))]
         assembler = CutsAssembler(domain=self._names.domain)
-        for value, headers in records[keys[-1] :] if keys else ():
-            assembler.add(value, headers)
-        return assembler.newest[-1] if assembler.newest else None
+        cuts: deque[tuple[int, Cut]] = deque(maxlen=_TAIL)
+        for record in records[keys[-1] :] if keys else ():
+            assembler.add(record.value, dict(record.headers))
+            cuts.extend((record.timestamp_ms, cut) for cut in assembler.newest[-1:])
+        return list(cuts) if assembler.newest else []
 
     def _frontier(self) -> tuple[Frontier | None, int]:
         """Returns the newest batch and the number of its cut. Every batch writes to every stamps partition."""

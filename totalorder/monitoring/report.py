@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
 from totalorder.monitoring.assessment import (
+    CatchUp,
     DeliveryStatus,
     DomainStatus,
     JobStatus,
@@ -36,6 +37,8 @@ def status_lines(status: DomainStatus) -> Iterator[str]:
     yield f"Job      {_job(status.job)}"
     if status.job.state == "down":
         yield f"Delivery {_delivery(status.delivery)}"
+    if status.job.catch_up is not None:
+        yield f"Backlog  {_catch_up(status.job.catch_up, status.job.lag_events)}"
     yield f"Order    {_order(status.job)}"
     yield f"Brokers  {len(brokers.up)} up" + (f", {len(brokers.down)} down" if brokers.down else "")
     yield from _table(("LIMIT", "TIME LEFT", "UNLESS THE JOB RETURNS"), list(map(_limit, status.delivery.limits)))
@@ -70,6 +73,11 @@ def _job(job: JobStatus) -> str:
     if job.lag_events is not None:
         parts.append(f"{job.lag_events:,} events and {duration(job.lag_s)} behind" if job.lag_events else "no lag")
     return "; ".join(parts)
+
+
+def _catch_up(pace: CatchUp, events: int | None) -> str:
+    left = "new events arrive at least as fast" if pace.left_s is None else f"about {duration(pace.left_s)} left"
+    return f"{_number(events)} events to stamp at {pace.events_per_s:,} per second; {left}; new subscriptions wait"
 
 
 def _delivery(delivery: DeliveryStatus) -> str:

@@ -144,3 +144,21 @@ def test_unresponsive_partitions_are_logged_only_if_there_are_any(verbose: bool)
             log.add(batch(1, silent=silent))
         log.flush()
     assert [line.get("silent") for line in logs] == ([None, 3, 2] if verbose else [3])
+
+
+def test_a_long_backlog_is_logged_with_the_time_left() -> None:
+    clock = Clock()
+    with capture_logs() as lines:
+        log = BatchLog(structlog.get_logger(), verbose=False, now_s=clock)
+        for number, left in enumerate([150, 0, 900, 800, 950, 0, 0]):
+            finished = batch(number, events=100)
+            finished.looks["left"] = left
+            log.add(finished)
+            log.log_if_due()
+            clock.at_s += PERIOD_S
+    assert [(line["event"], line.get("done"), line.get("time_left")) for line in lines if "g" not in line] == [
+        ("catching up", "10%", "unknown"),
+        ("catching up", "20%", "40 s"),
+        ("catching up", "24%", "not gaining"),
+        ("caught up", None, None),
+    ]

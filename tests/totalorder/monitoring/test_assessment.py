@@ -1,11 +1,14 @@
 """What counts as a problem, and how it is reported."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from operations.components import NOW_MS, backlog, observation, subscription
 
 from totalorder.monitoring.assessment import MAX_UNCONFIRMED, DeliveryStatus, assess
+from totalorder.monitoring.backlog import stamping_rate
 from totalorder.monitoring.observation import BacklogSlices, Brokers, Expiry, Frontier, Heartbeat, OpenTransaction
 from totalorder.monitoring.report import MAX_ROWS, status_lines
 from totalorder.subscriber.live.unconfirmed import Unconfirmed
@@ -152,3 +155,20 @@ def test_the_report_shows_the_worst_of_many_subscriptions():
     lines = list(status_lines(assess(observation(subscriptions=many))))
     assert "s199 is 1 events and 3 min behind, and 168 more are slow" in lines[2]
     assert (lines[-MAX_ROWS - 1].split()[:2], lines[-1]) == (["s199", "slow"], "and 180 more; --json lists all")
+
+
+@pytest.mark.parametrize(("arrived", "words"), [(0, "about 30 s left"), (150, "about 60 s left"), (300, "at least as")])
+def test_the_time_left_in_a_backlog_allows_for_new_events(arrived, words):
+    now = observation(backlog=backlog(1_000, 4_000, 20), stamped_per_s=100.0)
+    before = replace(now, time_ms=NOW_MS - 3_000, backlog=backlog(700, 4_000 - arrived, 20))
+    (line,) = [line for line in status_lines(assess(now, before)) if line.startswith("Backlog")]
+    assert "3,000 events to stamp at 100 per second" in line
+    assert words in line
+    assert assess(replace(now, heartbeat=STANDBY)).job.catch_up is None
+
+
+def test_the_rate_counts_only_recent_batches_that_left_events_waiting():
+    cuts = [(time_ms, SimpleNamespace(count=np.array([60, 40]))) for time_ms in (0, 8_000, 9_000, 10_000)]
+    assert stamping_rate(cuts, 7_000, 10_500) == 100
+    assert stamping_rate(cuts, 9_500, 10_500) is None
+    assert stamping_rate(cuts, 7_000, 99_000) is None

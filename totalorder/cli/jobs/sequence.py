@@ -50,8 +50,8 @@ def run(
         str | None,
         typer.Option(
             "--starting-offsets",
-            help='Where a new domain starts reading: "earliest", "latest", a time such as 2026-03-01T09:00Z, or '
-            'offsets such as {"orders": {"0": 42}}.',
+            help='Where a new domain starts reading: "earliest", "latest", a time such as 2026-03-01T09:00Z, '
+            'consumer groups such as groups:billing,shipping, or offsets such as {"orders": {"0": 42}}.',
         ),
     ] = None,
     unroutable: Annotated[

@@ -19,6 +19,8 @@ LOG_WAIT_S: Final = 3.0
 _AGAIN_S, _MAX_AGAIN_S = 10.0, 600.0
 """The first and the longest interval between reports of a continuing stall."""
 LOG_INTERVAL_S = 60.0
+_ADVANCING_S = 20.0
+"""For how long after a batch the job counts as busy with older events."""
 _MAX_NAMED = 10
 _STEP_S = 2.0
 """At most this much time counts between two checks, because an application that is not polling is not waiting."""
@@ -113,6 +115,7 @@ class Monitor:
         self._quiet_until = 0.0
         """After a stall ends, the waits queued after it get until this time before they count as a stall."""
         self._stamped_at: float | None = None
+        self._job_advanced_at: float | None = None
         self._lagged_at: dict[int, float] = {}
         """When old stamps last arrived, by partition. They show that this process is catching up, which is no stall."""
 
@@ -126,6 +129,16 @@ class Monitor:
         self._stamped_at = self._seen_s
         if age_s > self._stalled_after_s:
             self._lagged_at[partition] = self._seen_s
+
+    def note_job_advanced(self) -> None:
+        """Record that the job has stamped events that precede the request. A stall that blamed it is reported again."""
+        if self._job_advanced_at is None and self._reported is not None:
+            self._reported.again_at = self._seen_s + _STEP_S  # unless the grant is in this batch
+        self._job_advanced_at = self._seen_s
+
+    @property
+    def _is_job_advancing(self) -> bool:
+        return self._job_advanced_at is not None and self._seen_s < self._job_advanced_at + _ADVANCING_S
 
     def renewal_sent(self) -> None:
         """Record that a lease renewal was sent."""
@@ -205,6 +218,11 @@ class Monitor:
             return "Check the broker and the load on this machine"
         if wait.kind == "event":
             return "Check that the partition's leader is running"
+        if wait.kind == "grant" and self._is_job_advancing:
+            return (
+                "The job is running, but must first stamp older events, such as the history of its topics. The wait "
+                f"continues while it advances, and `totalorder status --domain {self._domain}` shows the time left"
+            )
         runs = f"Check that `totalorder sequence` is running for domain {self._domain!r}"
         if wait.kind != "stamps":
             return runs

@@ -30,6 +30,8 @@ TIMED_SEND_S = 2.0
 """The timeout for periodic writes. A write that times out is repeated when it is next due."""
 _IDLE_S = 1.0
 """If no record arrives for this long, assume that there is nothing to read."""
+_PROGRESS_S = 2.0
+"""How often a start that waits for the job checks whether it writes stamps."""
 _METADATA_S = 5.0
 _NAMED = 5
 _CHECK_JOB = (
@@ -46,6 +48,7 @@ class RequestDeadline:
     """One deadline at a time.
 
     Once it has passed, calls raise SequencerUnavailable, or BrokerUnavailable if the records are already in Kafka.
+    While a process starts, each batch that the job stamps before its response restarts the deadline.
     """
 
     def __init__(self, transport: Transport, options: Options, fetcher: DomainFetcher, reporter: Reporter) -> None:
@@ -54,6 +57,9 @@ class RequestDeadline:
         self._deadline = self._idle_s = 0.0
         self._need, self._warn_at = "", math.inf
         self._warns: Callable[[], bool] = lambda: True
+        self._progress_at = math.inf
+        self._stamps_end: int | None = None
+        """The end offset of the first stamps partition at this wait's last check. Every batch writes there."""
 
     def needs_job(self, need: str, warn_after_s: float = WARN_S, warns: Callable[[], bool] = lambda: True) -> None:
         """Set what the next waits for the job are for, in a warning and in the error. An empty text ends that."""
@@ -63,15 +69,34 @@ class RequestDeadline:
     def restart(self) -> None:
         """Restart the deadline for the next wait."""
         self._deadline = self._clock() + self._options.start_timeout_s
+        self._progress_at = self._clock() + _PROGRESS_S
+        self._stamps_end = None
 
     def check(self, why: str, wait: Wait) -> None:
         """Raise if the deadline has passed. `why` describes what the sequencer has not done, for the error."""
+        is_starting = wait.kind == "grant" and not self._fetcher.stamps
+        if is_starting and self._clock() >= self._progress_at:
+            self._check_progress()
         if self._clock() >= self._warn_at:
             self._warn_at = math.inf
             if self._warns():
                 _LOG.warning("%s. The limit is %g s (start_timeout_s)", self._need, self._options.start_timeout_s)
         if self._clock() >= self._deadline:
             raise self._unread_yet(str(wait.topic)) if wait.kind == "log" else self._no_sequencer(why)
+
+    def _check_progress(self) -> None:
+        """Extend the wait if the job has stamped a batch. It works in order, so it has come closer to the request."""
+        self._progress_at = self._clock() + _PROGRESS_S
+        stamps = Partition(self._names.stamps, 0)
+        try:
+            end = self._transport.end_offsets([stamps], once=True)[stamps]
+        except BrokerUnavailable:
+            return  # poll enforces the outage timeout
+
+        if self._stamps_end is not None and end > self._stamps_end:
+            self._deadline = self._clock() + self._options.start_timeout_s
+            self._reporter.note_job_advanced()
+        self._stamps_end = end
 
     def meanwhile(self, others: list[Record], received: bool) -> None:
         """Handle other topics' records during a scan of the stamps, and raise if the scan makes no progress."""
