@@ -5,6 +5,7 @@ import re
 import runpy
 import time
 from contextlib import ExitStack, closing
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
@@ -34,7 +35,9 @@ class Shop:
         self.servers, self.domain, self.topics, self.events, self._stack = servers, domain, topics, [], stack
         self.options = {"kafka.bootstrap.servers": servers, "domain": domain, "subscribe": ",".join(topics)}
         self.sql_options = ", ".join(f"'{key}' '{value}'" for key, value in self.options.items())
-        self.sequencer = stack.enter_context(ThreadSequencer(servers, domain, topics, partitions=stamps, **engine))
+        self.sequencer = ThreadSequencer(servers, domain, topics, partitions=stamps, **engine)
+        self.sequencer.publishes_cuts = True
+        stack.enter_context(self.sequencer)
         self.producer = stack.enter_context(clients.producer(servers))
         self._reader = stack.enter_context(Reader(topics, domain=domain, bootstrap_servers=servers))
 
@@ -271,6 +274,8 @@ def test_a_batch_starts_and_ends_at_positions_and_times(shop):
     time.sleep(0.002)
     late, at = shop.publish(6), shop.events[0].position.at
     assert (shop.batch(endingTimestamp=time_ms), shop.batch(startingTimestamp=time_ms)) == (early, late)
+    published = f"published:{datetime.fromtimestamp(int(time_ms) / 1000, UTC).isoformat()}"
+    assert (shop.batch(endingOffsets=published), shop.batch(startingOffsets=published)) == (early, late)
     assert shop.batch(startingOffsets=str(at(2)), endingOffsets=str(at(4)), minPartitions="9") == [3, 4]
     with pytest.raises(SettingsError, match="after the last stamp"):
         shop.batch(endingOffsets=str(at(13)))

@@ -129,12 +129,27 @@ def spark_settings(given: list[str] | None) -> dict[str, str]:
 
 
 def place_of(option: str, given: str, *words: str) -> Any:
-    """Parses one of `words`, a position or a time. Raises SettingsError for anything else."""
+    """Parses one of `words`, a position, a time or `published:` and a time. Raises SettingsError otherwise."""
     from totalorder.subscriber import parse_position
+    from totalorder.subscriber.start import PUBLISHED, Published
 
     given = given.strip()
     if given.lower() in words:
         return given.lower()
+    if given.lower().startswith(PUBLISHED):
+        if (time := _time_of(option, given[len(PUBLISHED) :].strip())) is not None:
+            return Published(time)
+    elif (time := _time_of(option, given)) is not None:
+        return time
+    elif "/" in given:
+        return parse_position(given)
+    raise SettingsError(
+        f"{option} {given!r} is unknown",
+        remedy=f"Give {', '.join(words)}, a position that was printed, or a time such as published:2026-11-30T18:00Z",
+    )
+
+
+def _time_of(option: str, given: str) -> datetime | None:
     if epoch := _EPOCH_TIME.fullmatch(given):
         microseconds = int(epoch["ms"]) * 1000 if epoch["ms"] else int(f"{epoch['s']}{epoch['fraction'] or '':0<6.6}")
         return (datetime.fromtimestamp(0, UTC) + timedelta(microseconds=microseconds)).astimezone()
@@ -143,15 +158,10 @@ def place_of(option: str, given: str, *words: str) -> Any:
             f"Ambiguous time: {option} {given!r}",
             remedy="Give a time such as 2026-11-30T18:00Z, or milliseconds since 1970 (13 digits)",
         )
-    if "/" in given:
-        return parse_position(given)
     try:
         return datetime.fromisoformat(given.upper()).astimezone()
     except (ValueError, OverflowError):
-        raise SettingsError(
-            f"{option} {given!r} is unknown",
-            remedy=f"Give {', '.join(words)}, a position that was printed, or a time such as 2026-11-30T18:00Z",
-        ) from None
+        return None
 
 
 def on_hangup(handler: Callable[[int, FrameType | None], None]) -> None:

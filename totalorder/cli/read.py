@@ -52,9 +52,10 @@ def run(
             "--start",
             metavar="earliest|now|POSITION|TIME",
             help='Where to start. "earliest" starts after the last event that Kafka has deleted from these topics. '
-            "A position, as printed by this command or `subscribe --json`, starts after that event. A time such as "
-            "2026-11-30T18:00Z (local time if it has no zone) starts with the events that were stamped from then on. "
-            "A time can also be milliseconds (13 digits) or seconds (10 digits) since 1970.",
+            "A position, as printed by this command or `subscribe --json`, starts after that event. "
+            "published:2026-11-30T18:00Z starts with the events that were published from then on, and a plain time "
+            "with those that were stamped from then on. A time without a zone is local. "
+            "It can also be milliseconds (13 digits) or seconds (10 digits) since 1970.",
         ),
     ] = "earliest",
     until: Annotated[
@@ -62,8 +63,9 @@ def run(
         typer.Option(
             "--until",
             metavar="now|end|POSITION|TIME",
-            help='Where to end: at a position (inclusive) or a time (exclusive). Default without --follow: "now", the '
-            'last stamped event. "end" also waits for the stamps of all events that Kafka already has.',
+            help="Where to end: at a position (inclusive) or a time as for --start (exclusive). Default without "
+            '--follow: "now", the last stamped event. "end" also waits for the stamps of all events that Kafka '
+            "already has.",
         ),
     ] = None,
     follow: Annotated[

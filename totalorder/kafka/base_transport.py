@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import NamedTuple, Protocol, TypeVar
 
 from kafka import KafkaAdminClient, TopicPartition
-from kafka.admin import OffsetSpec
+from kafka.admin import OffsetSpec, OffsetTimestamp
 from kafka.errors import (
     BrokerResponseError,
     CorruptRecordError,
@@ -156,6 +156,15 @@ class KafkaTransport(ABC):
         """See Transport."""
         ask = self._once if once else self._with_retries
         return ask(lambda: self._offsets(partitions, begin=False))
+
+    def offsets_at(self, partitions: Collection[Partition], time_ms: int) -> dict[Partition, int]:
+        """See Transport."""
+        wanted = {TopicPartition(at.topic, at.number): at for at in partitions}
+        if not wanted:
+            return {}
+        asked = dict.fromkeys(wanted, OffsetTimestamp(time_ms))
+        found = self._with_retries(lambda: self._admin.list_partition_offsets(asked, "read_committed"))
+        return {wanted[at]: place.offset for at, place in found.items() if place.offset >= 0}
 
     def _offsets(self, partitions: Collection[Partition], *, begin: bool) -> dict[Partition, int]:
         wanted = {NamedPartition.of(partition): partition for partition in partitions}

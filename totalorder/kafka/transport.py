@@ -98,6 +98,10 @@ class Transport(Protocol):
         """
         ...
 
+    def offsets_at(self, partitions: Collection[Partition], time_ms: int) -> dict[Partition, int]:
+        """Returns the first offset with a timestamp of at least `time_ms`, for each partition that has one."""
+        ...
+
     def read(self, partition: Partition, offset: int) -> None:
         """Assigns a partition, or seeks if it is already assigned, and reads it from `offset`, unpaused.
 

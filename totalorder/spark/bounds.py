@@ -3,6 +3,7 @@
 import logging
 import time
 from dataclasses import dataclass
+from datetime import datetime
 
 from totalorder.errors import EventsLost, HistoryLost, SequencerUnavailable, SettingsError
 from totalorder.kafka.builtin.transport import BuiltinTransport
@@ -15,9 +16,10 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.spark.options import SourceOptions
 from totalorder.subscriber.fetch.history import HistoryCheck
 from totalorder.subscriber.fetch.seek import StartLocator
+from totalorder.subscriber.fetch.time_bounds import TimeBounds
 from totalorder.subscriber.position import Position, stamped_witness
 from totalorder.subscriber.reading.machine import losses_in
-from totalorder.subscriber.start import Start
+from totalorder.subscriber.start import Published, Start
 from totalorder.subscriber.witness import Witness
 
 _LOG = logging.getLogger("totalorder.spark")
@@ -145,6 +147,22 @@ class Bounds:
             g = found.g
             self._warning = f"{found}. To read them too, set failOnDataLoss=false" if found.left_out else ""
         return self.newest().at(min(max(g, found.oldest_g), through))
+
+    def locate_end(self, point: Start) -> Position:
+        """Like `locate`, for the end of a query."""
+        if not isinstance(point, Published | datetime):
+            return self.locate(point)
+
+        options, locator = self._options, self._locator()
+        times = TimeBounds(
+            self._transport, options.domain, options.choice, others=self._polled, read_grants=self._read_grants
+        )
+        if isinstance(point, Published):
+            g = times.resolve(point, time.monotonic, options.timeout_s).until_g
+        else:
+            _, g = locator.stamped_from(point)
+            times.warn_if_far(point, "the end omits")
+        return self.newest().at(g)
 
     def warn_of_left_out(self) -> None:
         """Logs a warning, once, if the last "earliest" lies after events that Kafka still has."""

@@ -9,7 +9,7 @@ from totalorder.errors import SettingsError
 from totalorder.kafka.config import check_settings, server_list
 from totalorder.subscriber import Reader, parse_position
 from totalorder.subscriber.reading.topic_filter import TopicFilter
-from totalorder.subscriber.start import Start
+from totalorder.subscriber.start import PUBLISHED, Published, Start
 from totalorder.subscriber.validation import checked_choice
 
 _COMMON = (
@@ -125,10 +125,24 @@ def _point(given: Mapping[str, str], side: str, default: str) -> Start:
     text = given.get(f"{side}offsets", default).strip()
     if text.lower() in ("earliest", "latest"):
         return "earliest" if text.lower() == "earliest" else "now"
+    if text.lower().startswith(PUBLISHED):
+        return _published(f"{side}Offsets", text)
     try:
         return parse_position(text)
     except SettingsError:
         raise SettingsError(
             f"Invalid {side}Offsets: {text!r}",
-            remedy="Use earliest, latest or a value of the column position. Kafka's offsets are no point in the order",
+            remedy="Use earliest, latest, published:TIME or a value of the column position. Kafka's offsets are no "
+            "point in the order",
         ) from None
+
+
+def _published(name: str, text: str) -> Published:
+    try:
+        point = Published(datetime.fromisoformat(text[len(PUBLISHED) :].strip().upper()))
+    except (ValueError, SettingsError):
+        remedy = "Give a time with a zone, as in published:2026-11-30T18:00Z"
+        raise SettingsError(f"Invalid {name}: {text!r}", remedy=remedy) from None
+    if point.time > datetime.now(UTC):
+        raise SettingsError(f"{name} is in the future: {point}", remedy=f"Use {name}=latest")
+    return point

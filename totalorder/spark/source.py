@@ -96,7 +96,7 @@ class BatchReader(_Ranges, DataSourceReader):
         with closing(Bounds(self._options)) as bounds:
             bounds.check_topics()
             start = None if self._options.start == "earliest" else bounds.locate(self._options.start)
-            end = bounds.locate(self._options.end)
+            end = bounds.locate_end(self._options.end)
             ranges = self._split(start or bounds.locate("earliest", end.g), end)
             bounds.warn_of_left_out()
         return [InputPartition((*each, each is ranges[0], each is ranges[-1])) for each in ranges]

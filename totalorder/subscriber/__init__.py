@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from totalorder.subscriber.position import Position
     from totalorder.subscriber.positions.sqlite import SqlitePositions
     from totalorder.subscriber.positions.store import PositionStore
+    from totalorder.subscriber.start import Published
 
 __all__ = [
     "AsyncReader",
@@ -47,6 +48,7 @@ __all__ = [
     "PassedOver",
     "Position",
     "PositionStore",
+    "Published",
     "Reader",
     "Retry",
     "SqlitePositions",
@@ -75,6 +77,7 @@ _NAMES = {
     "position": ("Position",),
     "positions.sqlite": ("SqlitePositions",),
     "positions.store": ("PositionStore",),
+    "start": ("Published",),
 }
 """The public names of each module. They load on first use, so a program pays only for the classes that it uses."""
 _HOMES = {name: module for module, names in _NAMES.items() for name in names}

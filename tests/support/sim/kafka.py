@@ -204,6 +204,10 @@ class SimTransport:
     def end_offsets(self, partitions: Iterable[Partition], *, once: bool = False) -> dict[Partition, int]:
         return {partition: self.kafka.end(partition) for partition in partitions}
 
+    def offsets_at(self, partitions: Iterable[Partition], time_ms: int) -> dict[Partition, int]:
+        found = {at: int(self.kafka.offsets_at([at[:2]], time_ms)[0]) for at in partitions}
+        return {at: offset for at, offset in found.items() if offset >= 0}
+
     def read(self, partition: Partition, offset: int) -> None:
         self.positions[partition] = offset
         self.paused.discard(partition)

@@ -17,7 +17,7 @@ from totalorder.subscriber import Event, EventBatch, LivePosition, Lost, Metrics
 from totalorder.subscriber.api.source import ReadingSource
 from totalorder.subscriber.live_position import AnyPosition, compare, confirmed_of
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.start import Start, check_start, check_until, refuse_end
+from totalorder.subscriber.start import Start, check_start, check_until, refuse_end, refuse_published
 from totalorder.subscriber.validation import checked_topics
 
 Token = str | Callable[[], str | Awaitable[str]] | None
@@ -38,6 +38,8 @@ class RelaySource(ReadingSource):
         self, options: Options, *, relays: Iterable[str], where: str | None, token: Token, tls: ssl.SSLContext | None
     ) -> None:
         check_start(options.start, "earliest", "now")
+        refuse_published("start", options.start, "a relay")
+        refuse_published("until", options.until, "a relay")
         refuse_end(options.until, "a relay")
         check_until(options.until)
         addresses = [relays] if isinstance(relays, str) else list(relays)

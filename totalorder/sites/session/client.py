@@ -89,7 +89,8 @@ class KafkaSiteClient:
 
     def _resolve(self, topics: Iterable[str], start: Start) -> int:
         """Return the g after which a Reader would start."""
-        source = DomainReadingSource(Options(topics=topics, start=start, **self.reader_arguments()))
+        warns = not isinstance(start, datetime)  # the merge goes on to select by the slices' times
+        source = DomainReadingSource(Options(topics=topics, start=start, warn_unseen=warns, **self.reader_arguments()))
         source.close(None)
         return int(source.position.g)
 

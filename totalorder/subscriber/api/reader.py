@@ -32,10 +32,13 @@ class Reader(EventStream[Handed]):
 
     - A Position: reading starts after it, or ends with it. Starting at `event.position` returns exactly the events that
       follow `event`. For a LivePosition, the constructor first waits up to `outage_timeout_s` for its stamp.
+    - `Published(time)`: reading starts with, or ends before, the events published at or after that past time. The
+      constructor waits for the stamps of earlier events, and raises SequencerUnavailable if the job writes none for
+      `outage_timeout_s`. It is not available with `federation`.
     - A datetime with a time zone: reading starts with, or ends before, the first batch stamped at or after that time.
       Starting there includes every event published after that time, and may include older events that were stamped
       late. If the job's clock was set back, any of the points where it passed that time may be chosen; use an earlier
-      time or a Position.
+      time or a Position. A warning is logged if the job was more than 10 s behind at that time.
     - "earliest" (`start` only): after the last event that Kafka has deleted from these topics, so that there are no
       gaps. Finding this point downloads all stamps once.
     - "now": after everything that is stamped when reading starts. That can lack a write which Kafka has just
@@ -64,7 +67,7 @@ class Reader(EventStream[Handed]):
         stalled_after_s: Log a warning when published events stay unstamped for this many seconds. An idle topic causes
             no warning.
         warn_unseen: Whether to warn about a topic that the domain does not read, or that has no event between `start`
-            and now, in case its name is mistyped.
+            and now, in case its name is mistyped. False also turns off the warning about a plain datetime.
         kafka, client, outage_timeout_s, max_buffered, deserializer: As for Subscriber.
         kafka_topics, max_unconfirmed, federation, wait_for, max_wait_ms, max_buffered_events: As for Subscriber.
 

@@ -3,6 +3,7 @@
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import chain
@@ -20,13 +21,14 @@ from totalorder.sequencer.wire.stamps_codec import first_offsets
 from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.delivery.rows import groups
 from totalorder.subscriber.delivery.stamp_gap import StampsAfterGap, offsets_of
+from totalorder.subscriber.fetch.publication import FAR_MS, Boundary, BoundaryFinder, Span, if_readable, warn_of_far
 from totalorder.subscriber.fetch.stamps_scanner import Others, StampsScanner
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.machine import losses_in
 from totalorder.subscriber.reading.search import Search, StampsProbe
 from totalorder.subscriber.reading.stamps import UNKNOWN, CompleteBatch
 from totalorder.subscriber.reading.topic_filter import ALL_TOPICS, TopicFilter
-from totalorder.subscriber.start import ms_of
+from totalorder.subscriber.start import Published, ms_of
 
 T = TypeVar("T")
 _LOG = logging.getLogger("totalorder.subscriber")
@@ -80,11 +82,13 @@ class StartLocator:
         self.log.searched = self._choice.partitions(partitions)
 
     def find(
-        self, start: Position | datetime | Literal["earliest", "now"], answers: Sequence[Answer]
+        self, start: Position | Published | datetime | Literal["earliest", "now"], answers: Sequence[Answer]
     ) -> tuple[Mapping[int, StampsMark], int]:
         """Return where to read each stamps partition, and the g after which the chosen topics' events are wanted.
 
         `answers` are all records of the grants topic. Raises EventsLost if the stamps do not reach back to `start`.
+
+        A time is for a Subscriber: one of the responses must have been requested after it. Others use TimeBounds.
         """
         if start == "now":
             return self.log.last_marks()
@@ -96,19 +100,61 @@ class StartLocator:
                 remedy = f'start=parse_position("{oldest}") and on_lost="skip" (--start {oldest} --on-lost skip)'
                 _LOG.warning("%s. To get them too, use %s", found, remedy)
             return found.marks, found.g
-        if isinstance(start, Position):
-            after = start.g
-            searches = self._search(lambda probe: probe.g <= after)
-        else:
-            from_ms = ms_of(start)
-            searches = self._search(lambda probe: probe.time_ms < from_ms)
-            after = max((search.last.g for search in searches.values() if search.last), default=0)
+        if isinstance(start, datetime):
+            self._warn_if_far(start)
+            return self.stamped_from(start)
+
+        after = start.g if isinstance(start, Position) else self._published_g(start, answers)
+        searches = self._search(lambda probe: probe.g <= after)
         try:
             return self.log.marks(searches, f"the data after {start}"), after
         except EventsLost:
-            if isinstance(start, Position) and (batch := self._oldest_batch_with(after + 1, answers)):
+            if batch := self._oldest_batch_with(after + 1, answers):
                 return self.marks_after(batch - 1), after
             raise
+
+    def stamped_from(self, time: datetime) -> tuple[Mapping[int, StampsMark], int]:
+        """Like `find`, for the first batch that was stamped at or after a time. It logs no warning."""
+        from_ms = ms_of(time)
+        searches = self._search(lambda probe: probe.time_ms < from_ms)
+        after = max((search.last.g for search in searches.values() if search.last), default=0)
+        return self.log.marks(searches, f"the data after {time}"), after
+
+    def span(self, point: Published, boundary: Boundary, batch: int, answers: Sequence[Answer]) -> Span:
+        """Return the place of a point's boundary. The events before it must be in the batches through `batch`."""
+        with self._batches_from(point.time, batch) as (after, batches):
+            return boundary.span(batches, after, losses_in(answers, self._choice))
+
+    def has_earlier(self, time: datetime, boundary: Boundary) -> bool:
+        """Return whether an event before the boundary was stamped at or after the time."""
+        with self._batches_from(time, None) as (_, batches):
+            return any(len(earlier) for earlier, _ in boundary.scan(batches))
+
+    def _published_g(self, start: Published, answers: Sequence[Answer]) -> int:
+        finder = BoundaryFinder(self._transport, self._domain, self._choice, self._others)
+        boundary = finder.at(ms_of(start))
+        finder.warn_of_doubts(boundary, ms_of(start))
+        batch = max((answer.batch for answer in answers), default=0)
+        return self.span(start, boundary, batch, answers).start_g
+
+    def _warn_if_far(self, start: datetime) -> None:
+        finder = BoundaryFinder(self._transport, self._domain, self._choice, self._others)
+        with if_readable():
+            if self.has_earlier(start, finder.at(ms_of(start) - FAR_MS)):
+                warn_of_far(start, "the start includes")
+
+    @contextmanager
+    def _batches_from(self, time: datetime, last: int | None) -> Iterator[tuple[int, Iterable[CompleteBatch]]]:
+        """Yield the g before the batches stamped from a time on, and those through number `last` or to the end."""
+        # A search may go back before a split, which must not affect this locator's later searches.
+        own = StartLocator(self._transport, self._domain, self._choice, len(self.log.ends), self._others)
+        try:
+            marks, after = own.stamped_from(time)
+            batches = own.log.walk(marks, self._choice, partitions=own.partitions, after=after, through_batch=last)
+            is_past = last is not None and any(mark.batch >= last for mark in marks.values())
+            yield after, () if is_past else batches
+        finally:
+            own.log.stop()
 
     def _oldest_batch_with(self, g: int, answers: Sequence[Answer]) -> int | None:
         """Return the number of the oldest remaining batch, if its events or responses show that it includes `g`."""

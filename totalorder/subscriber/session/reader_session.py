@@ -24,6 +24,7 @@ from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import StampsScanner
 from totalorder.subscriber.fetch.tails import JOB_WAIT_S
+from totalorder.subscriber.fetch.time_bounds import TimeBounds
 from totalorder.subscriber.live_position import AnyPosition, LivePosition, compare, witness_of
 from totalorder.subscriber.monitoring.topic_checks import warn_of_retired
 from totalorder.subscriber.options import Options
@@ -31,7 +32,7 @@ from totalorder.subscriber.position import Position, witnessed
 from totalorder.subscriber.reading.machine import ReaderMachine
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.stamped import StampedSession
-from totalorder.subscriber.start import Start, Until, check_start_point, ms_of
+from totalorder.subscriber.start import Published, Start, Until, check_start_point, ms_of
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _WAIT_S = 0.2
@@ -89,11 +90,16 @@ class ReaderSession(StampedSession[ReaderMachine]):
         until = self._resolve(until, options.outage_timeout_s) if isinstance(until, LivePosition) else until
         if has_live:
             _check_range(start, until)
+        if has_time := isinstance(start, Published | datetime) or isinstance(until, Published | datetime):
+            start, until = self._resolve_times(start, until)
+        if has_live or has_time:
             partitions = self._transport.partitions(self._names.stamps)
         locator = StartLocator(self._transport, options.domain, choice, partitions, self._meanwhile)
         log = locator.log
         self._read_grants()
-        marks, after = locator.find(start, self._answers)
+        marks, after = (
+            locator.stamped_from(start) if isinstance(start, datetime) else locator.find(start, self._answers)
+        )
         if isinstance(start, Position):
             self._check_there(start, log)
         if until == "end" and (newest := log.newest()) is not None:
@@ -129,7 +135,34 @@ class ReaderSession(StampedSession[ReaderMachine]):
         check_start_point(start, self.origin, now_ms=self._now_ms)
         if isinstance(until, AnyPosition):
             until.check_order(self.origin)
+        if isinstance(until, Published) and ms_of(until) > self._now_ms:
+            raise SettingsError(
+                f"until = {until} is in the future",
+                remedy='Use until="end" for all that is published now, or a plain time to keep reading until then',
+            )
         _check_range(start, until)
+
+    def _resolve_times(self, start: Start, until: Until) -> tuple[Start, Until]:
+        """Replace times of publication by positions, and warn of plain times that are far from them."""
+
+        def read_grants() -> list[Answer]:
+            self._read_grants()
+            return self._answers
+
+        options = self._options
+        times = TimeBounds(
+            self._transport, options.domain, self.choice, others=self._meanwhile, read_grants=read_grants
+        )
+        for bound, effect in ((start, "the start includes"), (until, "the end omits")):
+            if options.warn_unseen and isinstance(bound, datetime) and ms_of(bound) <= self._now_ms:
+                times.warn_if_far(bound, effect)
+                self._received_at = self._clock()  # the check may have timed out
+
+        if isinstance(start, Published):
+            start = self.origin.at(times.resolve(start, self._clock, options.outage_timeout_s).start_g)
+        if isinstance(until, Published):
+            until = self.origin.at(times.resolve(until, self._clock, options.outage_timeout_s).until_g)
+        return start, until
 
     def _progress_at(self, start: LivePosition) -> Ahead:
         """Return the start's g if its stamp comes soon. Otherwise return the events that live delivery must pass."""
@@ -234,6 +267,11 @@ class ReaderSession(StampedSession[ReaderMachine]):
 
     def _check_end(self) -> None:
         """Detect when all stamps that existed at the start have been read."""
+        if self._options.until == "end":  # later stamps count too
+            if self.machine.done:
+                self._warn_of_unseen()
+            return
+
         if self._ends is None or self._fetcher.has_gap or not self._fetcher.stamps:
             return  # the last case means that no more stamps are needed
         if all(self._transport.position(at) >= self._ends.get(at, 0) for at in (*self._fetcher.stamps, self._grants)):
@@ -248,9 +286,10 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self._apply(self.machine.end_here(g))
 
     def _warn_of_unseen(self) -> None:
-        """Warn about topics without events, because a mistyped name looks like an idle topic."""
+        """Warn once about topics without events, because a mistyped name looks like an idle topic."""
         if not self.warns_of_unseen:
             return
+        self.warns_of_unseen = False
         for name in sorted(self.choice.topics - self.machine.seen)[:_MAX_NAMED]:
             _LOG.warning(
                 'no event of topic "%s" in domain %s between start and now (names match exactly; use pattern= or '
@@ -352,5 +391,9 @@ class ReaderSession(StampedSession[ReaderMachine]):
 
 
 def _check_range(start: Start, until: Until) -> None:
-    if isinstance(start, AnyPosition) and isinstance(until, AnyPosition) and compare(until, start) == -1:
+    if isinstance(start, Published) and isinstance(until, Published):
+        is_reversed = until.time < start.time
+    else:
+        is_reversed = isinstance(start, AnyPosition) and isinstance(until, AnyPosition) and compare(until, start) == -1
+    if is_reversed:
         raise SettingsError(f"until = {until} is before start = {start}", remedy="Swap them")

@@ -2,6 +2,7 @@
 
 import asyncio
 import sqlite3
+from datetime import UTC, datetime
 from itertools import product
 from operator import attrgetter
 
@@ -318,6 +319,13 @@ def test_initial_applies_only_to_a_new_id(system):
     system.publish("a")
     with system.subscriber(initial="earliest") as second:
         assert names([*events, *take(second, 1)]) == "a1 b1 a2"
+
+
+@pytest.mark.parametrize("system", ["federation", "relay"], indirect=True)
+def test_a_time_of_publication_is_refused_without_one_cluster(system):
+    for name in ("start", "until"):
+        with pytest.raises(to.SettingsError, match=f"{name} = published:.* is not available with"):
+            system.reader(**{name: to.Published(datetime.now(UTC))})
 
 
 @pytest.mark.parametrize("system", ["federation", "relay"], indirect=True)

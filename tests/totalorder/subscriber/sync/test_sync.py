@@ -193,6 +193,16 @@ def test_one_thread_catches_up_and_a_store_counts_once_it_has_committed(shop, tm
         assert not list(subscriber.catch_up())
 
 
+def test_a_reader_on_a_new_domain_warns_only_of_a_topic_without_events(shop, caplog):
+    shop.job.stamping.clear()
+    shop.write(b"1")
+    with to.Reader(shop.job.event_topics, until="end", **shop.where) as reader:
+        assert reader.poll(0.3) is None
+        shop.job.stamping.set()
+        assert len(list(reader)) == 1
+    assert [text.split('"')[1] for text in caplog.messages if "no event of topic" in text] == shop.job.event_topics[1:]
+
+
 def test_a_reader_ends_with_the_last_write_from_any_start(shop):
     assert shop.read() == []
     shop.write(b"1", partition=1)
