@@ -57,6 +57,7 @@ RELEASED["0.7.0"] = RELEASED["0.6.0"] | {
     "sinks/schema.py": 4,
     "subscriber/receipts/carried.py BEFORE_GRANT_VERSION": 2,
 }
+RELEASED["0.8.0"] = RELEASED["0.7.0"]
 
 
 def in_code():
