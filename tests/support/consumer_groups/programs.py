@@ -24,7 +24,7 @@ def consume(write, topics, group, servers, protocol, **_):
     settings = {"bootstrap.servers": servers, "group.id": group, "group.protocol": protocol}
     settings |= {"auto.offset.reset": "earliest", "enable.auto.commit": False}
     if protocol == "classic":
-        settings |= {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 500}
+        settings |= {"heartbeat.interval.ms": 500}
 
     consumer = Consumer(settings)
     consumer.subscribe(topics)

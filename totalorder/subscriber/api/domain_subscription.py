@@ -14,6 +14,7 @@ from totalorder.errors import (
     SequencerUnavailable,
     SettingsError,
 )
+from totalorder.sequencer.wire.position import SavedPosition
 from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
 from totalorder.subscriber.api.dead_letter import DeadLetterWriter
 from totalorder.subscriber.api.domain_source import DomainSource
@@ -131,9 +132,13 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         from totalorder.subscriber.group.committer import GroupCommitter  # the library must not import a client
 
         session = self.session
-        self._commits = GroupCommitter(self.options, session.last_saved, session.group.reached, session.link_to)
+        self._commits = GroupCommitter(self.options, self._committable, session.group.reached, session.link_to)
         self._commits.start()
         session.save()  # the first commit may have linked the id to the group
+
+    def _committable(self) -> SavedPosition | None:
+        """A fenced process that stays open must not lower its successor's commits."""
+        return None if isinstance(self._guard.failure, Fenced) else self.session.last_saved()
 
     def _end_commits(self, *, commits: bool) -> None:
         committer, self._commits = self._commits, None

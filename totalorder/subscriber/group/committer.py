@@ -28,7 +28,7 @@ class GroupCommitter:
 
     Args:
         options: The Subscriber's options.
-        saved: Returns the last position that this process has saved.
+        saved: Returns the last position that this process has saved, or None if it must not commit.
         reached: The offsets that previous processes or the group had reached at the start. No commit is lower.
         on_commit: Called after each successful commit.
     """

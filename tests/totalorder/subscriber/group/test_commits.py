@@ -66,12 +66,14 @@ def test_delivery_continues_while_commits_are_impossible(sim, service, caplog, p
     assert set(sim.offsets().values()) == {12}
 
 
-def test_a_replaced_process_makes_no_last_commit(sim, service):
+def test_a_replaced_process_commits_no_more(sim, service):
     sim.fill(1)
     with sim.service() as successor:
         drain(successor, ack=True)
-    with pytest.raises(Fenced), service:
+    with pytest.raises(Fenced):
         drain(service)
+    service._source._commits._attempt(commits=True)
+    service.close()
     assert set(sim.offsets().values()) == {11}
 
 
@@ -87,7 +89,7 @@ def test_a_stopped_concurrent_run_leaves_no_finished_event_uncommitted(sim, serv
 
     def handle(event):
         if event.value == b"b0@11":
-            wait_until(lambda: service.metrics().window == 12, "all events are in the window")
+            wait_until(lambda: service._window.metrics()["window"] == 12, "all events are in the window")
             service.stop()
             stopped.set()
         assert event.topic == "b" or stopped.wait(60)
