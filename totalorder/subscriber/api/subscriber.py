@@ -87,13 +87,13 @@ class Subscriber(Hostable[Handed]):
             A new process resumes from the store. The position in Kafka follows it every two seconds, or every
             `save_interval_s`. Once an id uses a store, it cannot be opened without one unless `start` gives a new
             starting point.
+
+    Args for choosing events:
         group_id: The Kafka consumer group that this subscriber replaces (docs/guides/migrating.md). The constructor
             waits, without a limit, until the group has no members. An id without a position then receives the events
             that the group has not committed, and `initial` applies to partitions without an offset. Progress is
             committed to the group about every 5 s and by `close`, for lag monitoring and for a rollback. What the
             group's consumers commit during a rollback is skipped afterwards, and counts as filtered.
-
-    Args for choosing events:
         pattern: A regular expression that must match the whole name of a Kafka topic. At least one topic that the
             domain reads must match at the start. A topic that appears later is delivered from its first event and in
             order, even if no process was running then. With `min_subscriptions = 2`, its events before the next grant
