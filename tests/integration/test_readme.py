@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 
 import psutil
@@ -41,8 +42,8 @@ def commands() -> list[list[str]]:
     return [shlex.split(line, comments=True) for line in lines]
 
 
-def command(name: str) -> list[str]:
-    (found,) = (line for line in commands() if line[1] == name)
+def command(name: str, *flags: str) -> list[str]:
+    (found,) = (line for line in commands() if line[1] == name and set(flags) <= set(line))
     return [str(Path(sys.executable).with_name("totalorder")), *found[1:]]
 
 
@@ -88,6 +89,7 @@ def test_the_documented_commands_and_programs_run_on_dev(tmp_path: Path) -> None
         pasted = banner.partition("run:\n")[2].rstrip()
         assert "hello" in run("sh", "-ec", f"{pasted} --max 1 --start-timeout {START_BOUND_S}").stdout
         assert "hello" in run(*command("subscribe"), "--max", "1").stdout
+        between = datetime.now(UTC)
         run(*command("publish"), stdin="second\nthird\n")
         # The program uses the same id, and so resumes where the command stopped.
         code = block.replace('domain="shop"', f'domain="shop", bootstrap_servers="{servers}"')
@@ -106,13 +108,18 @@ def test_the_documented_commands_and_programs_run_on_dev(tmp_path: Path) -> None
         position = r"shop/[\w-]{36}/\d+"
         lines = [rf"{position} orders {n} b'{value}'\n" for n, value in enumerate(("hello", "second", "third"), 1)]
         assert re.fullmatch("".join(lines), read.stdout), read.stdout
-        words = command("read")
+        words = command("read", "--live")
         assert words[-1] == "--live"
         words[words.index("--start") + 1] = read.stdout.split()[0]
         assert re.findall("hello|second|third", run(*words, "--max", "2").stdout) == ["second", "third"]
         printed = run(*words[:-1])
         assert [line.split()[1] for line in printed.stdout.splitlines()] == ["orders#2", "orders#3"]
         assert re.fullmatch(rf"read through {position}\n", printed.stderr.splitlines(keepends=True)[-1])
+
+        words = command("read", "--until")
+        for flag, time in (("--start", between), ("--until", datetime.now(UTC))):
+            words[words.index(flag) + 1] = f"published:{time.isoformat()}"
+        assert re.findall("hello|second|third", run(*words).stdout) == ["second", "third"]
 
 
 @pytest.mark.long
