@@ -23,7 +23,8 @@ _RECENT = 4
 """This many final records are tried before a search, because most positions are recent."""
 _AROUND = 128
 """Stale duplicates can mislead a search, so a refusal needs this many records on each side of its result."""
-_ATTEMPTS = 3
+_ATTEMPTS = 10
+"""Retention can delete the records that a search is about to read, several times in a row."""
 _LAST_TIME_S = 2**37
 
 

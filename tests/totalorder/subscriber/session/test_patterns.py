@@ -194,6 +194,7 @@ def test_each_matching_event_is_delivered(seed: int) -> None:
     for name in sorted(fitting):
         sim.publish(name)
     got += rest(subscriber)
+    got += until(subscriber, lambda: not subscriber.metrics().lag_events)  # a partition may be slow to return them
     assert summary(got) == expected_events(sim)
     assert fitting == {event.topic for event in got}
 
