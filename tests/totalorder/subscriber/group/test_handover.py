@@ -55,6 +55,12 @@ def test_initial_covers_only_the_partitions_without_an_offset(sim, caplog):
     assert "has no offset for b[1], so initial=now applies" in caplog.text
 
 
+def test_earliest_is_the_oldest_record_that_a_partition_still_has(sim):
+    sim.kafka.trim(Partition("b", 1), 9)
+    sim.commit(a0=7, a1=10, b0=10)
+    assert received(sim, initial="earliest") == ["a0@7", "a0@8", "a0@9", "b1@9"]
+
+
 def test_it_waits_for_the_members_and_uses_their_last_commits(sim, caplog):
     def members():
         yield True

@@ -66,7 +66,7 @@ def adopt(
             ends = {at: one.next_offsets.get(at, 0) for at, one in grants.items()}
             initial = {at: min(end, group.ends.get(at, end)) for at, end in ends.items()}
         elif options.initial == "earliest":
-            initial = {}
+            initial = {at: logs[at].start for at in missing}
         else:
             progress = points.progress_at("initial", options.initial, grant, choice)
             initial = dict(grant.next_offsets if progress is None else progress.sources)
