@@ -1,7 +1,7 @@
 """Each audit finds the faults planted for it, and finds nothing in correct tables.
 
-Tests with the fixture `engine` run on both engines, but CI runs them only on DuckDB. There, two tests run every audit
-on Spark: on correct tables, and on tables that violate all audits.
+Tests with the fixture `engine` run on both engines, but CI runs them only on DuckDB. There, one test runs every audit
+on Spark too, on tables that violate all audits, and compares the rows.
 """
 
 import io
@@ -159,7 +159,6 @@ def test_a_planted_fault_is_found_and_nothing_else(engine: Engine, world: World,
     assert found == []
 
 
-@pytest.mark.long  # In CI, test_spark_versions.py audits on Spark.
 @pytest.mark.spark
 def test_both_engines_find_the_same_rows_where_every_audit_is_violated(on_spark: Engine, world: World) -> None:
     for plant in dict(reversed(FAULTS)).values():

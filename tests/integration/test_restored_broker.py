@@ -1,21 +1,19 @@
-"""A real broker's data directory goes back to a backup, together with the sequencer's state."""
+"""A real broker's data directory goes back to a backup, together with the real job's checkpoint."""
 
-import copy
 import json
 import shutil
 import sqlite3
 import subprocess
 import sys
-import threading
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from harness.thread_sequencer import ThreadSequencer
+from harness.spark_shared import settings_for
 from relay_server.node import node  # noqa: F401
 from relay_server.running import RunningRelay, sse_messages, take
-from waiting import BOUND_S
+from waiting import BOUND_S, wait_for_events
 
 from totalorder.errors import HistoryLost
 from totalorder.kafka.kafka_python import clients
@@ -28,34 +26,12 @@ from totalorder.sites.federation import Site
 from totalorder.sites.session.client import KafkaSiteClient
 from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.spark.source import OrderSource
+from totalorder.streaming.runner import Sequencer
 from totalorder.subscriber import Reader, SqlitePositions, Subscriber, parse_position
 
-pytestmark = [pytest.mark.broker, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(900)]
 TOPICS = ["orders"]
 NEW = list(range(50, 150))
-
-
-class RestartableSequencer(ThreadSequencer):
-    _state = None
-
-    def _sequence(self, state, consumer, producer):
-        self._state = super()._sequence(self._state or state, consumer, producer)
-        return self._state
-
-    def checkpoint(self):
-        names = "_state", "_next", "_author", "_log", "_slices", "_fetched", "_written"
-        return copy.deepcopy({name: getattr(self, name) for name in names})
-
-    @contextmanager
-    def running_from(self, checkpoint):
-        vars(self).update(copy.deepcopy(checkpoint))
-        self._stop.clear()
-        self._thread = threading.Thread(target=self._guarded)
-        self._thread.start()
-        try:
-            yield
-        finally:
-            self.__exit__(None, None, None)
 
 
 class Shop:
@@ -136,31 +112,35 @@ def hold_positions(shop, stack):
     return held
 
 
-def test_every_holder_of_a_lost_position_is_refused_and_can_continue(tmp_path, node):  # noqa: F811
-    with LocalBroker(data_dir=tmp_path / "kafka") as broker, ExitStack() as stack:
+@pytest.mark.usefixtures("no_snapshots")
+def test_every_holder_of_a_lost_position_is_refused_and_can_continue(spark, tmp_path, node):  # noqa: F811
+    disk, backup = tmp_path / "disk", tmp_path / "backup"
+    with LocalBroker(data_dir=disk / "kafka") as broker, ExitStack() as stack:
         shop = Shop(broker.bootstrap_servers, tmp_path)
         with clients.admin(shop.servers) as admin:
             admin.create_topics({"orders": {"num_partitions": 1}})
             admin.wait_for_topics(TOPICS)
-        with RestartableSequencer(shop.servers, "shop", TOPICS) as sequencer:
+        settings = settings_for("shop", shop.servers, disk / "checkpoint", topics=TOPICS)
+        with Sequencer(settings, spark=spark):
             shop.publish(range(20))
             assert shop.bill(20) == list(range(20))
 
         broker.stop()
-        checkpoint = sequencer.checkpoint()
-        shutil.copytree(broker.data_dir, tmp_path / "backup")
+        shutil.copytree(disk, backup)
         broker.start()
-        with sequencer.running_from(checkpoint):
+        with Sequencer(settings, spark=spark) as job:
             shop.publish(range(20, 50))
+            wait_for_events(job, 30)
             assert shop.bill(30, live=True) == list(range(20, 50))
             held = hold_positions(shop, stack)
 
         broker.kill()
-        shutil.rmtree(broker.data_dir)
-        (tmp_path / "backup").rename(broker.data_dir)
+        shutil.rmtree(disk)
+        backup.rename(disk)
         broker.start()
-        with sequencer.running_from(checkpoint):
+        with Sequencer(settings, spark=spark) as job:
             shop.publish(NEW)
+            wait_for_events(job, len(NEW))
             start = check_subscribers(shop, held)
             check_relays(shop, held, start, node)
             check_dataframes(shop, held, start)
@@ -168,8 +148,8 @@ def test_every_holder_of_a_lost_position_is_refused_and_can_continue(tmp_path, n
 
 
 def check_subscribers(shop, held):
-    start = refused_start(lambda: shop.bill(1))
-    assert refused_start(lambda: shop.bill(1, live=True)) == start
+    start = refused_start(lambda: shop.bill(1, live=True))
+    assert refused_start(lambda: shop.bill(1)) == start
     assert shop.bill(100, start=start) == NEW
     assert f"--start {start}" in shop.read("--start", held.printed).stderr
 

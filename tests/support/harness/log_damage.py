@@ -5,6 +5,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kafka.record import MemoryRecords
+from kafka.record.util import calc_crc32c
+
+_CRC = slice(17, 21)
+"""Where a batch has the checksum of all its later bytes."""
 
 
 class StoredBatch(NamedTuple):
@@ -49,6 +53,18 @@ def flip_bit(broker, topic, offset, *, partition=0, byte=-2, bit=0):
         file.seek(at)
         file.write(bytes([old ^ 1 << bit]))
     return batch.offsets
+
+
+def replace_value(broker, topic, old, new):
+    """Replaces bytes in a topic's only batch, and corrects Kafka's checksum. The broker may be running."""
+    (batch,) = stored_batches(broker, topic)
+    with batch.segment.open("r+b") as file:
+        data = bytearray(file.read())
+        assert (data.count(old), len(old)) == (1, len(new))
+        data = data.replace(old, new)
+        data[_CRC] = struct.pack(">I", calc_crc32c(bytes(data[_CRC.stop :])))
+        file.seek(0)
+        file.write(data)
 
 
 def truncate(broker, topic, end, *, partition=0):
