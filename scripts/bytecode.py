@@ -9,6 +9,7 @@ import compileall
 import py_compile
 import re
 import shutil
+import sys
 import sysconfig
 import tempfile
 from importlib.util import find_spec
@@ -32,10 +33,13 @@ def add_bytecode(archive: Path) -> None:
         copy.replace(archive)
 
 
-def main() -> None:
+def compile_packages() -> None:
     compileall.compile_dir(sysconfig.get_path("purelib"), rx=re.compile(r"site-packages/.*/tests/"), quiet=2, workers=0)
     for folder in _FOLDERS:
         compileall.compile_dir(ROOT / folder, quiet=1)
+
+
+def compile_spark() -> None:
     spark = find_spec("pyspark")
     assert spark is not None, "setup installs pyspark before it runs this script"
     for archive in Path(str(spark.origin)).parent.glob("python/lib/*.zip"):
@@ -43,4 +47,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    {"packages": compile_packages, "spark": compile_spark}[sys.argv[1]]()

@@ -7,11 +7,13 @@ first time. A stamp file in .venv lets later runs finish at once if nothing has 
 import hashlib
 import os
 import platform
+import re
 import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import NoReturn
 
@@ -21,6 +23,7 @@ VENV_PYTHON = VENV / "bin" / "python"
 STAMP = VENV / "set-up.stamp"
 CONSTRAINTS = ROOT / "constraints.txt"
 INPUTS = (ROOT / "pyproject.toml", CONSTRAINTS)
+SPARK_PACKAGES = ("pyspark", "py4j")
 OLDEST_PYTHON = (3, 11)
 NEWER_NAMES = ("python3.13", "python3.12", "python3.11")
 JAVA_PACKAGES = ("openjdk-17-jre-headless", "openjdk-21-jre-headless")
@@ -33,7 +36,7 @@ NPM_ARCHIVES = ROOT / ".cache" / "npm"
 def main() -> None:
     use_a_python_that_fits()
     sys.path.insert(0, str(ROOT))  # Makes totalorder/ importable before it is installed.
-    install_packages(only_demo="--demo" in sys.argv)
+    install_packages(only_demo="--demo" in sys.argv, with_java="--no-java" not in sys.argv)
     compile_modules()
     if "--no-java" in sys.argv:
         return
@@ -77,8 +80,11 @@ def use_a_python_that_fits() -> None:
     )
 
 
-def install_packages(*, only_demo: bool = False) -> None:
-    """Updates .venv to match pyproject.toml and constraints.txt."""
+def install_packages(*, only_demo: bool = False, with_java: bool = False) -> None:
+    """Updates .venv to match pyproject.toml and constraints.txt.
+
+    pip uses one core, so three of them install separate sets of packages at the same time.
+    """
     complete = fingerprint()
     wanted = f"{complete} demo" if only_demo else complete
     if VENV_PYTHON.exists() and STAMP.exists() and STAMP.read_text() in (wanted, complete):
@@ -86,24 +92,74 @@ def install_packages(*, only_demo: bool = False) -> None:
     if not runs(VENV_PYTHON):
         make_venv()
     STAMP.unlink(missing_ok=True)
-    ensure_compiler()
     report("installing Python packages (about 500 MB the first time)")
-    # Install the build tools first and disable build isolation, which would use their latest, unpinned versions.
-    pip("setuptools", "Cython")
-    # pip would compile bytecode on one core.
-    if only_demo:
-        pip("--no-build-isolation", "--no-compile", "-e", f"{ROOT}[demo]")
-    else:  # Skip dependency resolution: all packages are pinned.
-        pip("--no-build-isolation", "--no-deps", "--no-compile", "-r", str(CONSTRAINTS))
-        pip("--no-build-isolation", "--no-deps", "-e", str(ROOT))
-    compile_code()
+
+    with ThreadPoolExecutor(max_workers=3) as pool:
+        programs = pool.submit(ensure_programs, with_java)
+        pip("setuptools", "Cython")
+        if programs.done():
+            programs.result()  # If Java cannot be installed, say so before the large downloads.
+        spark = pool.submit(install_spark, programs if with_java else None)
+        libraries = pool.submit(install_libraries, only_demo)
+        programs.result()
+        pip("--no-deps", "-e", str(ROOT))
+        libraries.result()
+        compile_kernel()
+        spark.result()
+
+    if not only_demo:  # The demo imports few of the modules, and Python caches those itself.
+        compile_bytecode("packages")
     STAMP.write_text(wanted)
 
 
-def compile_code() -> None:
-    """Fills the caches of Python and numba."""
-    report("compiling the packages and the stamping kernel")
-    subprocess.run([str(VENV_PYTHON), str(ROOT / "scripts" / "bytecode.py")], check=True)
+def ensure_programs(with_java: bool) -> None:
+    """Installs the system's packages one after the other, because apt allows only one installation at a time."""
+    if with_java:
+        ensure_java()
+    ensure_compiler()
+
+
+def install_spark(java: "Future[None] | None") -> None:
+    """Installs pyspark and, once `java` has installed Java, the jars."""
+    pip("--no-deps", *SPARK_PACKAGES)
+    report("installed Spark")
+    compile_bytecode("spark")
+    if java is not None:
+        java.result()
+        fetch_jars()
+
+
+def install_libraries(only_demo: bool) -> None:
+    """Installs all other dependencies. The complete list is pinned, so it needs no resolution."""
+    if only_demo:
+        words = requirements_of("demo")
+    else:
+        words = ["--no-deps", *(line for line in CONSTRAINTS.read_text().splitlines() if not line.startswith("#"))]
+    pip(*(word for word in words if re.split("[<=>]", word)[0] not in SPARK_PACKAGES))
+    report("installed the libraries")
+
+
+def requirements_of(extra: str) -> "list[str]":
+    """Returns the project's direct requirements with an extra, which may include other extras."""
+    import tomllib  # Older Pythons lack it, and they must get as far as use_a_python_that_fits.
+
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    found = set(project["dependencies"])
+    for requirement in project["optional-dependencies"][extra]:
+        if included := re.fullmatch(r"totalorder\[(.+)\]", requirement):
+            found.update(*map(requirements_of, included[1].split(",")))
+        else:
+            found.add(requirement)
+    return sorted(found)
+
+
+def compile_bytecode(part: str) -> None:
+    subprocess.run([str(VENV_PYTHON), str(ROOT / "scripts" / "bytecode.py"), part], check=True)
+
+
+def compile_kernel() -> None:
+    """Fills numba's cache."""
+    report("compiling the stamping kernel")
     program = "from totalorder.sequencer import kernel; kernel.warm()"
     if subprocess.run([str(VENV_PYTHON), "-c", program], check=False).returncode != 0:
         fail("the stamping kernel could not be compiled (see above)")
@@ -140,9 +196,14 @@ def has_ensurepip() -> bool:
 
 
 def pip(*words: str) -> None:
-    command = [str(VENV_PYTHON), "-m", "pip", "install", "--disable-pip-version-check", "-c", str(CONSTRAINTS)]
-    quiet = [] if sys.stdout.isatty() else ["-q"]  # Show pip's progress only on a terminal.
-    if subprocess.run([*command, *quiet, *words], check=False).returncode != 0:
+    """Installs pinned packages."""
+    command = [
+        *(str(VENV_PYTHON), "-m", "pip", "install", "-q", "--disable-pip-version-check", "-c", str(CONSTRAINTS)),
+        "--no-build-isolation",  # It would use the latest, unpinned build tools.
+        "--no-compile",  # It would use one core.
+        "--no-warn-conflicts",  # Another pip may still be installing what this one would miss.
+    ]
+    if subprocess.run([*command, *words], check=False).returncode != 0:
         fail("pip failed (see above). The first run needs network access. Run the same command again to resume.")
 
 
@@ -292,13 +353,13 @@ def fetch_npm_packages() -> None:
 def apt_install(names: "tuple[str, ...]") -> bool:
     """Installs the first available of these Debian packages. An entry may name several, separated by spaces.
 
-    Returns False if apt-get is missing, if sudo would prompt for a password, or if no package can be installed.
+    Returns False if apt-get is missing, if this user cannot become root, or if no package can be installed.
     """
     apt = shutil.which("apt-get")
     if apt is None:
         return False
     become_root = [] if os.geteuid() == 0 else ["sudo", "-n"]
-    if become_root and subprocess.run(["sudo", "-n", "true"], capture_output=True, check=False).returncode != 0:
+    if become_root and not may_sudo():
         return False
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     installs = [["install", "-q", "-y", "--no-install-recommends", *name.split()] for name in names]
@@ -310,9 +371,16 @@ def apt_install(names: "tuple[str, ...]") -> bool:
     return False
 
 
+def may_sudo() -> bool:
+    """Returns whether sudo is installed and needs no password."""
+    if shutil.which("sudo") is None:
+        return False
+    return subprocess.run(["sudo", "-n", "true"], capture_output=True, check=False).returncode == 0
+
+
 def fetch_jars(*sets: str) -> None:
     """Downloads the jars with the Python of .venv, because its pyspark provides Ivy."""
-    if subprocess.run([str(VENV_PYTHON), "-m", "totalorder.jars", *sets], check=False).returncode != 0:
+    if subprocess.run([str(VENV_PYTHON), "-m", "totalorder.jars", *sets], cwd=ROOT, check=False).returncode != 0:
         fail("the jars could not be fetched (see above)")
 
 
