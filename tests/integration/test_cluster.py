@@ -5,9 +5,11 @@ import random
 from contextlib import ExitStack
 
 import failover
+import psutil
 import pytest
 from fault_injection import cluster as operations
 from fault_injection.participants import stopped
+from harness.live_service import LiveService
 from harness.spark_process import SequencerProcess
 from harness.thread_sequencer import ThreadSequencer
 from waiting import wait_until
@@ -25,22 +27,68 @@ _LIBRDKAFKA_TIMEOUT_S = 60
 """A client that waits for a frozen broker until its request times out pauses for longer than this."""
 
 
+class Causes:
+    """Publishes causes and their effects. Node n leads partition n - 1 of `causes`, and lacks that of `effects`."""
+
+    TOPICS = ("causes", "effects")
+
+    def __init__(self, cluster):
+        self._cluster, self.published = cluster, []
+        replicas = {0: [1, 2, 3], 1: [2, 3, 1], 2: [3, 1, 2]}
+        others = {partition: nodes[1:] for partition, nodes in replicas.items()}
+        with clients.admin(cluster.bootstrap_servers) as admin:
+            admin.create_topics({"causes": {"assignments": replicas}, "effects": {"assignments": others}})
+            admin.wait_for_topics(list(self.TOPICS), timeout_ms=60_000)
+
+    def publish_cause(self, partition):
+        with clients.producer(self._cluster.bootstrap_servers) as producer:
+            self._publish(producer, "causes", partition)
+
+    def publish_effect(self, *, without_node):
+        """Empty events go first, because the guarantee does not cover a sample that is already in flight."""
+        with clients.producer(self._cluster.node(without_node % 3 + 1).bootstrap_servers) as producer:
+            for _ in range(20):
+                producer.send("effects", b"", partition=without_node - 1).get(300)
+            self._publish(producer, "effects", without_node - 1)
+
+    def _publish(self, producer, topic, partition):
+        self.published.append(f"{topic} {len(self.published) // 2}".encode())
+        producer.send(topic, self.published[-1], partition=partition).get(300)
+
+    def check(self, service):
+        received = [value for value in service.receive(self.published) if value]
+        assert received == self.published, "an effect precedes its cause"
+
+
 @pytest.mark.slow
 @pytest.mark.spark
-def test_the_job_and_all_subscribers_continue_while_a_leader_is_frozen_and_after_one_is_killed():
+def test_delivery_and_causal_order_survive_a_new_partition_a_frozen_leader_and_a_killed_one():
     with LocalCluster() as cluster, ExitStack() as stack:
-        failover.start_domain(cluster, stack, spark=True)
-        run = failover.Run(cluster, stack, plain=False, live=True)
+        causes = Causes(cluster)
+        job = failover.start_domain(cluster, stack, spark=True, other_topics=causes.TOPICS)
+        where = {"domain": failover.DOMAIN, "bootstrap_servers": cluster.bootstrap_servers}
+        service = stack.enter_context(LiveService(causes.TOPICS, id="service", **where))
+        operations.add_partitions(cluster, "causes", 4)
+        causes.publish_cause(3)
+        causes.publish_effect(without_node=1)
+        causes.check(service)
+
+        run = failover.Run(cluster, stack, plain=False, live=True, warm_up_s=1)
         frozen = run.measure_frozen(cluster.leader(f"{failover.DOMAIN}.slices"))
         assert max(frozen.values()) < _LIBRDKAFKA_TIMEOUT_S
         cluster.wait_until_in_sync()
 
         def kill():
             number = cluster.leader(f"{failover.DOMAIN}.stamps")
-            cluster.node(number).kill()
+            processes = [job.pid, *(child.pid for child in psutil.Process(job.pid).children(recursive=True))]
+            with stopped(processes):  # The leader dies before any sample has the cause.
+                causes.publish_cause(number - 1)
+                cluster.node(number).kill()
+            causes.publish_effect(without_node=number)
             operations.until_replaced(cluster, number)
 
         run.measure(kill)  # It fails unless everyone receives every event.
+        causes.check(service)
 
 
 @pytest.mark.long

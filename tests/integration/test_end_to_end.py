@@ -7,7 +7,10 @@ from pathlib import Path
 from typing import Self
 
 import pytest
+from harness.live_service import LiveService
+from harness.spark_job import read_log
 from harness.spark_process import START_BOUND_S, SequencerProcess, uncommit
+from harness.spark_shared import settings_for
 from kafka import KafkaProducer, TopicPartition
 from waiting import wait_until
 
@@ -146,6 +149,7 @@ def test_subscribers_agree_through_a_change_and_a_killed_driver(
                 Reader([a, b], id_="r", domain=domain, servers=servers) as r,
                 Reader([b, c], id_="s", domain=domain, servers=servers) as s,
                 Reader([a, b, c], id_="t", domain=domain, servers=servers) as t,
+                LiveService([a, b, c], id="live", domain=domain, bootstrap_servers=servers) as live,
             ):
                 readers = [r, s, t]
                 publisher.publish([a, b, c], 90)
@@ -154,10 +158,12 @@ def test_subscribers_agree_through_a_change_and_a_killed_driver(
                 publisher.publish([a, b, c], 60)
                 t.until_delivered(len(publisher.acknowledged))
                 process.kill()
-                uncommit(tmp_path / "state")
+                commit = tmp_path / "state/query/commits" / str(uncommit(tmp_path / "state"))
                 publisher.publish([a, b, c], 30)
                 with SequencerProcess(**flags) as again:
                     again.until_ready()
+                    again.until("the batch is repeated", commit.exists)
+                    read_log(settings_for(**flags)).batches()  # It fails if a batch has two contents.
                     publisher.publish([a, b, c], 60)
                     expected = {
                         r: publisher.of(a, b),
@@ -167,12 +173,16 @@ def test_subscribers_agree_through_a_change_and_a_killed_driver(
                     }
                     for reader in readers:
                         reader.until_delivered(len(expected[reader]))
+                    live.until(lambda: len(live.events) >= len(t.events), "the live service has all events")
                     assert again.terminate() == 0
     for reader in readers:
         assert len(reader.places) == len(set(reader.places))
         assert set(reader.places) == expected[reader]
         assert {event.tag for event in reader.events} == {None}
-    assert receipts_by_id(domain, servers) == {
+    assert [(event.kafka_topic, event.partition, event.offset) for event in live.events] == t.places
+    receipts = receipts_by_id(domain, servers)
+    assert receipts.pop("live") == receipts["t"]
+    assert receipts == {
         id_: [(e.topic, e.kafka_topic, e.topic_id, e.partition, e.offset, e.n, e.g) for e in reader.events]
         for id_, reader in zip("rst", readers, strict=True)
     }

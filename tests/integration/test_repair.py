@@ -8,6 +8,7 @@ import pytest
 import sqlalchemy
 from harness.damaged_shop import Shop
 from harness.kept_domain import catch_up
+from harness.live_service import LiveService
 from harness.log_damage import flip_bit, truncate
 from harness.postgres import NotFound, postgres
 from sim.audits import ask_all
@@ -85,6 +86,7 @@ def test_the_job_continues_after_a_truncation_and_a_corrupt_batch(spark, tmp_pat
         job = stack.enter_context(Sequencer(shop.settings, spark=spark))
         ledger.enter_context(applying_payments(shop, f"sqlite:///{tmp_path}/ledger.db", 6))
         receive_orders(shop, "lagging")
+        Subscriber([shop.orders], id="service", live=True, **shop.where, **PATIENT).close()
         shop.publish(shop.orders, 10)
         shop.publish(shop.payments, 2)
         wait_until(lambda: "p1" in shop.order(), "all are stamped", bound_s=BOUND_S)
@@ -109,7 +111,12 @@ def test_the_job_continues_after_a_truncation_and_a_corrupt_batch(spark, tmp_pat
 
         stack.enter_context(Sequencer(shop.settings, spark=spark))
         shop.publish(shop.payments, 2)
+        with LiveService([shop.orders], id="service", on_lost="skip", **shop.where) as service:
+            service.until(lambda: service.values.count(b"new") >= 4, "the service has the last order")
+        assert service.values == [b"old"] * 5 + [b"new"] * 4, "the repair gave up other offsets than the damaged ones"
+        notices = [item for item in service.events if isinstance(item, Lost)]
         values, lost = receive_orders(shop, "lagging", 15)
+        assert {offset for item in notices for offset in range(item.first_offset, item.last_offset + 1)} == lost
         assert values == dict.fromkeys(range(5), b"old") | dict.fromkeys((11, 12, 14, 15), b"new")
         assert lost == {*range(5, 11), 13}
         ledger.close()

@@ -34,7 +34,7 @@ CLIENTS = ("kafka-python", "confluent")
 ALLOWED_S = 5.0
 """How much longer than a plain consumer of the same client a subscriber may pause."""
 TOPIC, _PARTITIONS, DOMAIN = "orders", 3, "failover"
-_RATE, _WARM_UP_S = 20, 10
+_RATE = 20
 _READY = -1
 _DOWN_S = 12.0
 _BOUND_S = 360.0
@@ -135,7 +135,9 @@ class _Participant:
 class Run:
     """A publisher, and for each client a subscriber and optionally a plain consumer and a live subscriber."""
 
-    def __init__(self, cluster: LocalCluster, stack: ExitStack, *, plain: bool = True, live: bool = False) -> None:
+    def __init__(
+        self, cluster: LocalCluster, stack: ExitStack, *, plain: bool = True, live: bool = False, warm_up_s: int = 10
+    ) -> None:
         self._cluster = cluster
         connection = _Connection(cluster.bootstrap_servers, cluster.kafka, operations.librdkafka_settings(cluster))
         readers = {"plain kafka-python": _plain_python, "plain confluent": _plain_confluent} if plain else {}
@@ -146,7 +148,7 @@ class Run:
             reader.until_it_has([_READY])
         self._publisher = _Participant(_publish, connection, stack)
         for reader in self._readers.values():
-            reader.until_it_has(range(_WARM_UP_S * _RATE))
+            reader.until_it_has(range(warm_up_s * _RATE))
 
     def measure(self, fault: Callable[[], None]) -> dict[str, float]:
         """Run a fault, wait until everyone has the events published meanwhile, and return each reader's pause."""
@@ -193,24 +195,27 @@ def _freezes(cluster: LocalCluster, run: Run) -> Iterator[tuple[str, dict[str, f
         operations.elect_preferred(cluster)
 
 
-def start_domain(cluster: LocalCluster, stack: ExitStack, *, spark: bool) -> None:
+def start_domain(
+    cluster: LocalCluster, stack: ExitStack, *, spark: bool, other_topics: Iterable[str] = ()
+) -> SequencerProcess | ThreadSequencer:
     """Create the event topic, and run the job or the engine in a thread."""
     with clients.admin(cluster.plaintext_servers) as admin:
         admin.create_topics({TOPIC: {"num_partitions": _PARTITIONS}})
         admin.wait_for_topics([TOPIC], timeout_ms=60_000)
+    topics = [TOPIC, *other_topics]
     if not spark:
-        stack.enter_context(ThreadSequencer(cluster.plaintext_servers, DOMAIN, [TOPIC]))
-        return
+        return stack.enter_context(ThreadSequencer(cluster.plaintext_servers, DOMAIN, topics))
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="totalorder-failover-")))
     job = SequencerProcess(
         config=operations.settings_file(folder / "kafka.toml", cluster.kafka),
         domain=DOMAIN,
         bootstrap_servers=cluster.bootstrap_servers,
-        topics=TOPIC,
+        topics=",".join(topics),
         checkpoint_dir=folder / "state",
     )
     stack.callback(lambda: sys.stderr.writelines(line for line in job.lines if '"level": "info"' not in line))
     stack.enter_context(job).until_ready()
+    return job
 
 
 def measure(say: Callable[[str], None], *, spark: bool = False, secure: bool = False, freeze: bool = False) -> Pauses:

@@ -9,14 +9,16 @@ from typing import Any
 BOUND_S = 30.0
 JOB_BOUND_S = 150.0
 _PAUSE_S = 0.02
+LONG_PAUSE_S = 0.5
+"""For a condition that opens Kafka clients. Checking it all the time would take a core from what it waits for."""
 
 
-def wait_until(condition: Callable[[], bool], what: str, *, bound_s: float = BOUND_S) -> None:
+def wait_until(condition: Callable[[], bool], what: str, *, bound_s: float = BOUND_S, pause_s: float = _PAUSE_S) -> None:
     """Return as soon as `condition()` holds. After `bound_s` seconds, fail with a message that names `what`."""
     deadline = time.monotonic() + bound_s
     while not condition():
         assert time.monotonic() < deadline, f"not within {bound_s:g} s: {what}"
-        time.sleep(_PAUSE_S)
+        time.sleep(pause_s)
 
 
 async def async_wait_until(condition: Callable[[], Any], what: str, *, bound_s: float = BOUND_S) -> None:

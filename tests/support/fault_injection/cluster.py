@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from kafka import KafkaAdminClient, TopicPartition
-from waiting import wait_until
+from waiting import LONG_PAUSE_S, wait_until
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.kafka_python import clients
@@ -78,7 +78,7 @@ def until_replaced(cluster: LocalCluster, number: int) -> None:
             return all(found["leader_id"] not in (number, -1) for found in _partitions(admin).values())
         return False
 
-    wait_until(is_replaced, f"the leaders have left node {number}", bound_s=BOUND_S)
+    wait_until(is_replaced, f"the leaders have left node {number}", bound_s=BOUND_S, pause_s=LONG_PAUSE_S)
 
 
 def elect_preferred(cluster: LocalCluster) -> None:
