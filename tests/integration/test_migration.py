@@ -12,12 +12,13 @@ from itertools import count
 import pytest
 from confluent_kafka import Producer
 from consumer_groups import programs
-from harness.spark_process import SequencerProcess
+from harness.spark_shared import settings_for
 from kafka import TopicPartition
 from waiting import wait_until
 
 from totalorder import Reader
 from totalorder.demo.sequencer import create_topics
+from totalorder.streaming.runner import Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(900)]
 BOUND_S = 240
@@ -26,12 +27,12 @@ _numbers = count()
 
 
 @pytest.fixture(scope="module")
-def job(broker, tmp_path_factory):
+def job(broker, spark, tmp_path_factory):
     create_topics(broker.bootstrap_servers, dict.fromkeys(TOPICS, 2))
-    where = {"bootstrap_servers": broker.bootstrap_servers, "checkpoint_dir": tmp_path_factory.mktemp("job")}
-    with SequencerProcess(domain=DOMAIN, topics=",".join(TOPICS), trigger_ms="auto", **where) as process:
-        process.until_ready()
-        yield process
+    checkpoint = tmp_path_factory.mktemp("job")
+    settings = settings_for(DOMAIN, broker.bootstrap_servers, checkpoint, topics=TOPICS, trigger_ms="auto")
+    with Sequencer(settings, spark=spark) as sequencer:
+        yield sequencer
 
 
 @contextmanager

@@ -24,7 +24,9 @@ from totalorder.errors import PreflightFailed, StateError
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.local.broker import LocalBroker
-from totalorder.sinks.audit.auditor import Auditor, choose
+from totalorder.sinks.audit.auditor import choose
+from totalorder.sinks.audit.evidence import Evidence
+from totalorder.sinks.audit.window import WHOLE
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings
 from totalorder.streaming.recover import recover, reshard
@@ -164,6 +166,6 @@ def test_lost_checkpoint_is_rebuilt_and_subscribers_continue(
     )
     with Lineage(tables, until_caught_up=True, spark=spark) as lineage:
         lineage.wait()
-    auditor = Auditor(spark.newSession(), tables.root)
-    judged = [auditor.ask(audit) for audit in choose(())]
+    with Evidence(tables.root, spark.newSession).open(WHOLE) as auditor:
+        judged = [auditor.ask(audit) for audit in choose(())]
     assert {result.audit.name: result.rows for result in judged if result.verdict == "violated"} == {}

@@ -15,8 +15,7 @@ from waiting import wait_until
 from totalorder import LocalCluster
 from totalorder.export.topic import OrderedTopic
 
-# In CI, test_export.py restarts and fences exports, and test_expiry.py lets a transaction expire.
-pytestmark = [pytest.mark.broker, pytest.mark.long]
+pytestmark = pytest.mark.broker
 BOUND_S = 300
 
 
