@@ -105,6 +105,7 @@ class Export:
                 self.stop()
                 return
             self._on_start(subscriber)
+            self.state = self._feed.status
             LOG.info("exporting to %s after record %d", self.topic.name, self.topic.state.sequence)
             try:
                 self._copy(subscriber)

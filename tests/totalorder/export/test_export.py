@@ -47,6 +47,21 @@ def test_records_are_unchanged_and_a_restart_continues_the_order(shop):
     assert shop.verify() == Verdict(equal=300)
 
 
+def test_an_export_has_started_when_it_says_so(shop, caplog):
+    """A signal interrupts a starting export, with exit code 130."""
+    export, states = Export(shop.settings(), "earliest"), []
+
+    def stop_at_message(record):
+        if record.getMessage().startswith("exporting to"):
+            states.append(export.state)
+            export.stop()
+
+    with caplog.at_level("INFO", "totalorder.export"), caplog.filtering(stop_at_message):
+        export.run()
+
+    assert states == ["ok"]
+
+
 def test_each_partition_is_the_filtered_order_of_its_header_values(shop):
     for n in range(60):
         headers = [("tenant", b"first"), ("tenant", b"t%d" % (n % 9))] if n % 10 else []
