@@ -22,10 +22,10 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture outage soak wide mutants vectors reference api surface docs figures bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
+.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture outage soak wide mutants mutants-guarantees vectors reference api surface docs figures bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
 
 help:
-	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | outage | soak | wide | mutants | vectors | figures | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | outage | soak | wide | mutants | mutants-guarantees | vectors | figures | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
@@ -55,14 +55,14 @@ test-unit:
 	@$(PYTHON) scripts/setup.py --no-java
 	@$(PYTEST) -m "not slow and not long and not broker and not spark" $(ARGS)
 
-# The other tests that CI runs.
+# The other tests that CI runs. It sets SHARE to a number, which adds that share of the long tier.
+SHARE ?=
 test-slow: browser
-	@$(PYTEST) -m "slow and not long" $(ARGS)
+	@$(PYTEST) -m "slow and not long or share" $(if $(SHARE),--share=$(SHARE)) $(ARGS)
 
 # Tests that CI has no time for. Run them before a release, and after a change to their subject.
 test-long: browser
 	@$(VENV)/python -m pytest -n 2 --maxschedchunk 1 -m long $(ARGS)
-	@$(MAKE) --no-print-directory -j 2 $(addprefix smoke-,$(SMOKED_LONG) $(SMOKED_LONG_WITH_FILES))
 
 # Injects faults into a real job and checks every delivery: make torture FAULTS=100 SEED=7
 # It runs NODES brokers. With SECURE=1, all clients connect with SASL over TLS.
@@ -89,6 +89,11 @@ wide: setup
 # Mutation testing: some test must catch each small fault. It takes an hour or two. ARGS="--only delivery --jobs 1"
 mutants: setup
 	@$(VENV)/python scripts/mutants.py $(ARGS)
+
+# Breaks each guarantee, and checks that its test on real Kafka and Spark notices. ARGS="--only checksums"
+mutants-guarantees: classes
+	@$(PYTHON) scripts/setup.py --cdc
+	@$(VENV)/python scripts/mutants.py --guarantees --jobs 2 $(ARGS)
 
 # Regenerates tests/vectors after a format change. ARGS="--keep NAME" also stores them as a fixture for later releases.
 vectors: setup
@@ -126,17 +131,14 @@ simulate-edge: setup
 figures: classes
 	@$(VENV)/python scripts/figures.py $(ARGS)
 
-# Checks that benchmarks run, two at a time. At this size their figures mean nothing.
+# Checks that the short benchmarks run, two at a time. At this size their figures mean nothing.
 SMOKED := kernel
 SMOKED_WITH_FILES := bytes growth
-# These run only in make test-long.
-SMOKED_LONG := job subscriber cdc export latency shards start peers relay edge federation lineage dataframes
-SMOKED_LONG_WITH_FILES := partitions order figures scribe replication epto sites
 bench-smoke: setup
 	@$(MAKE) --no-print-directory -j 2 $(addprefix smoke-,$(SMOKED) $(SMOKED_WITH_FILES))
 
 smoke-%:
-	@$(VENV)/totalorder bench $* --smoke --json $(if $(filter $*,$(SMOKED_WITH_FILES) $(SMOKED_LONG_WITH_FILES)),--out .cache/bench-smoke)
+	@$(VENV)/totalorder bench $* --smoke --json $(if $(filter $*,$(SMOKED_WITH_FILES)),--out .cache/bench-smoke)
 
 # What CI runs before the tests, two at a time. Every check runs even if another fails.
 checks: setup

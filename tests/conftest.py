@@ -13,7 +13,7 @@ import skips
 from hypothesis import settings
 from kafka import KafkaAdminClient
 from kafka.errors import InvalidReplicationFactorError, TopicAlreadyExistsError
-from tiers import markers_of
+from tiers import markers_of, share_of
 from waiting import wait_until
 
 from totalorder import wait_notice
@@ -34,25 +34,34 @@ _EARLIER_CLIENTS = pytest.StashKey[set[threading.Thread]]()
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--share", type=int, metavar="NUMBER", help="give this share of the long tier the marker share")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Register the check of skips, and restore Ctrl-C.
 
     A shell starts background jobs with SIGINT ignored, and child processes would inherit that.
     """
     config.pluginmanager.register(skips)
+    config.addinivalue_line("markers", "share: a long test that --share has chosen")
     gc.set_threshold(10_000)  # Collection and the simulations create many objects that live long.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark the tiers before `-m` selects tests. Files with Spark go first, so that none runs alone at the end."""
     for item in items:
         for name in markers_of(item):
             item.add_marker(name)
     on_spark = {item.path for item in items if item.get_closest_marker("spark")}
     items.sort(key=lambda item: item.path not in on_spark)
+
+    if (number := config.getoption("share")) is not None:
+        for item in share_of(items, number):
+            item.add_marker("share")
 
 
 def pytest_collection_finish() -> None:

@@ -1,4 +1,4 @@
-"""The rules that add to the tier which a test declares with its markers.
+"""The rules that add to the tier which a test declares with its markers, and CI's share of the long tier.
 
 - A test that needs Java is slow, unless it is marked `fast`.
 - An integration test with `client="confluent"` is long, unless it is marked `both_clients`.
@@ -9,6 +9,7 @@ import pytest
 
 _SEED_SHARE, _COUNTED_SEEDS = 4, 25
 """CI runs one in four values of a `seed` parameter below 25. It runs all higher ones, which may be regressions."""
+SHARES = 100
 
 
 def markers_of(item: pytest.Item) -> list[str]:
@@ -26,3 +27,9 @@ def markers_of(item: pytest.Item) -> list[str]:
         "long": is_repeat or (is_extra_seed and seed < _COUNTED_SEEDS),
     }
     return [name for name, applies in rules.items() if applies]
+
+
+def share_of(items: list[pytest.Item], number: int) -> list[pytest.Item]:
+    """Return one of the shares of the long tier. They get its tests in turn, so that they take a similar time."""
+    tier = [item for item in items if item.get_closest_marker("long")]
+    return tier[number % SHARES :: SHARES]

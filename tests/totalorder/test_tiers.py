@@ -8,7 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tiers import markers_of
+from tiers import SHARES, markers_of, share_of
 
 SKIPPING = """
 import pytest
@@ -55,6 +55,14 @@ def test_rules_add_to_the_declared_tier(declared, parameters, added):
         get_closest_marker=lambda name: name in declared,
     )
     assert markers_of(item) == added
+
+
+def test_consecutive_shares_have_each_long_test_once():
+    items = [SimpleNamespace(name=name, get_closest_marker={"long": name % 2}.get) for name in range(1_001)]
+    shares = [share_of(items, number) for number in range(12_345, 12_345 + SHARES)]
+
+    assert sorted(item.name for share in shares for item in share) == list(range(1, 1_001, 2))
+    assert max(map(len, shares)) - min(map(len, shares)) <= 1
 
 
 @pytest.mark.parametrize(

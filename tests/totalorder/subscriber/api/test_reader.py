@@ -158,6 +158,8 @@ def batch_times(sim: Simulation) -> list[datetime]:
 
 def test_start_time_selects_the_first_batch_stamped_then_or_later() -> None:
     sim = backlog()
+    sim.tick(1)
+    sim.running = False  # Otherwise each poll would lengthen the slice log that the next Reader searches.
     everything, times = read(sim), batch_times(sim)
     by_batch = [list(group) for _, group in itertools.groupby(everything, lambda event: (event.g - 1) // 6)]
     assert len(times) == len(by_batch) == 6

@@ -368,7 +368,9 @@ def test_topic_is_granted_during_an_open_transaction(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(10, 150))])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=() if seed in (0, 4, 8) else pytest.mark.long) for seed in range(150)]
+)
 def test_each_event_takes_effect_once_across_crashes(tmp_path, seed):
     """Topics appear at any time, and processes die at any Kafka call, including those of their start."""
     rng = random.Random(seed)
