@@ -32,9 +32,14 @@ def sequence(domain, checkpoint, *more):
 
 
 @pytest.mark.parametrize(
-    "version", [IN_CI, *(pytest.param(each, marks=pytest.mark.long) for each in ("4.0.1", "4.2.0", "4.3.0"))]
+    ("version", "is_full"),
+    [
+        pytest.param(IN_CI, False, id=f"{IN_CI}-short"),
+        *(pytest.param(each, True, id=each, marks=pytest.mark.long) for each in ("4.0.1", IN_CI, "4.2.0", "4.3.0")),
+    ],
 )
-def test_a_killed_sequencer_lineage_the_audits_and_the_source(version, domain, tmp_path, monkeypatch):
+def test_a_killed_sequencer_lineage_the_audits_and_the_source(version, is_full, domain, tmp_path, monkeypatch):
+    """In the short form, the notebook's job repeats the interrupted batch, and only two audits run."""
     submit = (sparks.select(version, monkeypatch), "--master", "local[2]", "--driver-java-options", SHORT_RUN)
     monkeypatch.chdir(tmp_path)
     with Job(*submit, ROOT / "streaming/job.py", *flags(domain, "checkpoint")) as job:
@@ -43,16 +48,19 @@ def test_a_killed_sequencer_lineage_the_audits_and_the_source(version, domain, t
     query = tmp_path / "checkpoint/query"
     if len(list(query.glob("offsets/[0-9]*"))) == len(list(query.glob("commits/[0-9]*"))):
         uncommit(query.parent)
-    with sequence(domain, "checkpoint") as job:
-        domain.pass_events(job)
-    domain.check_stamps()
+    if is_full:
+        with sequence(domain, "checkpoint") as job:
+            domain.pass_events(job)
 
     notebook = (sys.executable, "-P", ROOT / "tests/support/deployment/notebook.py")
-    said = output_of(*notebook, domain.servers, domain.name, ",".join(domain.topics), tmp_path)
+    audits = () if is_full else ("--only=gaps", "--only=common-order")
+    said = output_of(*notebook, domain.servers, domain.name, ",".join(domain.topics), tmp_path, *audits)
+    domain.sent += 1
+    domain.check_stamps()
     where = {"domain": domain.name, "bootstrap_servers": domain.servers}
     with Reader(domain.topics, start="earliest", until="now", **where) as reader:
         order = [event.g for event in reader]
-    assert len(order) == domain.sent + 1
+    assert len(order) == domain.sent
     expected = {"version": version, "changed": {}, "own_view": ["id"], "batch": order}
     assert json.loads(said.splitlines()[-1]) == expected | ({"audited": True} if sparks.has_delta(version) else {})
     for table in ("ordered", "tables/events", "tables/deliveries"):

@@ -21,8 +21,9 @@ from totalorder.sinks.session import QUICK, delta_conf
 from totalorder.streaming.runner import Sequencer
 
 COOKBOOK = Path(__file__).parents[3] / "docs/cookbook"
-servers, domain, topics, folder = sys.argv[1:]
+servers, domain, topics, folder, *audit_flags = sys.argv[1:]
 platform = {"spark.driver.extraClassPath": os.pathsep.join(map(str, jar_paths("spark"))), "spark.ui.enabled": "false"}
+platform["spark.sql.shuffle.partitions"] = "3"
 spark = SparkSession.builder.master("local[2]").config(map=QUICK | delta_conf() | platform).getOrCreate()
 os.environ["TOTALORDER_CACHE"] = f"{folder}/downloads"
 spark.range(3).createTempView("events")
@@ -54,11 +55,12 @@ with (
     to.Subscriber(topics.split(","), id="r", **where) as subscriber,
     clients.producer(servers) as producer,
 ):
-    producer.send(topics.split(",")[0], b"-1")
-    subscriber.ack(subscriber.poll(300))
+    producer.send(topics.split(",")[0], b"-1").get(300)
+    for event in subscriber.catch_up(300):
+        subscriber.ack(event)
 append()
 command("lineage", "--domain", domain, "--bootstrap-servers", servers, "--until-caught-up")
-command("audit", "--engine", "spark")
+command("audit", "--engine", "spark", *audit_flags)
 options = {"kafka.bootstrap.servers": servers, "domain": domain, "subscribe": topics, "minPartitions": 2}
 found = {
     "version": spark.version,

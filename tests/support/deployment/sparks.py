@@ -27,7 +27,7 @@ def installed(version: str) -> Path:
         if not (folder / "complete").exists():
             pip = [sys.executable, "-m", "pip", "install", "-q", "--upgrade", "--no-deps", "--no-build-isolation"]
             packages = (f"pyspark=={version}", *(DELTA if has_delta(version) else ()))
-            subprocess.run([*pip, "--target", folder, *packages], check=True)
+            subprocess.run([*pip, "--no-compile", "--target", folder, *packages], check=True)
             add_bytecode = runpy.run_path(str(_BYTECODE))["add_bytecode"]
             for archive in folder.glob("pyspark/python/lib/*.zip"):
                 add_bytecode(archive)
