@@ -1,17 +1,20 @@
 """Mutation testing: applies each small fault in tests/mutants to a copy of the repository and expects a test to fail.
 
-    python scripts/mutants.py [--jobs N] [--only TEXT]… [--stages N] [--check]
+    python scripts/mutants.py [--guarantees] [--jobs N] [--only TEXT]… [--stages N] [--no-baseline] [--check]
 
 Each TOML file names a source file, the stages of tests to run (smallest first) and the mutants. A mutant has a name,
 the text to replace, which must occur exactly once, and its replacement. A mutant that has no observable effect gives
 the reason in `equivalent`.
+
+`--guarantees` runs guarantees.toml instead of the other files. There each mutant names its own `file`, one `test` and a
+`failure`. It counts as killed only if the test fails with an error that contains that text, and never by a timeout.
 
 Each worker has its own copy of the repository. Test runs are forked from a process that has imported the slow
 third-party modules but none of the project's, and Hypothesis does not shrink failures. Every stage first runs without a
 mutant, which sets its time limit: a mutant that makes it five times slower also counts as killed.
 
 The exit code is 1 if a mutant survives or an equivalent one is killed. It is 2 if the tests fail without a mutant or a
-mutant no longer matches its source. `--check` only checks that the mutants match.
+mutant no longer matches its source. `--check` only checks that the mutants of all files match.
 """
 
 import argparse
@@ -28,7 +31,7 @@ import tempfile
 import threading
 import time
 import tomllib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -40,6 +43,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 LISTS = ROOT / "tests" / "mutants"
 _LEFT_OUT = shutil.ignore_patterns(".git", ".venv", ".cache", ".hypothesis", "build", "dist", "*.egg-info", "bench-*")
+_FIELDS = {"name", "old", "new", "equivalent", "file", "test", "failure"}
 _LONGEST_S = 1_800.0
 _MIN_S, _TIMES = 60.0, 5.0
 _END_S = 10.0
@@ -65,6 +69,8 @@ class Mutant:
     new: str
     stages: tuple[Stage, ...]
     equivalent: str
+    failure: str
+    """The text that the killing error must contain. Only the mutants of guarantees have one."""
 
     def mutated(self, source: str) -> str:
         """Returns the mutated source. Raises MutantError if it does not match, is invalid or changes nothing."""
@@ -94,14 +100,17 @@ class Outcome:
 
     mutant: Mutant
     killer: str
+    errors: str
     took_s: float
 
     @property
     def is_well(self) -> bool:
-        return bool(self.killer) != bool(self.mutant.equivalent)
+        return bool(self.killer) != bool(self.mutant.equivalent) and self.mutant.failure in self.errors
 
     def __str__(self) -> str:
         equivalent = f"equivalent: {self.mutant.equivalent}" if self.mutant.equivalent else ""
+        if self.killer and self.mutant.failure not in self.errors:
+            return f"FAILED WITHOUT {self.mutant.failure!r}: {self.killer}\n{self.errors}"
         if self.killer:
             return f"killed by {self.killer}" + (f", although marked as {equivalent}" if equivalent else "")
         return equivalent or "SURVIVED"
@@ -114,6 +123,7 @@ def main() -> int:
             replace(mutant, stages=mutant.stages[: options.stages])
             for mutant in load()
             if any(text in mutant.name for text in options.only or [""])
+            and (options.check or bool(mutant.failure) == options.guarantees)
         ]
         if not mutants:
             raise MutantError(f"no mutant's name contains any of {options.only}")
@@ -125,7 +135,7 @@ def main() -> int:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))
         os.environ["PYTHONHASHSEED"] = "0"
         _FORKS.set_forkserver_preload(["__main__", *_SLOW])
-        outcomes = run(mutants, options.jobs)
+        outcomes = run(mutants, options.jobs, has_baseline=not options.no_baseline)
     except MutantError as unfit:
         print(f"mutants: {unfit}", file=sys.stderr)
         return 2
@@ -134,6 +144,8 @@ def main() -> int:
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Apply small faults to a copy of the code and check that tests fail.")
+    parser.add_argument("--guarantees", action="store_true", help="run the guarantees' mutants, on Kafka and Spark")
+    parser.add_argument("--no-baseline", action="store_true", help="assume that the tests pass without a mutant")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="parallel workers (default: all cores)")
     parser.add_argument("--only", action="append", help="run only mutants whose name contains this text; repeatable")
     parser.add_argument("--stages", type=int, help="maximum number of test stages; use 1 for a quick check")
@@ -146,18 +158,18 @@ def load() -> list[Mutant]:
     found: list[Mutant] = []
     for path in sorted(LISTS.glob("*.toml")):
         content = tomllib.loads(path.read_text(encoding="utf-8"))
-        stages = tuple(tuple(stage) for stage in content["stages"])
         for one in content["mutants"]:
-            if unknown := one.keys() - {"name", "old", "new", "equivalent"}:
+            if unknown := one.keys() - _FIELDS:
                 raise MutantError(f"{path.name} has unknown fields: {', '.join(sorted(unknown))}")
             found.append(
                 Mutant(
                     name=f"{path.stem}/{one['name']}",
-                    file=content["file"],
+                    file=one.get("file") or content["file"],
                     old=one["old"],
                     new=one["new"],
-                    stages=stages,
+                    stages=((one["test"],),) if "test" in one else tuple(map(tuple, content["stages"])),
                     equivalent=one.get("equivalent", ""),
+                    failure=one.get("failure", ""),
                 )
             )
     names = [mutant.name for mutant in found]
@@ -166,7 +178,7 @@ def load() -> list[Mutant]:
     return found
 
 
-def run(mutants: list[Mutant], jobs: int) -> list[Outcome]:
+def run(mutants: list[Mutant], jobs: int, *, has_baseline: bool) -> list[Outcome]:
     """Tests each mutant and prints the progress."""
     jobs = max(1, min(jobs, len(mutants)))
     with tempfile.TemporaryDirectory(prefix="totalorder-mutants-") as folder:
@@ -199,7 +211,7 @@ def run(mutants: list[Mutant], jobs: int) -> list[Outcome]:
 
         with ThreadPoolExecutor(jobs) as workers:
             try:
-                limits |= workers.map(measure, _stages(mutants))
+                limits |= workers.map(measure, _baselines(mutants) if has_baseline else [])
                 # Equivalent mutants run every stage, so start them first to keep all workers busy until the end.
                 longest_first = sorted(mutants, key=lambda mutant: not mutant.equivalent)
                 for done in [workers.submit(attempt, mutant) for mutant in longest_first]:
@@ -211,12 +223,16 @@ def run(mutants: list[Mutant], jobs: int) -> list[Outcome]:
     return outcomes
 
 
-def _stages(mutants: Iterable[Mutant]) -> list[Stage]:
-    return list(dict.fromkeys(stage for mutant in mutants for stage in mutant.stages))
+def _baselines(mutants: list[Mutant]) -> list[Stage]:
+    """Returns the runs without a mutant. The tests of guarantees need no time limits, so they share their servers."""
+    stages = list(dict.fromkeys(stage for mutant in mutants for stage in mutant.stages))
+    if all(mutant.failure for mutant in mutants):
+        return [tuple(sorted(test for (test,) in stages))]
+    return stages
 
 
 def _report(outcomes: list[Outcome]) -> int:
-    killed = sum(bool(outcome.killer) for outcome in outcomes)
+    killed = sum(bool(outcome.killer) and outcome.mutant.failure in outcome.errors for outcome in outcomes)
     equivalent = sum(not outcome.killer and outcome.is_well for outcome in outcomes)
     wrong = [outcome for outcome in outcomes if not outcome.is_well]
     print(f"\n{len(outcomes)} mutants: {killed} killed, {equivalent} equivalent, {len(wrong)} unexpected")
@@ -251,11 +267,16 @@ class Tree:
         source = path.read_text(encoding="utf-8")
         self._write(path, mutant.mutated(source))
         try:
-            killers = (self._run(stage, limits[stage]) for stage in mutant.stages)
+            killers = (self._run(stage, limits.get(stage, _LONGEST_S)) for stage in mutant.stages)
             killer = next((killer for killer in killers if killer), "")
         finally:
             self._write(path, source)
-        return Outcome(mutant=mutant, killer=killer, took_s=time.monotonic() - began_s)
+        return Outcome(mutant=mutant, killer=killer, errors=self._errors(), took_s=time.monotonic() - began_s)
+
+    def _errors(self) -> str:
+        """Returns the messages of the last run's exceptions, without the source lines that pytest prints."""
+        lines = self._output.read_text(encoding="utf-8", errors="replace").splitlines()
+        return "\n".join(line for line in lines if line.startswith("E "))
 
     def _write(self, path: Path, source: str) -> None:
         path.write_text(source, encoding="utf-8")
@@ -327,7 +348,8 @@ def _test(root: Path, stage: Stage, output: Path, sender: Connection) -> None:
     from hypothesis import Phase, settings
 
     settings.register_profile("mutants", deadline=None, database=None, phases=[Phase.explicit, Phase.generate])
-    options = "-x -q --no-header --tb=no -p no:cacheprovider --hypothesis-seed=0 --hypothesis-profile=mutants"
+    options = "-x -q --no-header --tb=short --show-capture=no -p no:cacheprovider"
+    options += " --hypothesis-seed=0 --hypothesis-profile=mutants"
     sender.send(int(pytest.main([*stage, *options.split()])))
 
 

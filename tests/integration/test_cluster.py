@@ -41,8 +41,14 @@ class Causes:
             admin.wait_for_topics(list(self.TOPICS), timeout_ms=60_000)
 
     def publish_cause(self, partition):
-        with clients.producer(self._cluster.bootstrap_servers) as producer:
-            self._publish(producer, "causes", partition)
+        def is_published():
+            with clients.producer(self._cluster.bootstrap_servers) as producer:
+                if partition not in producer.partitions_for("causes"):
+                    return False
+                self._publish(producer, "causes", partition)
+            return True
+
+        wait_until(is_published, "a producer knows the partition")
 
     def publish_effect(self, *, without_node):
         """Empty events go first, because the guarantee does not cover a sample that is already in flight."""

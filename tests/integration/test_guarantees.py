@@ -318,8 +318,10 @@ def test_only_unsaved_events_come_again_after_a_kill_and_they_are_tagged(shop):
         repeated = last.receive([b"fatal"])
         assert repeated == [b"one", b"two", b"fatal"][-len(repeated) :]
         assert {event.tag for event in last.events} == {"redelivered"}, "a duplicate has no tag"
+        shop.publish(orders, b"granted")  # Its stamp follows the grant, until which new events may be tagged too.
+        last.receive(shop.stamped(topics)[-1:])
         shop.publish(orders, b"new")
-        assert last.receive([b"new"]) == [*repeated, b"new"]
+        assert last.receive([b"new"]) == [*repeated, b"granted", b"new"]
     assert last.events[-1].tag is None
 
 

@@ -1,8 +1,13 @@
-"""Every fault and every limit in the docs cites a test that exists."""
+"""Every fault and every guarantee in the docs cites a test that exists."""
 
 import re
+import subprocess
+import sys
+import tomllib
 from itertools import pairwise
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parents[2]
 
@@ -32,11 +37,26 @@ def test_every_fault_cites_a_test():
         assert_test_exists(citation)
 
 
-def test_every_limit_cites_a_test():
-    tested = table_rows("docs/guarantees.md", "Tests of the limits")
-    assert len(tested) > 15
-    for _limit, citation in tested:
-        assert_test_exists(citation)
-    limits = {quantity for quantity, _limit, _beyond in table_rows("docs/guarantees.md", "Limits")}
-    assert len(limits) > 7
-    assert limits <= {limit for limit, _citation in tested}
+def guarantee_rows():
+    rows = table_rows("docs/internals/testing.md", "Guarantees")
+    return [(guarantee, f"tests/{citation.strip('`')}", mutant) for guarantee, citation, mutant in rows]
+
+
+def test_every_guarantee_has_a_test_and_a_mutant():
+    page = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8").partition("\n## What is not guaranteed\n")[0]
+    without_links = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", page)
+    guarantees = re.findall(r"^\*\*(.+?)\.?\*\*", without_links, re.MULTILINE)
+    mutants = tomllib.loads((ROOT / "tests/mutants/guarantees.toml").read_text(encoding="utf-8"))["mutants"]
+    assert len(guarantees) > 15
+    assert guarantee_rows() == [
+        (guarantee, mutant["test"], mutant["name"]) for guarantee, mutant in zip(guarantees, mutants, strict=True)
+    ]
+    assert all(mutant["failure"] for mutant in mutants)
+
+
+@pytest.mark.slow
+def test_ci_runs_the_test_of_every_guarantee_on_kafka_and_spark():
+    tests = [test for _guarantee, test, _mutant in guarantee_rows()]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "broker and spark and not long", *tests]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=250, check=False)
+    assert sorted(line for line in done.stdout.splitlines() if line.startswith("tests/")) == sorted(tests), done

@@ -15,9 +15,9 @@ def check(script: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, script, "--check"], capture_output=True, text=True, timeout=120, check=False)
 
 
-def tried(script: Path) -> subprocess.CompletedProcess[str]:
+def tried(script: Path, *flags: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, script, "--jobs", "2"], capture_output=True, text=True, timeout=250, check=False
+        [sys.executable, script, "--jobs", "2", *flags], capture_output=True, text=True, timeout=250, check=False
     )
 
 
@@ -88,6 +88,15 @@ def test_surviving_mutant_is_reported(tmp_path: Path) -> None:
     assert "engine/missed: SURVIVED" in ran.stdout
     assert "engine/none: equivalent: zero" in ran.stdout
     assert "3 mutants: 1 killed, 1 equivalent, 1 unexpected\n  engine/missed: SURVIVED\n" in ran.stdout
+
+    guarantee = '[[mutants]]\nfile = "sequencer/engine.py"\ntest = "tests/test_it.py"\nold = "y + y"\n'
+    (lists / "guarantees.toml").write_text(
+        f'{guarantee}name = "wrong"\nnew = "y"\nfailure = "== 4"\n'
+        f'{guarantee}name = "broken"\nnew = "z"\nfailure = "== 4"\n'
+    )
+    ran = tried(script, "--guarantees")
+    assert ran.returncode == 1, ran.stdout + ran.stderr
+    assert "2 mutants: 1 killed, 0 equivalent, 1 unexpected\n  guarantees/broken: FAILED WITHOUT '== 4'" in ran.stdout
 
     (tmp_path / "tests" / "test_it.py").write_text("def test_it():\n    assert False\n")
     ran = tried(script)
