@@ -4,6 +4,7 @@ import statistics
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ _NOISE = {
     "median_s": 1,
 }
 """The quantities that are judged. A JVM's resident size is not, because it rises until the heap has its full size."""
+_COLOURS = (*(f"C{number}" for number in range(10)), "black", "gold")
 _PANELS = {
     "python_mb": "Python memory (MB)",
     "allocated_mb": "Allocated by malloc (MB)",
@@ -87,11 +89,21 @@ def trends(series: Series) -> list[Trend]:
     return found
 
 
+def cores(series: Series) -> dict[str, float]:
+    """Returns each process's mean use of the CPU after the warm-up."""
+    found = {}
+    for (subject, quantity), points in sorted(series.items()):
+        if quantity == "cpu_s" and len(points) > 1:
+            (start, before_s), (end, after_s) = points[len(points) // 3], points[-1]
+            found[subject] = (after_s - before_s) / (60 * (end - start))
+    return found
+
+
 def plot(series: Series, path: Path) -> None:
     """Draws one panel per quantity."""
     with drawing(path, 3, 4, inches=(17, 9), dpi=80) as (_, grid):
         subjects = sorted({subject for subject, _ in series if not subject.startswith("history")})
-        colours = dict(zip(subjects, [f"C{number}" for number in range(10)] + ["black"] * len(subjects), strict=False))
+        colours = dict(zip(subjects, cycle(_COLOURS), strict=False))
         for axes in grid.flat[len(_PANELS) :]:
             axes.remove()
         for axes, (quantity, title) in zip(grid.flat, _PANELS.items(), strict=False):

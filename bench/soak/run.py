@@ -9,11 +9,12 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+
+from confluent_kafka import Producer
 
 from totalorder.bench.harness.topics import create_topics
 from totalorder.bench.soak.usage import live_heap_mb, size_of, usage_of
-from totalorder.kafka.kafka_python import clients
+from totalorder.errors import Error
 from totalorder.local.broker import HOST, LocalBroker, free_port
 from totalorder.local.processes import Process, Processes
 from totalorder.sequencer.wire.names import DomainTopics
@@ -21,9 +22,9 @@ from totalorder.sequencer.wire.names import DomainTopics
 DOMAIN = "soak"
 TOPICS = ("orders", "payments", "refunds", "stock")
 _PARTITIONS = 2
-_VALUE = bytes(200)
-_WAIT, _WAIT_MS = "fetch.max.wait.ms", "500"
-"""Fewer empty fetches, which would otherwise use most of the CPU at a low rate."""
+_VALUE_BYTES = 200
+_SHORTEST_PAUSE_S = 0.005
+"""Up to 200 events a second are published one by one, because bursts would make every reader look cheaper."""
 _START_S = 900.0
 _HEAP_SAMPLES = 20
 _REPORTED = ("median_s", "p99_s", "allocated_mb", "objects")
@@ -36,7 +37,7 @@ class SoakPlan:
 
     minutes: float
     rate: float
-    trigger_ms: int
+    trigger_ms: str
     look_ms: float
     lineage_interval_s: float
 
@@ -63,10 +64,21 @@ class Soak:
             self._processes = stack.enter_context(Processes("totalorder.bench.soak.worker"))
             stack.callback(self._keep_logs)
             self._start()
-            with clients.producer(self._broker.bootstrap_servers) as producer:
-                self._publish_and_sample(producer)
+            self._publish_and_sample(Producer({"bootstrap.servers": self._broker.bootstrap_servers}))
             self._processes.until(self._is_delivered, what="Delivering the last events", timeout_s=_START_S)
+            self._check_order()
         return self._published.total()
+
+    def _check_order(self) -> None:
+        """Compares the order of the live readers with that of the relay's client, which reads by stamps."""
+        for topics in (TOPICS, TOPICS[:2]):
+            digests = {
+                reader.name: reader.status["digests"][len(topics) - 1]
+                for reader, own in self._readers.items()
+                if len(own) >= len(topics)
+            }
+            if len(set(digests.values())) > 1:
+                raise Error(f"The readers of {', '.join(topics)} received different orders: {digests}")
 
     def _keep_logs(self) -> None:
         for log in self._processes.folder.glob("*.log"):
@@ -85,22 +97,22 @@ class Soak:
             "sequencer", "sequence", f"--topics={','.join(TOPICS)}", f"--checkpoint-dir={folder}/state", *pace
         )
         self._await_ready()
-        self._on_progress("Starting the lineage job, a relay and the subscribers …")
+        self._on_progress("Starting the lineage job, a sampler, a relay and the subscribers …")
         relay = f"{HOST}:{free_port()}"
-        self._command("lineage", "lineage", f"--tables={folder}/tables", f"--interval-s={load.lineage_interval_s}")
-        self._command(
-            "relay", "relay", f"--listen={relay}", "--history-mb=1", "--client=confluent", f"--kafka={_WAIT}={_WAIT_MS}"
-        )
+        lineage = (f"--tables={folder}/tables", "--keys", f"--interval-s={load.lineage_interval_s}")
+        self._command("lineage", "lineage", *lineage)
+        self._command("standby sampler", "sample")
+        self._command("relay", "relay", f"--listen={relay}", "--history-mb=1")
         self._command("status", "status", f"--interval-s={load.sample_s}")
         self._await_ready()
-        common = {"domain": DOMAIN, "bootstrap_servers": servers, "kafka": {_WAIT: _WAIT_MS}}
-        billing = {"topics": TOPICS, "id": "billing", "standby": True, **common}
-        self._reader("subscriber", "subscriber", TOPICS, arguments=billing, reopen_s=0)
-        audit = {"topics": TOPICS[:2], "id": "audit", **common}
-        self._reader("reopened subscriber", "subscriber", TOPICS[:2], arguments=audit, reopen_s=60)
-        self._reader("relay client", "relay-client", TOPICS, topics=TOPICS, relay=f"ws://{relay}")
+        common = {"domain": DOMAIN, "bootstrap_servers": servers, "live": True, "initial": "earliest"}
+        billing = {"id": "billing", "standby": True, **common}
+        self._reader("service", "service", TOPICS, arguments=billing)
+        audit = {"id": "audit", **common}
+        self._reader("reopened subscriber", "reopened", TOPICS[:2], arguments=audit)
+        self._reader("relay client", "relay-client", TOPICS, relay=f"ws://{relay}")
         self._processes.until_reported(self._readers, "ready", what="Subscribing", timeout_s=_START_S)
-        self._processes.start("standby", "subscriber", arguments=billing, reopen_s=0, window_s=load.sample_s)
+        self._processes.start("standby service", "service", topics=TOPICS, arguments=billing, window_s=load.sample_s)
 
     def _command(self, name: str, *arguments: str) -> None:
         self._ports[name] = free_port()
@@ -108,7 +120,8 @@ class Soak:
         self._processes.start_command(name, *arguments, *common)
 
     def _reader(self, name: str, role: str, topics: tuple[str, ...], /, **spec: object) -> None:
-        self._readers[self._processes.start(name, role, window_s=self._load.sample_s, **spec)] = topics
+        reader = self._processes.start(name, role, topics=topics, window_s=self._load.sample_s, **spec)
+        self._readers[reader] = topics
 
     def _get(self, name: str, path: str) -> bytes | None:
         try:
@@ -127,16 +140,14 @@ class Soak:
                 timeout_s=_START_S,
             )
 
-    def _publish_and_sample(self, producer: Any) -> None:
+    def _publish_and_sample(self, producer: Producer) -> None:
         load, started = self._load, time.monotonic()
         self._on_progress(f"Running for {load.minutes:g} minutes. The samples are in {self._out}/samples.jsonl.")
         sample_at = heap_at = 0.0
         with (self._out / "samples.jsonl").open("w", buffering=1) as file:
             while (elapsed_s := time.monotonic() - started) < 60 * load.minutes:
                 for number in range(self._published.total(), int(elapsed_s * load.rate)):
-                    topic = TOPICS[number % len(TOPICS)]
-                    producer.send(topic, value=_VALUE, partition=number // len(TOPICS) % _PARTITIONS)
-                    self._published[topic] += 1
+                    self._publish(producer, number)
                 if elapsed_s >= sample_at:
                     self._processes.check()
                     sample = self._sample(with_heap=elapsed_s >= heap_at)
@@ -144,8 +155,14 @@ class Soak:
                     file.write(json.dumps(line) + "\n")
                     sample_at += load.sample_s
                     heap_at += max(60.0, 60 * load.minutes / _HEAP_SAMPLES) * (elapsed_s >= heap_at)
-                time.sleep(0.25)
-        producer.flush()
+                producer.poll(0)
+                time.sleep(_SHORTEST_PAUSE_S)
+        producer.flush(_START_S)
+
+    def _publish(self, producer: Producer, number: int) -> None:
+        topic, partition = TOPICS[number % len(TOPICS)], number // len(TOPICS) % _PARTITIONS
+        producer.produce(topic, key=str(number), value=bytes(_VALUE_BYTES), partition=partition)
+        self._published[topic] += 1
 
     def _sample(self, *, with_heap: bool) -> dict[str, dict[str, float]]:
         folder, sample = self._processes.folder, {}

@@ -2,8 +2,10 @@
 
 import statistics
 import sys
+import threading
 import time
-from collections.abc import Iterable
+import zlib
+from collections import Counter
 from itertools import cycle
 from typing import Any
 
@@ -11,58 +13,75 @@ from totalorder.bench.soak.usage import own_allocations
 from totalorder.local.link import Link
 from totalorder.subscriber import Event, Subscriber
 
-_PAUSE_S = 0.5
-"""The pause after an empty poll. It keeps the load light."""
+_REOPEN_S = 60
 _LEASE_S = 600
 """Short enough for renewals during the run, and long enough for a slow first batch."""
 
 
 class _Tally:
-    """Counts events, checks that none is missing, repeated or out of order, and reports latencies by window."""
+    """Checks that no event is missing or repeated. A thread reports the count, the order and the latencies."""
 
     def __init__(self, link: Link) -> None:
-        self._link, self._window_s = link, link.spec["window_s"]
-        self._numbers: dict[str, int] = {}
-        self._g = self._count = 0
+        self._link, self._topics = link, link.spec["topics"]
+        self._lock = threading.Lock()
+        self._offsets: Counter[tuple[str, int]] = Counter()
+        self._digests = [0] * len(self._topics)
+        """Checksums of the order of the first topic, of the first two, and so on."""
         self._latencies: list[float] = []
-        self._window_end = time.monotonic() + self._window_s
+        threading.Thread(target=self._report, name="tally", daemon=True).start()
 
-    def add(self, events: Iterable[Event]) -> None:
-        for event in events:
-            if event.g <= self._g or event.n != self._numbers.get(event.topic, 0) + 1:
-                sys.exit(f"Wrong delivery: event {event.n} of {event.topic} at g {event.g} follows g {self._g}")
-            self._g, self._numbers[event.topic] = event.g, event.n
-            self._count += 1
+    def add(self, event: Event) -> None:
+        partition = event.topic, event.partition
+        if event.offset != self._offsets[partition]:
+            sys.exit(f"Wrong delivery: offset {event.offset} of {partition} instead of {self._offsets[partition]}")
+
+        with self._lock:
+            self._offsets[partition] += 1
+            for index in range(self._topics.index(event.topic), len(self._topics)):
+                self._digests[index] = zlib.crc32(event.key or b"", self._digests[index])
             self._latencies.append(time.time() - event.timestamp_ms / 1000)
-        if time.monotonic() >= self._window_end and len(self._latencies) > 1:
-            cuts = statistics.quantiles(self._latencies, n=100, method="inclusive")
-            self._link.report(median_s=cuts[49], p99_s=cuts[98])
-            self._latencies, self._window_end = [], time.monotonic() + self._window_s
-        self._link.report_throttled(lambda: {"delivered": self._count})
+
+    def _report(self) -> None:
+        while True:
+            time.sleep(self._link.spec["window_s"])
+            with self._lock:
+                self._link.report(delivered=self._offsets.total(), digests=self._digests)
+                latencies, self._latencies = self._latencies, []
+            if len(latencies) > 1:
+                cuts = statistics.quantiles(latencies, n=100, method="inclusive")
+                self._link.report(median_s=cuts[49], p99_s=cuts[98])
 
 
-def _subscriber(link: Link) -> None:
-    """Delivers events. With `reopen_s`, it replaces its Subscriber at that interval, with each client in turn."""
+def _open(link: Link, **arguments: Any) -> Subscriber[Event]:
+    return Subscriber(link.spec["topics"], **link.spec["arguments"], **arguments, lease_s=_LEASE_S, start_timeout_s=300)
+
+
+def _service(link: Link) -> None:
+    """The README's service."""
+    with _open(link) as subscriber:
+        link.report(ready=True)
+        subscriber.run(_Tally(link).add)
+
+
+def _reopened(link: Link) -> None:
+    """Reads batches, exports metrics, and keeps replacing its Subscriber, with each client in turn."""
     from prometheus_client import CollectorRegistry, generate_latest
 
     from totalorder.monitoring.subscribers import SubscriberCollector
 
-    spec, tally, collector, registry = link.spec, _Tally(link), SubscriberCollector(), CollectorRegistry()
+    tally, collector, registry = _Tally(link), SubscriberCollector(), CollectorRegistry()
     registry.register(collector)
     for client in cycle(("confluent", "kafka-python")):
-        subscriber: Subscriber[Event] = Subscriber(
-            **spec["arguments"] | {"client": client}, lease_s=_LEASE_S, save_interval_s=2, start_timeout_s=300
-        )
-        with subscriber:
+        with _open(link, client=client) as subscriber:
             collector.add(subscriber)
             link.report(ready=True)
-            until = time.monotonic() + (spec["reopen_s"] or float("inf"))
+            until = time.monotonic() + _REOPEN_S
             while time.monotonic() < until:
-                if batch := subscriber.poll_batch(timeout_s=0.1):
+                if batch := subscriber.poll_batch(timeout_s=0.5):
+                    for event in batch:
+                        tally.add(event)
                     subscriber.ack(batch)
-                    generate_latest(registry)
-                tally.add(batch)
-                time.sleep(0 if batch else _PAUSE_S)
+            generate_latest(registry)
         if client == "kafka-python":  # Always measure at the same point of the cycle.
             link.report(**own_allocations())
 
@@ -75,8 +94,9 @@ def _relay_client(link: Link) -> None:
     with reader:
         link.report(ready=True)
         while True:
-            tally.add(reader.poll_batch(timeout_s=0.5))
+            for event in reader.poll_batch(timeout_s=0.5):
+                tally.add(event)
 
 
 if __name__ == "__main__":
-    {"subscriber": _subscriber, "relay-client": _relay_client}[sys.argv[1]](Link())
+    {"service": _service, "reopened": _reopened, "relay-client": _relay_client}[sys.argv[1]](Link())

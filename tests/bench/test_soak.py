@@ -3,7 +3,7 @@
 import os
 from contextlib import ExitStack
 
-from totalorder.bench.soak.growth import series_of, trends
+from totalorder.bench.soak.growth import cores, series_of, trends
 from totalorder.bench.soak.usage import own_allocations, size_of, usage_of
 
 
@@ -27,6 +27,11 @@ def test_a_leak_grows_but_a_warm_up_a_spike_and_history_do_not():
         "spike": False,
         "pool": False,
     }
+
+
+def test_cores_leave_out_the_warm_up():
+    samples = [{"minute": minute, "of": {"job": {"cpu_s": 15 * minute + 40 * min(minute, 5)}}} for minute in range(60)]
+    assert cores(series_of(samples)) == {"job": 0.25}
 
 
 def test_allocations_distinguish_a_leak_from_retained_free_memory():
