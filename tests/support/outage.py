@@ -22,11 +22,12 @@ from fault_injection.participants import stopped
 from fault_injection.services import BOUND_S, DOMAIN, NEIGHBOURS, ORDERED, PAYMENTS, TOPICS, Client, Load, Replicas
 from harness.bank import BAD_EVENT, Bank
 from harness.postgres import postgres_server
+from harness.spark_shared import shared_session
 from operations.domain import get
 from torture import say
 
 import totalorder as to
-from totalorder.demo.proof import Proof
+from totalorder.demo.proof import Proof, judged
 from totalorder.demo.sequencer import create_topics, start_sampler, start_sequencer
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.kafka_python.probe import KafkaProbe
@@ -34,6 +35,11 @@ from totalorder.local.broker import LocalBroker, free_port
 from totalorder.local.processes import Processes
 from totalorder.monitoring.observer import DomainObserver
 from totalorder.monitoring.report import status_lines
+from totalorder.sinks.audit.auditor import choose
+from totalorder.sinks.audit.evidence import Evidence
+from totalorder.sinks.audit.window import WHOLE
+from totalorder.sinks.runner import Lineage
+from totalorder.sinks.settings import LineageSettings
 
 _PARKED = "bank.parked"
 _DAY_MS = "86400000"
@@ -234,8 +240,6 @@ class Outage:
         self._start_job("job-again")
         self._await_service()
         self._load.stop()
-        tables = str(self._processes.folder / "lineage")
-        self._auditor = self._processes.start("auditor", "prove", tables=tables, **self._where)
         self._await_status("every event is stamped and confirmed", is_confirmed)
         self.figures["recovery_s"] = round(time.monotonic() - start)
 
@@ -266,9 +270,13 @@ class Outage:
         self.figures |= {"events": len(order), "payments": len(statuses)}
 
     def audit(self):
-        self._auditor.send(begin=True)
-        self._until("the audits have run", lambda: "audits" in self._auditor.status, 3 * BOUND_S)
-        proof = Proof.of(self._auditor.status)
+        spark = shared_session()
+        settings = LineageSettings(tables=str(self._processes.folder / "lineage"), keys=True, **self._where)
+        with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
+            assert lineage.wait(3 * BOUND_S)
+        with Evidence(settings.root, spark.newSession).open(WHOLE) as auditor:
+            audits = judged([auditor.ask(audit) for audit in choose(())], auditor.not_judged())
+        proof = Proof(events=lineage.written.events, deliveries=lineage.written.deliveries, audits=tuple(audits))
         assert not proof.violated, proof.violated
         assert proof.events == self.figures["events"] + self._inputs.foreign
         assert proof.deliveries >= self.figures["events"] + self.figures["payments"], "receipts are missing"
