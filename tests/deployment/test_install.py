@@ -1,6 +1,5 @@
 """One `pip install` gives both jobs and the README's uses, outside a checkout."""
 
-import importlib.metadata
 import os
 import re
 import shutil
@@ -15,7 +14,7 @@ import pytest
 from deltalake import DeltaTable
 from deployment.jobs import QUICK, ROOT, Domain, Job, output_of
 from deployment.servers import BOUND_S
-from harness.fresh_python import FreshPython
+from harness.fresh_python import SCRIPTS, FreshPython
 from kafka import TopicPartition
 from waiting import wait_until
 
@@ -23,7 +22,7 @@ from totalorder.kafka.kafka_python import clients
 from totalorder.local.jars import cache_dir
 from totalorder.local.java import SHORT_RUN, find_java
 
-pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.long, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(2400)]
 
 
 def repository(folder: Path) -> Path:
@@ -38,6 +37,7 @@ def repository(folder: Path) -> Path:
     return folder
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("source", ["wheel", "git"])
 def test_one_pip_install_gives_both_jobs(
     source: str, domain: Domain, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -123,15 +123,19 @@ def terminal(python: FreshPython, name: str, *command: str) -> Iterator[Callable
         process.wait(BOUND_S)
 
 
-@pytest.mark.parametrize("source", ["wheel", "git"])
-def test_the_three_uses_of_the_readme_run_as_written(source: str, tmp_path: Path) -> None:
-    """Only the broker's port differs. The dependencies are links to those of this Python."""
+@pytest.mark.parametrize("source", ["wheel", pytest.param("git", marks=pytest.mark.long)])
+def test_the_three_uses_of_the_readme_run_as_written(
+    source: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """Only the broker's port and the JVM's tuning differ. The dependencies are links to those of this Python."""
     python = FreshPython(tmp_path, "totalorder[spark]")
-    (python.install_wheel if source == "wheel" else python.install_from_git)()
-    shutil.rmtree(tmp_path / "source")
-    for file in importlib.metadata.files("pyspark") or ():
-        if file.parts[0] == ".." and file.parent.name == "bin":  # pip installs spark-submit beside Python
-            shutil.copy(file.locate(), python.bin)
+    if source == "wheel":
+        python.install_shared_wheel(tmp_path_factory)
+    else:
+        python.install_from_git()
+        shutil.rmtree(tmp_path / "source")
+    for name in ("spark-submit", "find-spark-home", "find_spark_home.py"):  # pip installs them beside Python
+        shutil.copy(Path(SCRIPTS, name), python.bin)
     python.environment |= {"TOTALORDER_CACHE": str(cache_dir()), "PYTHONUNBUFFERED": "1"}
 
     with ExitStack() as terminals:
@@ -139,15 +143,17 @@ def test_the_three_uses_of_the_readme_run_as_written(source: str, tmp_path: Path
         (servers,) = re.findall(r"listens on (\S+)", broker("Ctrl-C"))
         python.environment["TOTALORDER_BOOTSTRAP_SERVERS"] = servers
 
+        python.environment["SPARK_SUBMIT_OPTS"] = SHORT_RUN
         job = terminals.enter_context(terminal(python, "job", "sh", "-ec", readme_block("sh", "spark-submit")))
+        del python.environment["SPARK_SUBMIT_OPTS"]
         job("sequencer ready")
 
         code = readme_block("python", "to.Subscriber(")
         code = code.replace('domain="shop"', f'domain="shop", bootstrap_servers="{servers}"')
         program = terminals.enter_context(terminal(python, "program", "python", "-c", code))
         with clients.consumer(servers) as consumer:
-            control = TopicPartition("shop.control", 0)
-            wait_until(lambda: consumer.end_offsets([control])[control] > 0, "a request", bound_s=BOUND_S)
+            grants = TopicPartition("shop.grants", 0)
+            wait_until(lambda: consumer.end_offsets([grants])[grants] > 0, "the grant", bound_s=BOUND_S)
         python.run("sh", "-ec", readme_block("sh", "totalorder publish"))
         assert """orders b'{"order": 1}'\npayments b'{"paid": 5}'\n""" in program("payments b")
 

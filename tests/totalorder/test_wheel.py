@@ -25,7 +25,7 @@ for _ in range(500):
 def base(tmp_path_factory: pytest.TempPathFactory) -> FreshPython:
     """A Python in which the project's wheel is installed, without extras."""
     made = FreshPython(tmp_path_factory.mktemp("base"), "totalorder")
-    made.install_wheel()
+    made.install_shared_wheel(tmp_path_factory)
     made.environment["TOTALORDER_CACHE"] = str(made.root / "cache")
     return made
 

@@ -1,5 +1,6 @@
 """A virtual environment with a requirement's dependencies but without the project, built offline."""
 
+import fcntl
 import importlib.metadata
 import os
 import re
@@ -9,6 +10,8 @@ import sysconfig
 import tomllib
 import venv
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
 FOLDERS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]["package-dir"]
@@ -83,9 +86,24 @@ class FreshPython:
 
     def install_wheel(self) -> None:
         """Copy the project to `root`/source, build its wheel in `root`, and install it without extras."""
-        source = self._copy_source()
-        self.run("pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", str(self.root), str(source))
+        self._build_wheel(self.root)
         self.run("pip", "install", "-q", "--no-deps", *map(str, self.root.glob("*.whl")))
+
+    def install_shared_wheel(self, folders: pytest.TempPathFactory) -> None:
+        """Like `install_wheel`, but all workers of a test run share one build, and no source remains."""
+        shared = folders.getbasetemp()
+        if "PYTEST_XDIST_WORKER" in os.environ:
+            shared = shared.parent
+        with (shared / "wheel.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not any(shared.glob("*.whl")):
+                self._build_wheel(shared)
+                shutil.rmtree(self.root / "source")
+        (wheel,) = shared.glob("*.whl")
+        self.run("pip", "install", "-q", "--no-deps", "--no-compile", shutil.copy(wheel, self.root))
+
+    def _build_wheel(self, folder: Path) -> None:
+        self.run("pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", str(folder), str(self._copy_source()))
 
     def install_from_git(self) -> None:
         """Commit the project to a repository in `root`/source, and install it from that URL without extras."""
