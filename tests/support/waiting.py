@@ -13,7 +13,9 @@ LONG_PAUSE_S = 0.5
 """For a condition that opens Kafka clients. Checking it all the time would take a core from what it waits for."""
 
 
-def wait_until(condition: Callable[[], bool], what: str, *, bound_s: float = BOUND_S, pause_s: float = _PAUSE_S) -> None:
+def wait_until(
+    condition: Callable[[], bool], what: str, *, bound_s: float = BOUND_S, pause_s: float = _PAUSE_S
+) -> None:
     """Return as soon as `condition()` holds. After `bound_s` seconds, fail with a message that names `what`."""
     deadline = time.monotonic() + bound_s
     while not condition():
