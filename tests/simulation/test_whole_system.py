@@ -76,3 +76,8 @@ def test_guarantees_hold_in_every_simulation_run(cases) -> None:
 @pytest.mark.parametrize("case", [COMPACTED_BEFORE, STALE_FIRST_CUT, *LIVE], ids=lambda case: case.seed)
 def test_runs_that_failed_with_compaction_or_live_delivery(case) -> None:
     assert not run(replace(case, without=(*case.without, "narrow", "outages", "divides"))).failure
+
+
+@pytest.mark.slow
+def test_a_successor_delivers_the_late_notice_of_a_loss() -> None:
+    assert not run(Case(1059)).failure

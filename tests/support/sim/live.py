@@ -71,6 +71,15 @@ def _agreeing(found, due):
     return len(found)
 
 
+def _awaits_first_notice(truth, events, found):
+    """Return whether a process began with an event that the job recorded as lost, and ended before that notice.
+
+    As after any other gap, none of its deliveries then count, so a successor must deliver the notice and all of them.
+    """
+    first = truth.by_place.get(_place(events[0])) if found and isinstance(events[0], LiveEvent) else None
+    return bool(first and first.lost_to and found[0][1].n is not None and first.g < found[0][1].g)
+
+
 def _was_overtaken(truth, events, index, after_g):
     """Return whether the job recorded a loss, after position `after_g`, that was not known at this delivery.
 
@@ -194,7 +203,7 @@ def _restate(sim, truth, process, due, granted_g, stores):
     events = process.events
     assert all(isinstance(event, LiveEvent | Lost) for event in events)
     found = _stamped(sim, truth, events)
-    count = _agreeing(found, due)
+    count = 0 if _awaits_first_notice(truth, events, found) else _agreeing(found, due)
     if count < len(found) and not _compacted_unread(sim):
         first = min(index for index, _ in found[max(0, count - 1) :])
         assert any(_was_overtaken(truth, events, index, granted_g) for index in (first, found[count][0])), (
