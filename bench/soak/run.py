@@ -64,7 +64,9 @@ class Soak:
             self._processes = stack.enter_context(Processes("totalorder.bench.soak.worker"))
             stack.callback(self._keep_logs)
             self._start()
-            self._publish_and_sample(Producer({"bootstrap.servers": self._broker.bootstrap_servers}))
+            # Without idempotence, a retry after a slow response would add a record that is not counted.
+            producer = Producer({"bootstrap.servers": self._broker.bootstrap_servers, "enable.idempotence": True})
+            self._publish_and_sample(producer)
             self._processes.until(self._is_delivered, what="Delivering the last events", timeout_s=_START_S)
             self._check_order()
         return self._published.total()
