@@ -2,6 +2,8 @@
 
 import errno
 import json
+import os
+import signal
 import subprocess
 import sys
 from dataclasses import replace
@@ -273,7 +275,7 @@ print(child.pid, flush=True)
         with pytest.raises(StateError, match="in use"):
             CheckpointLock(tmp_path, wait_s=0.3)
     finally:
-        subprocess.run(["kill", "-KILL", child.strip()], check=True)
+        os.kill(int(child), signal.SIGKILL)
     CheckpointLock(tmp_path, wait_s=30).release()
 
 

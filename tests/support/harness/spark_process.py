@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
+import psutil
 from harness.spark_shared import QUICK_JAVA
 from waiting import is_alive, wait_until
 
@@ -78,10 +79,11 @@ class SequencerProcess:
 
     def java(self) -> list[int]:
         """Return its child processes: the JVM, or Python under spark-submit."""
-        listed = subprocess.run(
-            ["ps", "-o", "pid=", "--ppid", str(self._process.pid)], stdout=subprocess.PIPE, text=True
-        )
-        return [int(pid) for pid in listed.stdout.split() if is_alive(int(pid))]
+        try:
+            children = psutil.Process(self._process.pid).children()
+        except psutil.NoSuchProcess:
+            return []
+        return [child.pid for child in children if is_alive(child.pid)]
 
     def terminate(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Signal the process group, as a shell or supervisor does, and return the exit code."""
