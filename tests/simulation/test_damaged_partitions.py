@@ -9,8 +9,8 @@ import pytest
 from sim.damage_run import DamageRun
 
 SEEDS = range(int(os.environ.get("TOTALORDER_SIM_FROM", "0")), int(os.environ.get("TOTALORDER_SIM_TO", "100")))
-IN_CI = (0, 4, 8, 12, 16)
-"""Below 25, tests/support/tiers.py leaves only multiples of four in CI."""
+IN_CI = (0, 4, 8, 12, 16, 70)
+"""Below 25, tests/support/tiers.py leaves only multiples of four in CI. In seed 70, a reader pauses twice in a row."""
 
 
 @pytest.mark.slow

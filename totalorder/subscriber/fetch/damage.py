@@ -82,15 +82,13 @@ class GrantsCatchUp:
 
     def must_wait(self) -> bool:
         """Return whether the next poll must leave out events."""
-        if not self.is_due:
-            return False
-        if self._end is None:
+        if self._clock() >= self._due_at:  # Each pause needs a new end offset, even one during a catch-up.
             try:
                 self._end = self._transport.end_offsets([self._grants], once=True)[self._grants]
             except BrokerUnavailable:  # Stamped events do not wait for an outage of the grants topic.
-                return False
+                self._end = None
 
-        if self._transport.position(self._grants) >= self._end:
+        if self._end is not None and self._transport.position(self._grants) >= self._end:
             self._end = None
         return self._end is not None
 

@@ -46,11 +46,16 @@ def lost(begin, end):
 @BOTH_MODES
 @pytest.mark.parametrize("policy", ["delete", "compact"])
 @pytest.mark.parametrize("new", [2, 8])
-def test_a_paused_subscriber_gets_no_equal_record_under_an_old_stamp(domain, live, policy, new):
+@pytest.mark.parametrize("pauses", [1, 2])
+def test_a_paused_subscriber_gets_no_equal_record_under_an_old_stamp(domain, live, policy, new, pauses):
     domain.kafka.policies["a"] = policy
     with subscribe(domain, live=live, on_lost="skip") as subscriber:
         assert drain(subscriber) == []
         write(domain, 10)
+        if pauses == 2:  # The second pause starts while the subscriber catches up on the grants after the first.
+            domain.subscriber("c", "early").close()
+            domain.now += 60
+            assert subscriber.poll(0) is None
         for number in range(20):  # The repair comes several polls into the grants.
             domain.subscriber("c", f"other{number}").close()
         damage = domain.truncate(domain.at("a"), 5)
