@@ -52,6 +52,21 @@ class _Tally:
                 self._link.report(median_s=cuts[49], p99_s=cuts[98])
 
 
+class StampCheck:
+    """Checks that `g` rises, and that the events of each topic have consecutive values of `n`."""
+
+    def __init__(self) -> None:
+        self._g = 0
+        self._numbers: Counter[str] = Counter()
+
+    def add(self, event: Event) -> None:
+        """Ends the process if the event cannot be the next one."""
+        self._numbers[event.topic] += 1
+        if event.g <= self._g or event.n != self._numbers[event.topic]:
+            sys.exit(f"Wrong delivery: event {event.n} of {event.topic} at g {event.g} follows g {self._g}")
+        self._g = event.g
+
+
 def _open(link: Link, **arguments: Any) -> Subscriber[Event]:
     return Subscriber(link.spec["topics"], **link.spec["arguments"], **arguments, lease_s=_LEASE_S, start_timeout_s=300)
 
@@ -87,14 +102,16 @@ def _reopened(link: Link) -> None:
 
 
 def _relay_client(link: Link) -> None:
+    """Reads by stamps. A Subscriber that did so would keep the automatic trigger at its fast pace."""
     from totalorder.relay import RelayReader
 
-    tally = _Tally(link)
+    tally, stamps = _Tally(link), StampCheck()
     reader: Any = RelayReader(link.spec["topics"], relays=[link.spec["relay"]], outage_timeout_s=300)
     with reader:
         link.report(ready=True)
         while True:
             for event in reader.poll_batch(timeout_s=0.5):
+                stamps.add(event)
                 tally.add(event)
 
 

@@ -2,9 +2,23 @@
 
 import os
 from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
 
 from totalorder.bench.soak.growth import cores, series_of, trends
 from totalorder.bench.soak.usage import own_allocations, size_of, usage_of
+from totalorder.bench.soak.worker import StampCheck
+
+
+@pytest.mark.parametrize(("g", "n"), [(2, 2), (3, 1), (3, 3)], ids=["g repeats", "n repeats", "n has a gap"])
+def test_a_wrong_stamp_ends_the_reader(g, n):
+    stamps = StampCheck()
+    stamps.add(SimpleNamespace(topic="orders", g=1, n=1))
+    stamps.add(SimpleNamespace(topic="payments", g=2, n=1))
+
+    with pytest.raises(SystemExit, match=f"event {n} of orders at g {g} follows g 2"):
+        stamps.add(SimpleNamespace(topic="orders", g=g, n=n))
 
 
 def test_a_leak_grows_but_a_warm_up_a_spike_and_history_do_not():
