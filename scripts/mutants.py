@@ -104,12 +104,17 @@ class Outcome:
     took_s: float
 
     @property
+    def is_killed(self) -> bool:
+        """Whether a test failed, with the message that the mutant names if it names one."""
+        return bool(self.killer) and self.mutant.failure in self.errors
+
+    @property
     def is_well(self) -> bool:
-        return bool(self.killer) != bool(self.mutant.equivalent) and self.mutant.failure in self.errors
+        return not self.killer if self.mutant.equivalent else self.is_killed
 
     def __str__(self) -> str:
         equivalent = f"equivalent: {self.mutant.equivalent}" if self.mutant.equivalent else ""
-        if self.killer and self.mutant.failure not in self.errors:
+        if self.killer and not self.is_killed:
             return f"FAILED WITHOUT {self.mutant.failure!r}: {self.killer}\n{self.errors}"
         if self.killer:
             return f"killed by {self.killer}" + (f", although marked as {equivalent}" if equivalent else "")
@@ -232,7 +237,7 @@ def _baselines(mutants: list[Mutant]) -> list[Stage]:
 
 
 def _report(outcomes: list[Outcome]) -> int:
-    killed = sum(bool(outcome.killer) and outcome.mutant.failure in outcome.errors for outcome in outcomes)
+    killed = sum(outcome.is_killed for outcome in outcomes)
     equivalent = sum(not outcome.killer and outcome.is_well for outcome in outcomes)
     wrong = [outcome for outcome in outcomes if not outcome.is_well]
     print(f"\n{len(outcomes)} mutants: {killed} killed, {equivalent} equivalent, {len(wrong)} unexpected")

@@ -6,29 +6,17 @@ import sys
 
 import pytest
 
-PRINTING = (
-    "job",
-    "subscriber",
-    "cdc",
-    "export",
-    "latency",
-    "shards",
-    "start",
-    "peers",
-    "relay",
-    "edge",
-    "federation",
-    "lineage",
-    "dataframes",
-)
-WRITING = ("partitions", "order", "figures", "scribe", "replication", "epto", "sites")
+from totalorder.cli.bench import _BENCHMARKS, _WRITING
+
+ELSEWHERE = ("kernel", "bytes", "growth", "rates")
+"""`make bench-smoke` runs the first three, and test_rates.py the last."""
 
 pytestmark = [pytest.mark.long, pytest.mark.spark, pytest.mark.timeout(1500)]
 
 
-@pytest.mark.parametrize("name", [*PRINTING, *WRITING])
+@pytest.mark.parametrize("name", [name for name in _BENCHMARKS if name not in ELSEWHERE])
 def test_benchmark_runs(name, tmp_path):
-    out = ["--out", str(tmp_path)] if name in WRITING else []
+    out = ["--out", str(tmp_path)] if name in _WRITING else []
     command = [sys.executable, "-m", "totalorder.cli", "bench", name, "--smoke", "--json", *out]
 
     done = subprocess.run(command, capture_output=True, text=True, check=False)

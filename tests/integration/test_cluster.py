@@ -5,7 +5,6 @@ import random
 from contextlib import ExitStack
 
 import failover
-import psutil
 import pytest
 from fault_injection import cluster as operations
 from fault_injection.participants import stopped
@@ -14,6 +13,7 @@ from harness.spark_process import SequencerProcess
 from harness.thread_sequencer import ThreadSequencer
 from waiting import wait_until
 
+from totalorder.bench.harness.usage import descendants
 from totalorder.config import make_settings
 from totalorder.kafka.factory import CLIENTS
 from totalorder.kafka.kafka_python import clients
@@ -86,7 +86,7 @@ def test_delivery_and_causal_order_survive_a_new_partition_a_frozen_leader_and_a
 
         def kill():
             number = cluster.leader(f"{failover.DOMAIN}.stamps")
-            processes = [job.pid, *(child.pid for child in psutil.Process(job.pid).children(recursive=True))]
+            processes = [job.pid, *(child.pid for child in descendants(job.pid))]
             with stopped(processes):  # The leader dies before any sample has the cause.
                 causes.publish_cause(number - 1)
                 cluster.node(number).kill()

@@ -27,7 +27,7 @@ from operations.domain import get
 from torture import say
 
 import totalorder as to
-from totalorder.demo.proof import Proof, judged
+from totalorder.demo.proof import Proof, audit_tables
 from totalorder.demo.sequencer import create_topics, start_sampler, start_sequencer
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.kafka_python.probe import KafkaProbe
@@ -35,9 +35,6 @@ from totalorder.local.broker import LocalBroker, free_port
 from totalorder.local.processes import Processes
 from totalorder.monitoring.observer import DomainObserver
 from totalorder.monitoring.report import status_lines
-from totalorder.sinks.audit.auditor import choose
-from totalorder.sinks.audit.evidence import Evidence
-from totalorder.sinks.audit.window import WHOLE
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings
 
@@ -274,8 +271,7 @@ class Outage:
         settings = LineageSettings(tables=str(self._processes.folder / "lineage"), keys=True, **self._where)
         with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
             assert lineage.wait(3 * BOUND_S)
-        with Evidence(settings.root, spark.newSession).open(WHOLE) as auditor:
-            audits = judged([auditor.ask(audit) for audit in choose(())], auditor.not_judged())
+        audits = audit_tables(settings.root, spark.newSession)
         proof = Proof(events=lineage.written.events, deliveries=lineage.written.deliveries, audits=tuple(audits))
         assert not proof.violated, proof.violated
         assert proof.events == self.figures["events"] + self._inputs.foreign

@@ -4,7 +4,9 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
+
+    from pyspark.sql import SparkSession
 
     from totalorder.local.link import Link
     from totalorder.sinks.audit.auditor import Result
@@ -57,12 +59,20 @@ def judged(results: "Sequence[Result]", not_judged: "Sequence[str]") -> list[Aud
     return found + [Audited(title=title, verdict="violated", rows_examined=0, seconds=0.0, rows=()) for title in mute]
 
 
+def audit_tables(root: str, session: "Callable[[], SparkSession]") -> list[Audited]:
+    """Runs every audit over the whole of the tables at `root`."""
+    from totalorder.sinks.audit.auditor import choose
+    from totalorder.sinks.audit.evidence import Evidence
+    from totalorder.sinks.audit.window import WHOLE
+
+    with Evidence(root, session).open(WHOLE) as auditor:
+        return judged([auditor.ask(audit) for audit in choose(())], auditor.not_judged())
+
+
 def prove(demo: "Link") -> None:
     """Starts Spark and creates the tables. On command, fills and audits them and reports. Exits on the next command."""
     from totalorder.jobs.spark.process_io import configure_logging
-    from totalorder.sinks.audit.auditor import SQL_CONF, choose
-    from totalorder.sinks.audit.evidence import Evidence
-    from totalorder.sinks.audit.window import WHOLE
+    from totalorder.sinks.audit.auditor import SQL_CONF
     from totalorder.sinks.runner import SPARK, Lineage
     from totalorder.sinks.session import QUICK, end_session, start_delta_session
     from totalorder.sinks.settings import load_lineage_settings
@@ -78,10 +88,8 @@ def prove(demo: "Link") -> None:
         with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
             lineage.wait()
         demo.report(events=lineage.written.events, deliveries=lineage.written.deliveries)
-        with Evidence(settings.root, lambda: spark).open(WHOLE) as auditor:
-            asked = [auditor.ask(audit) for audit in choose(())]
-            not_judged = auditor.not_judged()
+        audits = audit_tables(settings.root, lambda: spark)
     finally:
         end_session(spark)
-    demo.report(audits=[asdict(audit) for audit in judged(asked, not_judged)])
+    demo.report(audits=[asdict(audit) for audit in audits])
     demo.await_order()
