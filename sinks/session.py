@@ -5,7 +5,8 @@ import threading
 from collections.abc import Mapping
 from pathlib import Path
 
-from pyspark.sql import SparkSession
+import pyarrow as pa
+from pyspark.sql import DataFrame, SparkSession
 
 from totalorder.config import make_settings
 from totalorder.jobs.spark.session import quietly, start_session, stop_session
@@ -58,6 +59,12 @@ def start_delta_session(
     # A session uses only these sequencer settings. The topic pattern is a required placeholder.
     settings = make_settings(topic_pattern="none", checkpoint_dir=root, master=master, spark=conf)
     return start_session(settings, beside=beside, inherited_fd=inherited_fd, stopping=stopping)
+
+
+def to_frame(spark: SparkSession, rows: pa.Table) -> DataFrame:
+    """Converts an Arrow table. It copies list columns, because pyspark fails on a slice of one that has nulls."""
+    columns = [pa.concat_arrays(each.chunks) if pa.types.is_list(each.type) else each for each in rows.columns]
+    return spark.createDataFrame(pa.table(columns, schema=rows.schema))
 
 
 def end_session(spark: SparkSession) -> None:

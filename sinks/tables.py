@@ -33,7 +33,7 @@ from totalorder.sinks.delta_api import DELTA_ERRORS, LOG, in_sql
 from totalorder.sinks.groups import Interval
 from totalorder.sinks.local_reader import TableState
 from totalorder.sinks.schema import DOMAIN_PROPERTY, RETENTION, TABLES, VERSION, VERSION_PROPERTY, Table, check_version
-from totalorder.sinks.session import INTERPRETED
+from totalorder.sinks.session import INTERPRETED, to_frame
 from totalorder.sinks.writer import CHANGE, Marks
 
 APP_ID = "totalorder-lineage"
@@ -311,7 +311,7 @@ class LineageTables:
     def _frame_of(self, rows: pa.Table) -> DataFrame:
         files = -(-len(rows) // _ROWS_PER_FILE)
         spark = self._interpreting if len(rows) <= _FEW_ROWS else self._spark
-        return spark.createDataFrame(rows).coalesce(files)
+        return to_frame(spark, rows).coalesce(files)
 
     @cached_property
     def _interpreting(self) -> SparkSession:

@@ -646,6 +646,18 @@ def test_a_relative_root_with_a_colon_is_no_uri(
 
 
 @pytest.mark.spark
+def test_spark_queries_a_small_table_whose_file_is_read_in_parts(
+    delta: Path, spark: SparkSession, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    shutil.copytree(delta, tmp_path / "many", ignore=shutil.ignore_patterns("events"))
+    many = spark.read.format("delta").load(str(delta / "events")).crossJoin(spark.range(20).select())
+    many.coalesce(1).write.format("delta").save(str(tmp_path / "many/events"))
+    query = "SELECT count(*) AS n FROM events WHERE headers IS NULL"
+    assert run("sql", "--tables", tmp_path / "many", query, "--json", "--engine", "spark") == 0
+    assert json.loads(capfd.readouterr().out) == {"n": 20 * 48}
+
+
+@pytest.mark.spark
 def test_times_of_96_bits_are_read_as_they_are(spark: SparkSession, written: Path, tmp_path: Path) -> None:
     """An older version wrote timestamps in this form."""
     far = spark.read.format("delta").load(str(written / "batches"))

@@ -37,7 +37,7 @@ from totalorder.sinks.audit.window import Window
 from totalorder.sinks.delta_api import is_table
 from totalorder.sinks.local_reader import read_small
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
-from totalorder.sinks.session import INTERPRETED
+from totalorder.sinks.session import INTERPRETED, to_frame
 
 SQL_CONF = {"spark.sql.shuffle.partitions": "4"}
 FEW_ROWS = INTERPRETED | {"spark.sql.shuffle.partitions": "1", "spark.sql.adaptive.enabled": "false"}
@@ -112,7 +112,7 @@ class SparkEngine(Engine):
             if (wanted := self._window.filter(name)) is not None:
                 rows = rows.filter(wanted)
                 rows = rows if len(rows) else rows.schema.empty_table()
-            self._spark.createDataFrame(rows).createOrReplaceTempView(name)
+            to_frame(self._spark, rows).createOrReplaceTempView(name)
             total += len(rows)
 
         for key, value in (FEW_ROWS if total <= _FEW else INTERPRETED).items():
