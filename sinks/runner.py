@@ -88,7 +88,8 @@ SPARK = {
     # Send larger tables to the tasks as Arrow. Below the default of 48 MB the driver converts them to rows, which costs
     # more than writing them.
     "spark.sql.execution.arrow.localRelationThreshold": "64k",
-    # The job resumes from the tables, so the query's checkpoint is not needed afterwards.
+    # The job resumes from the tables, so the query's checkpoint needs no old batches, and is not needed afterwards.
+    "spark.sql.streaming.minBatchesToRetain": "2",
     "spark.sql.streaming.forceDeleteTempCheckpointLocation": "true",
     "spark.sql.ui.explainMode": "simple",
     # VACUUM uses this many tasks to list a table's files. The default is 10,000.

@@ -170,7 +170,6 @@ class Collected:
         patched.setattr(frames, "toArrow", spied)
 
 
-@pytest.mark.long
 def test_values_and_records_of_any_size_come_in_parts(
     make_world: MakeWorld, spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -400,6 +399,23 @@ def test_running_job_follows_new_records_and_stops_on_request(make_world: MakeWo
             Lineage(kafka.settings, spark=spark).start()
     assert lineage.wait(0)
     assert_complete(kafka)
+
+
+@pytest.mark.long
+def test_the_temporary_checkpoint_keeps_only_the_last_batches(make_world: MakeWorld, spark: SparkSession) -> None:
+    kafka = make_world()
+    kafka.push()
+    temporary = Path(spark._jvm.System.getProperty("java.io.tmpdir"))
+    earlier = set(temporary.glob("temporary-*"))
+    with Lineage(kafka.settings, spark=spark) as lineage:
+        for events in range(8, 13):
+            wait_until(lambda events=events: lineage.written.events == events, "the batch is written", bound_s=120)
+            kafka.world.batch(("a", b"9"))
+            kafka.push()
+
+        (checkpoint,) = set(temporary.glob("temporary-*")) - earlier
+        assert list(checkpoint.glob("offsets/[0-9]*"))
+        wait_until(lambda: not (checkpoint / "offsets/0").exists(), "the first batch is deleted")
 
 
 @pytest.mark.long
