@@ -12,8 +12,14 @@ import shutil
 import signal
 import sys
 import time
+from pathlib import Path
 
 _TIMEOUT_S = 20.0
+_JVM_LOCKS = "totalorder-spark-*/in-use.lock"
+"""Each of Spark's JVMs holds such a lock. It runs in a separate process session, and exits when its input closes.
+
+A starting JVM reads its input only after it has written a file in FOLDER. If that fails, it never exits.
+"""
 
 
 def main() -> None:
@@ -30,13 +36,13 @@ def main() -> None:
     # A killed process may be in the middle of a write, so delete the folder only when all of them have exited.
     while any(map(_alive, groups)) and time.monotonic() < deadline:
         time.sleep(0.05)
-    while _held(os.path.join(sys.argv[1], "checkpoint", "lock")) and time.monotonic() < deadline:
+    locks = list(Path(sys.argv[1]).glob(_JVM_LOCKS))
+    while any(map(_held, locks)) and time.monotonic() < deadline:
         time.sleep(0.05)
     shutil.rmtree(sys.argv[1], ignore_errors=True)
 
 
-def _held(lock: str) -> bool:
-    """Returns whether the sequencer's JVM still holds the checkpoint lock. It runs in a separate process session."""
+def _held(lock: Path) -> bool:
     try:
         with open(lock) as file:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -4,12 +4,15 @@ import os
 import signal
 import subprocess
 import sys
+import threading
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from waiting import is_alive, wait_until
 
 from totalorder.errors import Error
+from totalorder.jobs.spark.scratch import Scratch
 from totalorder.local.processes import Processes
 
 _TIMEOUT_S = 30
@@ -38,6 +41,20 @@ def test_nothing_outlives_the_demo(number: signal.Signals) -> None:
         "the worker and the folder are removed",
         bound_s=_TIMEOUT_S,
     )
+
+
+def test_the_folder_stays_until_sparks_jvm_has_released_its_temporary_directory() -> None:
+    with ExitStack() as stack:
+        processes = stack.enter_context(Processes())
+        scratch = Scratch(str(processes.folder))
+        closing = threading.Thread(target=stack.pop_all().close)
+    closing.start()
+    closing.join(1)
+    assert scratch.path.exists()
+
+    scratch.remove()
+    closing.join(_TIMEOUT_S)
+    assert not processes.folder.exists()
 
 
 def test_a_process_that_dies_is_an_error_with_the_end_of_its_log() -> None:
