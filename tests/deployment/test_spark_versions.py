@@ -32,14 +32,9 @@ def sequence(domain, checkpoint, *more):
 
 
 @pytest.mark.parametrize(
-    ("version", "is_full"),
-    [
-        pytest.param(IN_CI, False, id=f"{IN_CI}-short"),
-        *(pytest.param(each, True, id=each, marks=pytest.mark.long) for each in ("4.0.1", IN_CI, "4.2.0", "4.3.0")),
-    ],
+    "version", [IN_CI, *(pytest.param(each, marks=pytest.mark.long) for each in ("4.0.1", "4.2.0", "4.3.0"))]
 )
-def test_a_killed_sequencer_lineage_the_audits_and_the_source(version, is_full, domain, tmp_path, monkeypatch):
-    """In the short form, the notebook's job repeats the interrupted batch, and only two audits run."""
+def test_a_killed_sequencer_lineage_the_audits_and_the_source(version, domain, tmp_path, monkeypatch):
     submit = (sparks.select(version, monkeypatch), "--master", "local[2]", "--driver-java-options", SHORT_RUN)
     monkeypatch.chdir(tmp_path)
     with Job(*submit, ROOT / "streaming/job.py", *flags(domain, "checkpoint")) as job:
@@ -48,13 +43,11 @@ def test_a_killed_sequencer_lineage_the_audits_and_the_source(version, is_full, 
     query = tmp_path / "checkpoint/query"
     if len(list(query.glob("offsets/[0-9]*"))) == len(list(query.glob("commits/[0-9]*"))):
         uncommit(query.parent)
-    if is_full:
-        with sequence(domain, "checkpoint") as job:
-            domain.pass_events(job)
+    with sequence(domain, "checkpoint") as job:
+        domain.pass_events(job)
 
     notebook = (sys.executable, "-P", ROOT / "tests/support/deployment/notebook.py")
-    audits = () if is_full else ("--only=gaps", "--only=common-order")
-    said = output_of(*notebook, domain.servers, domain.name, ",".join(domain.topics), tmp_path, *audits)
+    said = output_of(*notebook, domain.servers, domain.name, ",".join(domain.topics), tmp_path)
     domain.sent += 1
     domain.check_stamps()
     where = {"domain": domain.name, "bootstrap_servers": domain.servers}

@@ -21,7 +21,7 @@ from totalorder.sinks.session import QUICK, delta_conf
 from totalorder.streaming.runner import Sequencer
 
 COOKBOOK = Path(__file__).parents[3] / "docs/cookbook"
-servers, domain, topics, folder, *audit_flags = sys.argv[1:]
+servers, domain, topics, folder = sys.argv[1:]
 platform = {"spark.driver.extraClassPath": os.pathsep.join(map(str, jar_paths("spark"))), "spark.ui.enabled": "false"}
 platform["spark.sql.shuffle.partitions"] = "3"
 spark = SparkSession.builder.master("local[2]").config(map=QUICK | delta_conf() | platform).getOrCreate()
@@ -60,7 +60,7 @@ with (
         subscriber.ack(event)
 append()
 command("lineage", "--domain", domain, "--bootstrap-servers", servers, "--until-caught-up")
-command("audit", "--engine", "spark", *audit_flags)
+command("audit", "--engine", "spark")
 options = {"kafka.bootstrap.servers": servers, "domain": domain, "subscribe": topics, "minPartitions": 2}
 found = {
     "version": spark.version,
