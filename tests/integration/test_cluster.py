@@ -2,7 +2,7 @@
 
 import json
 import random
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import failover
 import pytest
@@ -11,7 +11,8 @@ from fault_injection.participants import stopped
 from harness.live_service import LiveService
 from harness.spark_process import SequencerProcess
 from harness.thread_sequencer import ThreadSequencer
-from waiting import wait_until
+from kafka.errors import KafkaConnectionError
+from waiting import LONG_PAUSE_S, wait_until
 
 from totalorder.bench.harness.usage import descendants
 from totalorder.config import make_settings
@@ -208,11 +209,13 @@ def test_the_job_refuses_a_log_that_an_unclean_election_truncated_and_producers_
         cluster.node(2).start()
 
         def is_elected():
-            with clients.admin(cluster.node(2).bootstrap_servers) as admin:
+            # The metadata lists the killed broker until it is fenced, so a request may go there.
+            with suppress(KafkaConnectionError), clients.admin(cluster.node(2).bootstrap_servers) as admin:
                 admin.elect_leaders(_UNCLEAN, {"orders": [0]}, raise_errors=False)
                 return admin.describe_topics(["orders"])[0]["partitions"][0]["leader_id"] == 2
+            return False
 
-        wait_until(is_elected, "the replica that has only 60 events leads", bound_s=300)
+        wait_until(is_elected, "the replica that has only 60 events leads", bound_s=300, pause_s=LONG_PAUSE_S)
         publish(cluster, 70)
         cluster.start()
         cluster.wait_until_in_sync()

@@ -133,6 +133,7 @@ def test_no_order_comes_before_its_customer_and_replicas_agree(empty_shop_server
             if number == 25:
                 wait_until(lambda: asked(replicas[0], "SELECT 1 FROM state") != [], "there is something to copy")
                 joined.enter_context(running("late_joiner.py", replicas[0], "late", replicas[2], servers))
+                wait_until(replicas[2].exists, "the copy is made")
             send(producer, "customers", str(number), id=number, name=f"customer {number}")
             producer.flush(30)
             send(producer, "orders", str(number), id=number, customer=number)

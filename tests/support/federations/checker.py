@@ -136,6 +136,8 @@ def check_subscribed(name, history, facts):
 
 
 def check_saved(name, history):
+    """A save counts unless a successor had started. Of two overlapping starts, the earlier one may be the successor."""
     for generation, event, moment in history.saved:
+        is_in_takeover = any(process > generation and start < moment for process, start in history.starts.items())
         again = [one for one in history.got if one.event == event and one.generation > generation]
-        assert all(history.starts[one.generation] < moment for one in again), f"{name} got {event} after saving it"
+        assert is_in_takeover or not again, f"{name} got {event} after saving it"

@@ -175,7 +175,7 @@ class RestoreRun:
     def _settle(self):
         self.domain.stamp(1)
         for consumer in self.consumers:
-            for _ in range(2):  # the first may end a process from before the restore
+            for _ in range(3):  # a process from before the restore may be refused only at its second poll
                 self._advance(consumer, 1_000)
             missing = self.domain.values_in_kafka() - set(consumer.applied)
             assert not missing, f"{consumer.id} has skipped {sorted(missing)}"

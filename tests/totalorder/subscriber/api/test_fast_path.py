@@ -1,6 +1,8 @@
 """The fast path, which delivers without checking for periodic work, has no observable effect."""
 
+import json
 import random
+from itertools import chain
 from typing import Any
 
 import pytest
@@ -8,15 +10,17 @@ from sim.receipts import Receipt, receipts_of
 from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import EventsLost
-from totalorder.kafka.transport import Partition, Record
+from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Event
 from totalorder.subscriber.session.session import Session
 
 SETS = ["a", "ab", "bc", "abc"]
+_DELIVERED_MS = 9
+"""The column of the delivery time in the receipts that a position record carries."""
 
 
-def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[list[Record]]]:
-    """Return what an application sees, and what is written to the domain's topics.
+def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[Any], list[int]]:
+    """Return what an application sees, its receipts and saved positions, and apart from those all delivery times.
 
     It takes events singly and in batches, is sometimes slow, pauses, and changes its topics.
     """
@@ -48,22 +52,24 @@ def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[list[Record]
     subscriber.resume()
     subscriber.close()
     logs = [sim.kafka.logs.get(Partition("d.positions", number), []) for number in range(2)]
-    return seen, receipts_of(sim.kafka, "s"), logs
+    receipts, saved = receipts_of(sim.kafka, "s"), []
+    times_ms = [receipt.delivered_ms for receipt in receipts]
+    for record in chain(*logs):
+        carried = {name: json.loads(value) for name, value in record.headers}
+        times_ms += [row.pop(_DELIVERED_MS) for row in carried.get("receipts", {}).get("rows", ())]
+        saved.append((record._replace(headers=()), carried))
+    return seen, [receipt._replace(delivered_ms=0) for receipt in receipts], saved, times_ms
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("m", [1, 2])
 @pytest.mark.parametrize("seed", range(10))
 def test_fast_path_matches_the_slow_path(seed: int, m: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    seen, receipts, saved = life(seed, m=m)
+    seen, receipts, saved, times_ms = life(seed, m=m)
     monkeypatch.setattr(Session, "at_once", lambda _: None)
-    reference = life(seed, m=m)
-    assert (seen, saved) == (reference[0], reference[2])
-    assert [receipt._replace(delivered_ms=0) for receipt in receipts] == [
-        receipt._replace(delivered_ms=0) for receipt in reference[1]
-    ]
-    late_ms = [other.delivered_ms - receipt.delivered_ms for receipt, other in zip(receipts, reference[1], strict=True)]
-    assert set(late_ms) <= {0, 1}
+    *reference, reference_times_ms = life(seed, m=m)
+    assert [seen, receipts, saved] == reference
+    assert {slow_ms - fast_ms for fast_ms, slow_ms in zip(times_ms, reference_times_ms, strict=True)} <= {0, 1}
     assert len(receipts) > 20
 
 

@@ -60,6 +60,7 @@ def test_a_new_id_names_the_offline_partition_that_the_job_waits_for(brokers, jo
 @pytest.mark.parametrize("is_job_running", [pytest.param(False, marks=pytest.mark.long), True])
 def test_a_restart_with_max_wait_ms_delivers_the_other_partitions(brokers, job, is_job_running):
     subscribe(job, job.event_topics, max_wait_ms=100).close()
+    wait_until(lambda: ("shop.stamps", 0) in brokers.ends, "the request's batch is stamped")
     stamps = brokers.ends["shop.stamps", 0]
     brokers.add(PAYMENTS, b"late")
     wait_until(lambda: brokers.ends["shop.stamps", 0] > stamps, "the payment is stamped")
