@@ -502,6 +502,7 @@ def _session(
         SPARK | dict(conf) | settings.spark,
         root=settings.root,
         master=settings.master,
+        login={"bootstrap_servers": settings.bootstrap_servers, "kafka": settings.kafka},
         beside=beside,
         inherited_fd=inherited_fd,
         stopping=stopping,

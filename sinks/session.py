@@ -4,6 +4,7 @@ import tempfile
 import threading
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
@@ -43,6 +44,7 @@ def start_delta_session(
     *,
     root: str = "none",
     master: str = "local[2]",
+    login: Mapping[str, Any] = {},
     beside: SparkSession | None = None,
     inherited_fd: int | None = None,
     stopping: threading.Event | None = None,
@@ -51,13 +53,14 @@ def start_delta_session(
 
     `root` is the tables' local directory or URI. For a URI, a local session keeps Hadoop's support for remote stores.
     `spark` holds Spark settings that override the defaults. Stop the session with `streaming.session.stop_session`.
+    `login` has the settings `bootstrap_servers` and `kafka` if the session reads Kafka. MSK IAM needs their region.
 
     Raises EnvironmentProblem if Java or a jar is unavailable, and StartStopped if `stopping` is set before the session
     is ready.
     """
     conf = {"spark.app.name": app_name} | delta_conf() | dict(spark)
     # A session uses only these sequencer settings. The topic pattern is a required placeholder.
-    settings = make_settings(topic_pattern="none", checkpoint_dir=root, master=master, spark=conf)
+    settings = make_settings(topic_pattern="none", checkpoint_dir=root, master=master, spark=conf, **login)
     return start_session(settings, beside=beside, inherited_fd=inherited_fd, stopping=stopping)
 
 
