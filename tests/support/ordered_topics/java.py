@@ -4,6 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
+from kafka.errors import CoordinatorNotAvailableError
 from waiting import wait_until
 
 from totalorder.local.jars import jar_paths
@@ -32,7 +33,10 @@ class JavaGroup:
 
         def is_stable():
             self._check()
-            group = self._shop.admin.describe_groups([self._group])[self._group]
+            try:
+                group = self._shop.admin.describe_groups([self._group])[self._group]
+            except CoordinatorNotAvailableError:  # A new cluster first has to create its offsets topic.
+                return False
             return group["group_state"] == "Stable" and len(group["members"]) == len(self._paths)
 
         wait_until(is_stable, "all members have joined", bound_s=300)
