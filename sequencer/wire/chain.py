@@ -12,7 +12,10 @@ Older duplicates are dropped unchecked. Each digest covers the previous one, so 
 it reaches a remembered batch or the next new one.
 """
 
-_TWO_WRITERS = "Two sequencers write to this domain, or a checkpoint was replaced. Stop one and start a new domain"
+_TWO_WRITERS = (
+    "If Kafka was restored from a backup while this process ran, restart it. Otherwise two sequencers write to this "
+    "domain, or a checkpoint was replaced: stop one and start a new domain"
+)
 
 
 class Chain:

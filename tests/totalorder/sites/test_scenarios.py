@@ -4,6 +4,7 @@ import asyncio
 import pickle
 import random
 import sqlite3
+from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -20,6 +21,7 @@ from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.core.membership import Seal, encode_entry
 from totalorder.sites.core.merge import Merge
 from totalorder.sites.session import receipts
+from totalorder.sites.session.ownership import Ownership
 from totalorder.sites.session.runs import TimedRun
 
 
@@ -430,6 +432,20 @@ def test_an_id_that_added_a_sealed_site_resumes_with_a_topic_of_its_home(shop):
     assert [event.site for event in drain(shop.subscriber(["eu/b", "us/a"]))] == ["eu"]
     with pytest.raises(to.Fenced):
         drain(first)
+
+
+def test_a_change_that_never_reached_the_home_leaves_no_position_at_the_added_site(shop, monkeypatch):
+    first = shop.subscriber(["eu/a"], start_timeout_s=10)
+    with monkeypatch.context() as patch, pytest.raises(to.BrokerUnavailable), first:
+        patch.setattr(Ownership, "submit", lambda *_, **__: Future())  # the home gets no write
+        first.subscribe(["eu/a", "ap/a"])
+    with shop.subscriber(["eu/a"]) as second:
+        shop.publish("eu/a", "ap/a")
+        second.ack(second.poll(5))
+    shop.kill(shop.eu)
+    shop.admin().seal("eu", shop.eu.time_ms)
+    with pytest.raises(to.StateError, match="Position unknown"):
+        shop.subscriber(["eu/a", "ap/a"])
 
 
 def test_a_site_that_is_writing_cannot_be_sealed_and_a_seal_cannot_change(shop):

@@ -42,6 +42,8 @@ class Ownership:
         self._counter = 0
         self._former: dict[str, set[bytes]] = {}
         """The keys of earlier processes at each site that was claimed."""
+        self._added: set[str] = set()
+        """The sites of a change that the home has not confirmed. A successor would not replace a copy there."""
         self._copies: dict[str, Future[list[Saved]]] = {}
 
     @property
@@ -108,6 +110,7 @@ class Ownership:
 
     def extend(self, sites: Collection[str], history: str, timeout_s: float) -> None:
         """Claim the id at further sites. Raises StateError if it has a position of its own at one of them."""
+        self._added = set(sites)
         found = self._directory.gather(sites, partial(self._exchange, None), timeout_s)
         for site, records in found.items():
             for saved in current(records)[:1]:
@@ -119,6 +122,7 @@ class Ownership:
     def publish(self, progress: Progress, timeout_s: float) -> None:
         """Write the record at the home and then at all other sites, and delete the records of earlier processes."""
         self.save(progress, timeout_s, confirms=True)
+        self._added = set()
         former, self._former, value = self._former, {}, self._record(progress)
 
         def replace(site: str, client: KafkaSiteClient) -> list[Saved]:
@@ -158,7 +162,7 @@ class Ownership:
     def copy(self, progress: Progress) -> None:
         """Start writing the record at the other sites, except those that are sealed or still busy with a copy."""
         value = self._record(progress)
-        for site in sorted(self.sites - {self.home}):
+        for site in sorted(self.sites - self._added - {self.home}):
             if not self._directory.is_skipped(site) and (site not in self._copies or self._copies[site].done()):
                 self._copies[site] = self._directory.links.call(site, partial(self._write, value, site))
 
