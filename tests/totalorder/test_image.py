@@ -63,6 +63,7 @@ class Image(FreshPython):
 
 @pytest.mark.long
 @pytest.mark.spark
+@pytest.mark.timeout(1200)
 def test_the_image_can_be_made_and_runs_the_job(tmp_path: Path) -> None:
     image = Image(tmp_path, "totalorder[spark,relay,msk,cdc,registry]")
     image.at("/opt/totalorder").mkdir(parents=True)
