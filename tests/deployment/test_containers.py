@@ -388,9 +388,13 @@ def test_composes_processes_run_and_prometheus_notices_a_killed_job(servers, tmp
         killed_at = time.monotonic()
         processes.until("the alert fires", lambda: "TotalorderJobDown" in firing())
         print(f"The alert fired after {time.monotonic() - killed_at:.0f} s.")  # noqa: T201
-        processes.until("the second alert fires", lambda: firing() >= {"TotalorderJobDown", "TotalorderProcessDown"})
+        processes.until("the subscription by stamps raises the second", lambda: "TotalorderDeliveryStopped" in firing())
         assert not firing() & {"TotalorderBrokerDown", "TotalorderTransactionOpen", "TotalorderSubscriberSlow"}
         assert scrape(processes.ports["sampler"])["totalorder_sampler_active"] == 1
+
+        assert "TotalorderProcessDown" not in firing(), "live delivery continues"
+        processes.kill("sampler")
+        processes.until("the third alert fires", lambda: "TotalorderProcessDown" in firing())
 
 
 @pytest.mark.long

@@ -90,8 +90,8 @@ class Operator:
             is_predicted = any(f"Column {found[1]} " in text for text in run.findings)
             assert is_predicted or case.stops, f"the rules accept what the writer refuses: {error}"
             self._excluded.append(found[1])
-        elif case.source_only and "the source's REPLICA IDENTITY" in remedy:
-            execute(self._connection, case, case.source_only)
+        elif (case.source_only or run.identities) and "the source's REPLICA IDENTITY" in remedy:
+            execute(self._connection, case, "; ".join([case.source_only, *run.identities]))
         elif found := re.search(r"in the target run (ALTER TABLE … NO INHERIT \S+) for (\S+)\. .*--resync", remedy):
             execute(self._connection, case, found[1].replace("…", found[2]))
             return False

@@ -29,6 +29,7 @@ class Run:
         steps: The records, and the schema changes between them.
         rows: The source's rows at the end.
         findings: What the rules say about the source at the end.
+        identities: The statements that changed replica identities in the source before this run.
     """
 
     prefix: str
@@ -36,6 +37,7 @@ class Run:
     steps: list = field(default_factory=list)
     rows: dict = field(default_factory=dict)
     findings: list = field(default_factory=list)
+    identities: list = field(default_factory=list)
 
 
 def rows_of(connection, schema):
@@ -62,7 +64,8 @@ def run_twice(postgres, servers, database, cases):
         source.write(lambda case: [f"CREATE SCHEMA {case.name}; {case.schema}; {case.source_only}", *case.before])
         first = source.run(_FIRST, lambda case: case.during, lambda case: case.after)
         advice = "\n".join(text for run in first.values() for text in run.findings)
-        for statement in re.findall(r"In the source, run (ALTER TABLE \S+ REPLICA IDENTITY FULL)", advice):
+        identities = re.findall(r"In the source, run (ALTER TABLE (\w+)\.\S+ REPLICA IDENTITY FULL)", advice)
+        for statement, _ in identities:
             connection.execute(statement)
         settings = dict(re.findall(r"((?:include|snapshot)\.[\w.]+)=((?:SELECT \* FROM ONLY )?[\w.]+)", advice))
         second = source.run(
@@ -70,6 +73,8 @@ def run_twice(postgres, servers, database, cases):
             lambda case: case.again[: len(case.again) // 2],
             lambda case: case.again[len(case.again) // 2 :],
         )
+    for statement, name in identities:
+        second[name].identities.append(statement)
     return {name: (first[name], second[name]) for name in first}
 
 
