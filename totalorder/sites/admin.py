@@ -3,18 +3,20 @@
 Each operation writes identical records at several sites. If it fails halfway, running it again completes it.
 """
 
+import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
-from totalorder.errors import Error, SettingsError, StateError
+from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core.membership import NEVER, NOTICE_MS, Entry, Member, Membership, Rejoin, Seal, encode_entry
-from totalorder.sites.core.saved import KEY_PREFIX, decode_saved
+from totalorder.sites.core.saved import KEY_PREFIX, decode_saved, encode_saved, key_of, key_prefix, referrals
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.directory import WAIT_S, unreachable
 from totalorder.sites.session.threads import KafkaLinks
 
+_LOG = logging.getLogger("totalorder.sites")
 T = TypeVar("T")
 REJOIN_DELAY_MS = 15_000
 """By default, a rejoin takes effect this long after the newest slice of any site."""
@@ -199,6 +201,17 @@ class FederationAdmin:
             raise SettingsError(f"Site is not sealed: {site!r} has no seal to end")
         if delay_ms <= NOTICE_MS:
             raise SettingsError(f"Delay too short: subscribers need more than {NOTICE_MS / 1000:g} s of notice")
+        try:
+            self._refer(site, others)
+        except BrokerUnavailable:
+            raise
+        except Error as error:  # the rejoin itself needs no access to positions
+            _LOG.warning(
+                "%s. Until you repeat the rejoin, an id that added topics of %r during the seal must restart with a "
+                "topic of its other sites too",
+                error,
+                site,
+            )
         time_ms, unaware = absences[-1].rejoined_ms, others
         if time_ms == NEVER:
             newest_ms = self._require([site, *others], lambda client: client.newest_ms())
@@ -215,6 +228,19 @@ class FederationAdmin:
                     remedy="The rejoin stands. A subscriber that had passed that time stops with an error",
                 )
         return time_ms
+
+    def _refer(self, site: str, others: list[str]) -> None:
+        """Record at a returning site which ids have added its topics."""
+        name = self._federation.name
+        found = self._require([site, *others], lambda client: client.read_all(f"{KEY_PREFIX}{name}/".encode()))
+        missing = referrals(name, site, found[site], [found[other] for other in others])
+
+        def write(client: Any) -> None:
+            for subscriber, saved in missing.items():
+                client.write(subscriber, key_of(key_prefix(name, subscriber), saved.process), encode_saved(saved))
+
+        if missing:
+            self._require([site], write)
 
     def _verify(self, sites: list[str]) -> None:
         """Raise Contradiction if another command has written a different record in the meantime."""

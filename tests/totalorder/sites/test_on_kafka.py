@@ -1,14 +1,20 @@
 """Federations on a real broker: three domains behind links that can be cut, stamped by the engine in threads."""
 
 import json
+import re
 import sqlite3
+import subprocess
+import sys
 import threading
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 from federations import checker
+from harness.secure_broker import ACLS, LOGIN, USER, SecureBroker
 from harness.thread_sequencer import ThreadSequencer
 from kafka import TopicPartition
+from kafka.admin import ACL, ACLOperation, ACLPermissionType, ResourcePattern, ResourceType
 from ordered_topics.shop import Running
 from waiting import wait_until
 
@@ -183,6 +189,61 @@ def test_seal_rejoin_status_and_read(shop, capsys):
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == [event.site for event in events]
     assert shop.command("sites", "status") == 0
     assert shop.receipts("us", "s") == {(event.sequence, event.n, event.g) for event in events if event.site == "us"}
+
+
+@pytest.fixture
+def guarded_shop(unique_name, tmp_path):
+    """A shop on a broker with ACLs. `operator` is the federation file of a user who has only what `allow` grants."""
+    with ExitStack() as stack:
+        broker = stack.enter_context(SecureBroker(settings=ACLS))
+        admin = stack.enter_context(clients.admin(broker.bootstrap_servers))
+
+        def new_topic(name, partitions):
+            admin.create_topics({name: {"num_partitions": partitions}})
+            admin.wait_for_topics([name])
+            return name
+
+        def allow(operation, *suffixes):
+            for topic in (f"{job.domain}.{suffix}" for job in shop.jobs.values() for suffix in suffixes):
+                pattern = ResourcePattern(ResourceType.TOPIC, topic)
+                admin.create_acls([ACL(f"User:{USER}", "*", operation, ACLPermissionType.ALLOW, pattern)])
+
+        shop = Shop(stack, broker, new_topic, unique_name, tmp_path / "sites.toml")
+        assert shop.command("sites", "join", "--timeout", str(WAIT_S)) == 0
+        login = [f'bootstrap_servers = "{broker.login}"', *(f"kafka.{k} = {json.dumps(v)}" for k, v in LOGIN.items())]
+        shop.operator, shop.allow = tmp_path / "operator.toml", allow
+        text = re.sub("bootstrap_servers.*", lambda _: "\n".join(login), Path(shop.path).read_text())
+        shop.operator.write_text(text)
+        yield shop
+
+
+@pytest.mark.long
+def test_a_rejoin_warns_until_it_may_record_who_added_the_site(guarded_shop):
+    shop = guarded_shop
+    with closing(KafkaSiteClient(to.Federation.load(shop.path).site("us"))) as client:
+        sealed_ms = client.newest_ms()
+    shop.links["us"].cut()
+    assert shop.command("sites", "seal", "us", "--at", str(sealed_ms), "--timeout", "8") == 0
+    with shop.subscriber("s", shop.names[:1]) as first:
+        first.subscribe(shop.names)
+    shop.links["us"].heal()
+    shop.publish("eu", "us")
+
+    def warnings():
+        words = ["sites", "rejoin", "us", "--federation", shop.operator, "--timeout", str(WAIT_S)]
+        done = subprocess.run([sys.executable, "-m", "totalorder.cli", *words], capture_output=True, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stderr.count(b"Until you repeat the rejoin")
+
+    shop.allow(ACLOperation.WRITE, "sites")
+    shop.allow(ACLOperation.READ, "sites", "slices")
+    shop.allow(ACLOperation.DESCRIBE, "stamps")
+    for missing in (ACLOperation.DESCRIBE, ACLOperation.READ, ACLOperation.WRITE):
+        assert warnings() == 1, missing
+        shop.allow(missing, "positions")
+    assert warnings() == 0
+    with shop.subscriber("s", shop.names[1:]) as second:
+        assert values(take(second, 2)) == [1, 2]
 
 
 @pytest.mark.slow

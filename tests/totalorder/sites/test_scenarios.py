@@ -434,11 +434,37 @@ def test_an_id_that_added_a_sealed_site_resumes_with_a_topic_of_its_home(shop):
         drain(first)
 
 
+def test_an_id_that_added_a_sealed_site_resumes_from_that_site_alone_after_the_rejoin(shop):
+    shop.kill(shop.us)
+    shop.admin().seal("us", shop.us.time_ms)
+    with shop.subscriber(["eu/a"]) as first:
+        first.subscribe(["eu/a", "us/a"])
+    shop.us.is_sampling = shop.us.is_reachable = True
+    shop.publish("eu/a", "us/a")
+    shop.admin().rejoin("us")
+    shop.rest(20)
+    assert names(drain(shop.subscriber(["us/a"]))) == ["eu1", "us1"]
+
+
+def test_a_dropped_topic_keeps_its_events_from_before_a_seal(shop):
+    subscriber = shop.subscriber(["eu/a", "us/a", "us/b"])
+    shop.eu.is_sampling = False
+    shop.publish("us/a", "us/b")
+    shop.us.is_sampling = False
+    shop.admin().seal("us")
+    shop.rest(2, subscriber)
+    resumes_at = shop.now + 5
+    shop.meanwhile = lambda: setattr(shop.eu, "is_sampling", shop.now > resumes_at)
+    subscriber.subscribe(["eu/a", "us/a"])
+    assert names(drain(subscriber, 10)) == ["us1", "us2"]
+
+
 def test_a_change_that_never_reached_the_home_leaves_no_position_at_the_added_site(shop, monkeypatch):
     first = shop.subscriber(["eu/a"], start_timeout_s=10)
-    with monkeypatch.context() as patch, pytest.raises(to.BrokerUnavailable), first:
+    with monkeypatch.context() as patch, first:
         patch.setattr(Ownership, "submit", lambda *_, **__: Future())  # the home gets no write
-        first.subscribe(["eu/a", "ap/a"])
+        with pytest.raises(to.BrokerUnavailable):
+            first.subscribe(["eu/a", "ap/a"])
     with shop.subscriber(["eu/a"]) as second:
         shop.publish("eu/a", "ap/a")
         second.ack(second.poll(5))

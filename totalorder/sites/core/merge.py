@@ -263,8 +263,10 @@ class Merge:
         """The earliest time at which a change of topics can take effect."""
         read = (lane.newest_ms for lane in self.lanes.values() if not lane.is_sealed)
         # A reader of one site may have delivered postponed events, which precede another site's only after the rejoin.
-        rejoins = (back for site in self.lanes for _, back in self._absences.get(site, ()) if back != NEVER)
-        return max(self._key[0] + 1, self.schedule[-1].after_ms + 1, *read, *rejoins)
+        # Until then, the seal stands for the site's newest slice.
+        absences = (absence for site in self.lanes for absence in self._absences.get(site, ()))
+        times = (gone if back == NEVER else back for gone, back in absences)
+        return max(self._key[0] + 1, self.schedule[-1].after_ms + 1, *read, *times)
 
     def change(self, phase: Phase) -> None:
         """Append a phase. The caller must restart the streams of the sites whose `topics` have changed."""

@@ -6,7 +6,7 @@ finds the record from any of them, and it replaces the record if the home is sea
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -29,6 +29,10 @@ class Process(NamedTuple):
 
     generation: int
     nonce: str
+
+
+_REJOIN = Process(0, "rejoin")
+"""The author of referrals. Every real process is greater."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -168,6 +172,31 @@ def predecessor(found: Mapping[str, list[Saved]], *, resumes: bool) -> Saved | N
         if not holders & last.progress.schedule[-1].topics.keys():
             raise position_unknown(last.home)
     return last
+
+
+def referrals(
+    federation: str, site: str, own: Mapping[bytes, bytes], others: Iterable[Mapping[bytes, bytes]]
+) -> dict[str, Saved]:
+    """Return a record for each id that added topics of a site while it was sealed, and so has no position there.
+
+    `own` and `others` are all records of the federation at that site and at the others. The new record names the id's
+    sites, so that a process which starts with only this site's topics finds its predecessor.
+    """
+    known = {subscriber for subscriber, _ in _with_progress(federation, own)}
+    found = sorted((pair for records in others for pair in _with_progress(federation, records)), key=lambda p: p[1].age)
+    return {
+        subscriber: Saved(process=_REJOIN, counter=0, home=saved.home, sites=saved.sites, progress=None)
+        for subscriber, saved in dict(found).items()
+        if site in saved.sites and subscriber not in known
+    }
+
+
+def _with_progress(federation: str, records: Mapping[bytes, bytes]) -> Iterator[tuple[str, Saved]]:
+    """Yield the records that have a position, each with its id."""
+    for key, value in records.items():
+        if (saved := decode_saved(value)).progress is not None:
+            prefix = key.removesuffix(key_of(b"/", saved.process))
+            yield prefix.decode().removeprefix(f"{KEY_PREFIX}{federation}/"), saved
 
 
 def position_unknown(site: str) -> StateError:
