@@ -11,7 +11,15 @@ from typing import Any, NamedTuple, TypeVar
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core.membership import NEVER, NOTICE_MS, Entry, Member, Membership, Rejoin, Seal, encode_entry
-from totalorder.sites.core.saved import KEY_PREFIX, decode_saved, encode_saved, key_of, key_prefix, referrals
+from totalorder.sites.core.saved import (
+    KEY_PREFIX,
+    REJOIN,
+    decode_saved,
+    encode_saved,
+    key_of,
+    key_prefix,
+    missed_records,
+)
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.directory import WAIT_S, unreachable
 from totalorder.sites.session.threads import KafkaLinks
@@ -202,13 +210,13 @@ class FederationAdmin:
         if delay_ms <= NOTICE_MS:
             raise SettingsError(f"Delay too short: subscribers need more than {NOTICE_MS / 1000:g} s of notice")
         try:
-            self._refer(site, others)
+            self._copy_positions(site, others)
         except BrokerUnavailable:
             raise
         except Error as error:  # the rejoin itself needs no access to positions
             _LOG.warning(
-                "%s. Until you repeat the rejoin, an id that added topics of %r during the seal must restart with a "
-                "topic of its other sites too",
+                "%s. Until you repeat the rejoin, an id that changed its sites during the seal must restart with a "
+                "topic of a site other than %r",
                 error,
                 site,
             )
@@ -229,15 +237,15 @@ class FederationAdmin:
                 )
         return time_ms
 
-    def _refer(self, site: str, others: list[str]) -> None:
-        """Record at a returning site which ids have added its topics."""
+    def _copy_positions(self, site: str, others: list[str]) -> None:
+        """Give a returning site the subscribers' records that it has missed."""
         name = self._federation.name
         found = self._require([site, *others], lambda client: client.read_all(f"{KEY_PREFIX}{name}/".encode()))
-        missing = referrals(name, site, found[site], [found[other] for other in others])
+        missing = missed_records(name, site, found[site], [found[other] for other in others])
 
         def write(client: Any) -> None:
             for subscriber, saved in missing.items():
-                client.write(subscriber, key_of(key_prefix(name, subscriber), saved.process), encode_saved(saved))
+                client.write(subscriber, key_of(key_prefix(name, subscriber), REJOIN), encode_saved(saved))
 
         if missing:
             self._require([site], write)

@@ -11,6 +11,7 @@ import logging
 import math
 import sys
 from collections import Counter
+from operator import itemgetter
 from pathlib import Path
 
 if __name__ == "__main__":
@@ -109,10 +110,13 @@ class Application:
         self._attempt(process, lambda _: self._start(process, is_calm))
 
     def _is_cut_off(self, topics):
-        """Whether the id is known only at other sites, and these are sealed. docs/guides/sites.md rules that out."""
+        """Whether these sites are sealed, and the id's home is unknown there. docs/guides/sites.md rules that out."""
         prefix, sites = key_prefix(self.network.federation.name, self.name), {site for site, _ in topics}
-        known = {name for name, site in self.network.sites.items() if site.read_all(prefix)}
-        return bool(known) and known.isdisjoint(sites) and all(map(self.run._is_sealed, sites))
+        found = {name: [*map(json.loads, site.read_all(prefix).values())] for name, site in self.network.sites.items()}
+        age = itemgetter("generation", "nonce", "counter")
+        newest = max((record for records in found.values() for record in records), key=age, default=None)
+        known = sites.union(*(record["sites"] for site in sites for record in found[site]))
+        return newest is not None and newest["home"] not in known and all(map(self.run._is_sealed, sites))
 
     def _start(self, process, is_calm):
         topics, started = self.topics, self.network.next_moment()

@@ -446,12 +446,58 @@ def test_an_id_that_added_a_sealed_site_resumes_from_that_site_alone_after_the_r
     assert names(drain(shop.subscriber(["us/a"]))) == ["eu1", "us1"]
 
 
+def seal(shop, site):
+    site.is_sampling = False
+    shop.admin().seal(site.name)
+
+
+def rejoin(shop, site):
+    site.is_sampling = True
+    shop.admin().rejoin(site.name)
+    shop.rest(20)
+
+
+def test_an_id_that_left_its_sealed_home_resumes_from_that_site_alone_after_the_rejoin(shop):
+    with shop.subscriber(["eu/a"]) as first:
+        seal(shop, shop.eu)
+        shop.rest(2, first)
+        first.subscribe(["eu/a", "us/a"])
+        shop.publish("us/a", "us/a")
+        first.ack(first.poll(5))
+    rejoin(shop, shop.eu)
+    assert names(drain(shop.subscriber(["eu/a"]))) == ["us2"]
+
+
+def test_a_record_from_before_the_seal_of_its_home_is_refused_while_the_other_sites_are_sealed(shop):
+    shop.subscriber().close()
+    seal(shop, shop.eu)
+    with shop.subscriber() as second:
+        shop.publish("us/a", "us/a")
+        second.ack(second.poll(5))
+    seal(shop, shop.us)
+    rejoin(shop, shop.eu)
+    with pytest.raises(to.StateError, match="Position unknown: sealed site 'us'"):
+        shop.subscriber()
+    rejoin(shop, shop.us)
+    assert names(drain(shop.subscriber())) == ["us2 redelivered"]
+
+
+def test_a_copy_that_is_newer_than_the_record_at_the_home_counts(shop):
+    with shop.subscriber() as first:
+        shop.rest(1, first)
+        outdated = dict(shop.eu.positions)
+        shop.publish("us/a")
+        assert names([first.poll(5)]) == ["us1"]
+    shop.rest(1)
+    shop.eu.positions = outdated  # as when the home moves back to a site that was sealed
+    assert names(drain(shop.subscriber())) == ["us1 redelivered"]
+
+
 def test_a_dropped_topic_keeps_its_events_from_before_a_seal(shop):
     subscriber = shop.subscriber(["eu/a", "us/a", "us/b"])
     shop.eu.is_sampling = False
     shop.publish("us/a", "us/b")
-    shop.us.is_sampling = False
-    shop.admin().seal("us")
+    seal(shop, shop.us)
     shop.rest(2, subscriber)
     resumes_at = shop.now + 5
     shop.meanwhile = lambda: setattr(shop.eu, "is_sampling", shop.now > resumes_at)

@@ -6,7 +6,7 @@ finds the record from any of them, and it replaces the record if the home is sea
 """
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -31,8 +31,8 @@ class Process(NamedTuple):
     nonce: str
 
 
-_REJOIN = Process(0, "rejoin")
-"""The author of referrals. Every real process is greater."""
+REJOIN = Process(0, "rejoin")
+"""Names the key of a copy that `sites rejoin` makes, so that it never overwrites what a process writes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -167,6 +167,10 @@ def predecessor(found: Mapping[str, list[Saved]], *, resumes: bool) -> Saved | N
     if resumes and len({saved.progress.history for saved in roots if saved.progress}) > 1:
         raise forked(sorted({saved.home for saved in roots}))
     last = max(roots or newest.values(), key=lambda saved: saved.age, default=None)
+    if (
+        last is not None
+    ):  # a copy is newer if the home has moved back to a site, and the process has not saved there yet
+        last = max((saved for saved in newest.values() if saved.process == last.process), key=lambda saved: saved.age)
     if resumes and last is not None and last.progress is not None and last.home not in found:
         holders = {site for site, saved in newest.items() if saved.process == last.process}
         if not holders & last.progress.schedule[-1].topics.keys():
@@ -174,29 +178,36 @@ def predecessor(found: Mapping[str, list[Saved]], *, resumes: bool) -> Saved | N
     return last
 
 
-def referrals(
+def missed_records(
     federation: str, site: str, own: Mapping[bytes, bytes], others: Iterable[Mapping[bytes, bytes]]
 ) -> dict[str, Saved]:
-    """Return a record for each id that added topics of a site while it was sealed, and so has no position there.
+    """Return the newest record of each id that uses a site, if the site missed it while it was sealed.
 
-    `own` and `others` are all records of the federation at that site and at the others. The new record names the id's
-    sites, so that a process which starts with only this site's topics finds its predecessor.
+    `own` and `others` are all records of the federation at that site and at the others. With a copy of the record, a
+    process that starts with only this site's topics finds its predecessor.
     """
-    known = {subscriber for subscriber, _ in _with_progress(federation, own)}
-    found = sorted((pair for records in others for pair in _with_progress(federation, records)), key=lambda p: p[1].age)
+
+    def is_missed(saved: Saved, known: Saved | None) -> bool:
+        if known is None or known.progress is None or saved.progress is None:
+            return True
+        return known.age < saved.age and known.progress.history == saved.progress.history
+
+    known = _newest_by_id(federation, [own])
     return {
-        subscriber: Saved(process=_REJOIN, counter=0, home=saved.home, sites=saved.sites, progress=None)
-        for subscriber, saved in dict(found).items()
-        if site in saved.sites and subscriber not in known
+        subscriber: saved
+        for subscriber, saved in _newest_by_id(federation, others).items()
+        if site in saved.sites and is_missed(saved, known.get(subscriber))
     }
 
 
-def _with_progress(federation: str, records: Mapping[bytes, bytes]) -> Iterator[tuple[str, Saved]]:
-    """Yield the records that have a position, each with its id."""
-    for key, value in records.items():
-        if (saved := decode_saved(value)).progress is not None:
-            prefix = key.removesuffix(key_of(b"/", saved.process))
-            yield prefix.decode().removeprefix(f"{KEY_PREFIX}{federation}/"), saved
+def _newest_by_id(federation: str, sites: Iterable[Mapping[bytes, bytes]]) -> dict[str, Saved]:
+    """Return each id's newest record with progress."""
+    found = [(key, decode_saved(value)) for records in sites for key, value in records.items()]
+    return {
+        key.decode(errors="replace").removeprefix(f"{KEY_PREFIX}{federation}/").rsplit("/", 2)[0]: saved
+        for key, saved in sorted(found, key=lambda pair: pair[1].age)
+        if saved.progress is not None
+    }
 
 
 def position_unknown(site: str) -> StateError:
