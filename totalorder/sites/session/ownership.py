@@ -107,10 +107,10 @@ class Ownership:
         for site, records in found.items():
             self._former[site] = {key_of(self._prefix, one.process) for one in records if one.process < self.process}
         self.claimed = set(found)
-        last = predecessor(found, resumes=resumes)
-        if resumes and last is not None:
-            self._check_current(last)
-        return last
+        former = predecessor(found, resumes=resumes)
+        if resumes and former is not None:
+            self._check_current(former)
+        return former
 
     def _check_current(self, last: Saved) -> None:
         """Raise StateError if the id may have moved during a seal of its home, to sites that are all sealed now."""
