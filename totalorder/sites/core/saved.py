@@ -167,9 +167,8 @@ def predecessor(found: Mapping[str, list[Saved]], *, resumes: bool) -> Saved | N
     if resumes and len({saved.progress.history for saved in roots if saved.progress}) > 1:
         raise forked(sorted({saved.home for saved in roots}))
     last = max(roots or newest.values(), key=lambda saved: saved.age, default=None)
-    if (
-        last is not None
-    ):  # a copy is newer if the home has moved back to a site, and the process has not saved there yet
+    if last is not None:
+        # A copy is newer if the home has moved back to a site, and the process has not saved there yet.
         last = max((saved for saved in newest.values() if saved.process == last.process), key=lambda saved: saved.age)
     if resumes and last is not None and last.progress is not None and last.home not in found:
         holders = {site for site, saved in newest.items() if saved.process == last.process}
