@@ -12,7 +12,7 @@ Older duplicates are dropped unchecked. Each digest covers the previous one, so 
 it reaches a remembered batch or the next new one.
 """
 
-_TWO_WRITERS = (
+CONFLICT_REMEDY = (
     "If Kafka was restored from a backup while this process ran, restart it. Otherwise two sequencers write to this "
     "domain, or a checkpoint was replaced: stop one and start a new domain"
 )
@@ -68,7 +68,7 @@ class Chain:
             raise Contradiction(
                 f"Conflicting stamps: {self._name} has batch {batch.batch} twice, with digests {known[:12]} and "
                 f"{batch.digest[:12]}",
-                remedy=_TWO_WRITERS,
+                remedy=CONFLICT_REMEDY,
             )
         return True
 
@@ -84,5 +84,5 @@ class Chain:
             raise Contradiction(
                 f"Broken digest chain: batch {batch.batch} of {self._name} does not continue batch {last} "
                 f"({digest[:12]})",
-                remedy=_TWO_WRITERS,
+                remedy=CONFLICT_REMEDY,
             )

@@ -25,6 +25,7 @@ import zstandard
 
 from totalorder.errors import Contradiction, EventsLost, LimitExceeded, SettingsError, WireError
 from totalorder.sequencer.wire.arrays import differences, from_planes, to_planes, width_of
+from totalorder.sequencer.wire.chain import CONFLICT_REMEDY
 from totalorder.sequencer.wire.limits import (
     MAX_CUT_ADVANCES,
     MAX_CUT_SLICES,
@@ -59,7 +60,6 @@ _UNREADABLE = (
     *(struct.error, RecursionError, OverflowError),  # truncated data, JSON too deep, numbers too large
 )
 _FOREIGN = "Only the sequencer may write to this topic. Find the other writer and revoke its access"
-_TWO_WRITERS = "Two sequencers write to this domain, or a checkpoint was replaced. Stop one and start a new domain"
 
 
 class SlicePart(NamedTuple):
@@ -531,7 +531,7 @@ class CutsAssembler:
     def _discontinuity(self, number: int) -> Contradiction:
         return Contradiction(
             f"Conflicting cuts: cut {number} of {self._domain}.cuts does not continue the recorded cut {number - 1}",
-            remedy=_TWO_WRITERS,
+            remedy=CONFLICT_REMEDY,
         )
 
     def _identity(self, headers: Mapping[str, bytes]) -> tuple[int, int]:

@@ -260,8 +260,9 @@ def test_topics_join_and_leave() -> None:
 def test_a_cut_that_does_not_go_on_from_the_one_before_is_a_contradiction(wrong: WireRecord) -> None:
     assembler = CutsAssembler(domain="d")
     read(assembler, key(ONE), delta(TWO))
-    with pytest.raises(Contradiction, match=r"cut 3 of d\.cuts does not continue the recorded cut 2"):
+    with pytest.raises(Contradiction, match=r"cut 3 of d\.cuts does not continue the recorded cut 2") as raised:
         read(assembler, wrong)
+    assert "restored from a backup" in raised.value.remedy
 
 
 @pytest.mark.parametrize("wrong", [key(cut(2, [3], [6])), delta(cut(2, [3], [6]))])

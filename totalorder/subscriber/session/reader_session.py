@@ -9,6 +9,7 @@ from typing import Any
 from totalorder.errors import Contradiction, Error, SequencerUnavailable, SettingsError
 from totalorder.kafka.compacted import read_compacted_to_end, unread_yet
 from totalorder.kafka.transport import Partition, Record, Transport
+from totalorder.sequencer.wire.chain import CONFLICT_REMEDY
 from totalorder.sequencer.wire.control import Answer
 from totalorder.sequencer.wire.position import Ahead
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
@@ -338,7 +339,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
                 raise Contradiction(
                     f"Broken digest chain: batch {batch.batch} of {self._names.stamps}[{batch.partition}] does not "
                     "continue the batch at which reading started",
-                    remedy="Check whether Kafka was restored from a backup, or two sequencers write to this domain",
+                    remedy=CONFLICT_REMEDY,
                 )
 
     def take_events(self, blocks: list[EventBlock], /) -> None:
