@@ -189,8 +189,8 @@ class FederationAdmin:
 
     def _furthest_read(self, site: str, others: list[str]) -> int:
         """Return the latest slice time of an unreachable site that any subscriber has read."""
-        prefix, times = f"{KEY_PREFIX}{self._federation.name}/".encode(), []
-        for records in self._require(others, lambda client: client.read_all(prefix)).values():
+        times = []
+        for records in self._read_positions(others).values():
             read = (saved.progress.read_ms for saved in map(decode_saved, records.values()) if saved.progress)
             times += [read_ms[site] for read_ms in read if site in read_ms]
         if not times:
@@ -240,7 +240,7 @@ class FederationAdmin:
     def _copy_positions(self, site: str, others: list[str]) -> None:
         """Give a returning site the subscribers' records that it has missed."""
         name = self._federation.name
-        found = self._require([site, *others], lambda client: client.read_all(f"{KEY_PREFIX}{name}/".encode()))
+        found = self._read_positions([site, *others])
         missing = missed_records(name, site, found[site], [found[other] for other in others])
 
         def write(client: Any) -> None:
@@ -249,6 +249,11 @@ class FederationAdmin:
 
         if missing:
             self._require([site], write)
+
+    def _read_positions(self, sites: list[str]) -> dict[str, dict[bytes, bytes]]:
+        """Return the records of all the federation's subscribers at each site."""
+        prefix = f"{KEY_PREFIX}{self._federation.name}/".encode()
+        return self._require(sites, lambda client: client.read_all(prefix))
 
     def _verify(self, sites: list[str]) -> None:
         """Raise Contradiction if another command has written a different record in the meantime."""

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from totalorder.errors import SettingsError, StateError, WireError
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
+from totalorder.sites.core.membership import Membership
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule
 
@@ -151,12 +152,12 @@ def current(records: list[Saved]) -> list[Saved]:
     return records[last:]
 
 
-def predecessor(found: Mapping[str, list[Saved]], *, resumes: bool) -> Saved | None:
+def predecessor(found: Mapping[str, list[Saved]], membership: Membership, *, resumes: bool) -> Saved | None:
     """Return the record to resume from, given the id's records at each site that was read. The others are sealed.
 
     Raises StateError if the caller `resumes` and the id has two unrelated histories. That happens if it was used at
     sites that have nothing in common. Following either history would silently skip the other's events. It also
-    raises if the home is sealed and only sites that the id had left have copies, since those miss later changes.
+    raises if a sealed site may have a later record.
     """
     newest = {site: saved for site, records in found.items() for saved in current(records)[:1] if saved.progress}
     roots = [saved for site, saved in newest.items() if saved.home == site or saved.home not in found]
@@ -170,11 +171,26 @@ def predecessor(found: Mapping[str, list[Saved]], *, resumes: bool) -> Saved | N
     if last is not None:
         # A copy is newer if the home has moved back to a site, and the process has not saved there yet.
         last = max((saved for saved in newest.values() if saved.process == last.process), key=lambda saved: saved.age)
-    if resumes and last is not None and last.progress is not None and last.home not in found:
+    if resumes and last is not None:
         holders = {site for site, saved in newest.items() if saved.process == last.process}
-        if not holders & last.progress.schedule[-1].topics.keys():
-            raise position_unknown(last.home)
+        _check_current(last, holders, set(found), membership)
     return last
+
+
+def _check_current(last: Saved, holders: set[str], unsealed: set[str], membership: Membership) -> None:
+    """Raise StateError if a sealed site may have a later record. `holders` have a record of the same process."""
+    assert last.progress is not None, "a claim is not a predecessor"
+
+    # Copies at sites that the id had left miss its later changes.
+    if last.home not in unsealed and holders.isdisjoint(last.progress.schedule[-1].topics):
+        raise position_unknown(last.home)
+
+    # During a seal of its home, the id may have moved to sites that are all sealed now.
+    others = sorted(set(last.sites) - {last.home})
+    saved_ms = max([last.progress.position.time_ms, *last.progress.read_ms.values()])
+    was_sealed = any(one.rejoined_ms > saved_ms for one in membership.absences(last.home))
+    if was_sealed and others and unsealed.isdisjoint(others):
+        raise position_unknown(others[0])
 
 
 def missed_records(

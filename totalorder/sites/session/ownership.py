@@ -20,7 +20,6 @@ from totalorder.sites.core.saved import (
     forked,
     key_of,
     key_prefix,
-    position_unknown,
     predecessor,
 )
 from totalorder.sites.session.client import KafkaSiteClient
@@ -107,19 +106,7 @@ class Ownership:
         for site, records in found.items():
             self._former[site] = {key_of(self._prefix, one.process) for one in records if one.process < self.process}
         self.claimed = set(found)
-        former = predecessor(found, resumes=resumes)
-        if resumes and former is not None:
-            self._check_current(former)
-        return former
-
-    def _check_current(self, last: Saved) -> None:
-        """Raise StateError if the id may have moved during a seal of its home, to sites that are all sealed now."""
-        assert last.progress is not None
-        others = sorted(set(last.sites) - {last.home})
-        saved_ms = max([last.progress.position.time_ms, *last.progress.read_ms.values()])
-        was_sealed = any(one.rejoined_ms > saved_ms for one in self._directory.membership.absences(last.home))
-        if was_sealed and others and self.claimed.isdisjoint(others):
-            raise position_unknown(others[0])
+        return predecessor(found, self._directory.membership, resumes=resumes)
 
     def extend(self, sites: Collection[str], history: str, timeout_s: float) -> None:
         """Claim the id at further sites. Raises StateError if it has a position of its own at one of them."""
