@@ -37,9 +37,12 @@ _PANELS = {
     "threads": "Threads",
     "cpu_s": "CPU time (s)",
     "disk_mb": "Disk (MB)",
+    "disk_files": "Files on disk",
     "median_s": "Median latency (s)",
     "p99_s": "99th percentile of latency (s)",
 }
+_LATENCIES = ("median_s", "p99_s")
+"""These get a logarithmic axis, because live latency is about a hundredth of that by stamps."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,17 +103,20 @@ def cores(series: Series) -> dict[str, float]:
 
 
 def plot(series: Series, path: Path) -> None:
-    """Draws one panel per quantity."""
-    with drawing(path, 3, 4, inches=(17, 9), dpi=80) as (_, grid):
-        subjects = sorted({subject for subject, _ in series if not subject.startswith("history")})
-        colours = dict(zip(subjects, cycle(_COLOURS), strict=False))
-        for axes in grid.flat[len(_PANELS) :]:
-            axes.remove()
-        for axes, (quantity, title) in zip(grid.flat, _PANELS.items(), strict=False):
+    """Draws one panel per quantity, with a common legend."""
+    subjects = sorted({subject for subject, _ in series if not subject.startswith("history")})
+    colours = dict(zip(subjects, cycle(_COLOURS), strict=False))
+    lines = {}
+    with drawing(path, 3, 4, inches=(17, 9), dpi=80) as (figure, grid):
+        for axes, (quantity, title) in zip(grid.flat, _PANELS.items(), strict=True):
             for subject in subjects:
                 if points := series.get((subject, quantity)):
-                    axes.plot(*zip(*points, strict=True), label=subject, color=colours[subject], linewidth=1.2)
-            axes.set(title=title, xlabel="Minutes", ylim=(0, None))
+                    (lines[subject],) = axes.plot(*zip(*points, strict=True), color=colours[subject], linewidth=1.2)
+            axes.set(title=title, xlabel="Minutes")
             axes.grid(visible=True, alpha=0.3)
-            if axes.lines:
-                axes.legend(fontsize="x-small", ncols=2)
+            if quantity in _LATENCIES and axes.lines:
+                axes.set_yscale("log")
+                axes.yaxis.set_major_formatter("{x:g}")
+            else:
+                axes.set_ylim(0, 1.05 * axes.get_ylim()[1])
+        figure.legend(lines.values(), lines.keys(), loc="outside lower center", ncols=len(_COLOURS))
