@@ -104,7 +104,25 @@ def _latency(_: Sequence[Run], figures: Figures) -> str:
     return _table(("Way", "Partitions", "events/s", "p50, ms", "Plain", "Ratio", "p99, ms", "Plain"), rows)
 
 
-_BLOCKS = {"headline": _headline, "runs": _runs, "throughput": _throughput, "backlog": _backlog, "latency": _latency}
+def _quiet(_: Sequence[Run], figures: Figures) -> str:
+    rows = []
+    for (case,) in _cases(figures, "quiet", "p50_ms"):
+        cells = [case.replace("+", " + ")]
+        for figure in ("cpu_ms_per_s", "requests_per_s", "p50_ms"):
+            found = figures[f"quiet {case} {figure}"]
+            cells += [_spread(found.value), number(found.baseline.median)]
+        rows.append(cells)
+    return _table(("Own + other events/s", "CPU ms per s", "Plain", "Requests/s", "Plain", "p50, ms", "Plain"), rows)
+
+
+_BLOCKS = {
+    "headline": _headline,
+    "runs": _runs,
+    "throughput": _throughput,
+    "backlog": _backlog,
+    "latency": _latency,
+    "quiet": _quiet,
+}
 
 
 def pages(runs: Sequence[Run]) -> dict[Path, str]:

@@ -66,8 +66,11 @@ def _latency(data: Mapping[str, Any]) -> Iterator[tuple[str, float, float]]:
 
 def _quiet(data: Mapping[str, Any]) -> Iterator[tuple[str, float, float]]:
     for row in data["quiet"]:
+        name = f"quiet {row['case'].replace(' ', '')}"
         for own, plain in zip(row["trials"]["this"], row["trials"]["plain"], strict=True):
-            yield f"quiet {row['case'].replace(' ', '')} cpu_ms_per_s", 1000 * own["cores"], 1000 * plain["cores"]
+            yield f"{name} cpu_ms_per_s", 1000 * own["cores"], 1000 * plain["cores"]
+            for figure in ("requests_per_s", "p50_ms"):
+                yield f"{name} {figure}", own[figure], plain[figure]
 
 
 @dataclass(frozen=True, kw_only=True)

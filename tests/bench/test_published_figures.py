@@ -43,6 +43,19 @@ def test_each_way_is_paired_with_the_trials_of_its_own_baseline(script):
     assert found["backlog 4 iterator peak_mb"] == [(5, 3), (6, 4)]
 
 
+def test_the_table_of_quiet_services_shows_each_figure_beside_the_plain_consumer(script):
+    own = [{"cores": cores, "requests_per_s": 11, "p50_ms": 27} for cores in (0.02, 0.03, 0.05)]
+    plain = 3 * [{"cores": 0.001, "requests_per_s": 3, "p50_ms": 6}]
+    results = script("figures_results")
+    trials = results.trials_of("quiet", {"quiet": [{"case": "7 + 9", "trials": {"this": own, "plain": plain}}]})
+    runs = json.loads(results.RESULTS.read_text(encoding="utf-8"))["runs"]
+    runs[0]["trials"] |= trials
+
+    page = script("figures_pages").pages(runs)[ROOT / "docs/performance/rates.md"]
+
+    assert "| 7 + 9 | 30 (20-50) | 1.0 | 11 (11-11) | 3.0 | 27 (27-27) | 6.0 |" in page.replace("\N{EN DASH}", "-")
+
+
 @pytest.mark.parametrize(("value", "text"), [(0.724, "0.72"), (0.999, "1.0"), (9.97, "10"), (389_729, "390,000")])
 def test_figures_are_rounded(script, value, text):
     assert script("figures_pages").number(value) == text
