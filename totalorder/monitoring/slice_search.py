@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from totalorder.kafka.kafka_python.probe import KafkaProbe, Span
 from totalorder.kafka.transport import Record
@@ -23,20 +23,24 @@ def _passes(piece: Slice, waiting: Mapping[Source, int]) -> bool:
     return any(each.end > waiting.get(each.source, each.end) for each in piece.ranges)
 
 
+def _read_records(probe: KafkaProbe, span: Span, begin: int, end: int) -> Iterator[Record]:
+    at, first, _ = span
+    return probe.records({at: (max(begin, first), end)})
+
+
+def _read_values(probe: KafkaProbe, span: Span, begin: int, end: int) -> list[tuple[int, bytes | None]]:
+    return [(each.offset, each.value) for each in _read_records(probe, span, begin, end)]
+
+
 class SliceSearch:
     """Searches the part of the log that `span` has. The searches of one observation share most of their reads."""
 
     def __init__(self, probe: KafkaProbe, span: Span) -> None:
-        self._probe = probe
         self._at, self._first, self._end = span
-        self._values = lru_cache(_KEPT_READS)(self._read_values)
+        self._records = partial(_read_records, probe, span)
+        # A cached method would form a cycle, which keeps the records until one of Python's rare full collections.
+        self._values = lru_cache(_KEPT_READS)(partial(_read_values, probe, span))
         self.newest_key = find_key(self._values, self._first, self._end)
-
-    def _records(self, begin: int, end: int) -> Iterator[Record]:
-        return self._probe.records({self._at: (max(begin, self._first), end)})
-
-    def _read_values(self, begin: int, end: int) -> list[tuple[int, bytes | None]]:
-        return [(each.offset, each.value) for each in self._records(begin, end)]
 
     def ends(self) -> dict[Source, int]:
         """Returns the offset up to which each partition is ordered."""
