@@ -41,7 +41,7 @@ def main(
     typer.echo(f"\n{'':34}{'middle third':>14}{'last third':>12}")
     for trend in found:
         name, mark = f"{trend.subject}: {trend.quantity}", "  GROWS" * trend.grows
-        typer.echo(f"{name:34}{trend.middle:14,.1f}{trend.last:12,.1f}{mark}")
+        typer.echo(f"{name:34}{trend.middle:14,.2f}{trend.last:12,.2f}{mark}")
     typer.echo("\nCores after the first third:")
     for subject, used in cores(series).items():
         typer.echo(f"{subject:34}{used:14.3f}")

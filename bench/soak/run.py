@@ -67,6 +67,7 @@ class Soak:
             # Without idempotence, a retry after a slow response would add a record that is not counted.
             producer = Producer({"bootstrap.servers": self._broker.bootstrap_servers, "enable.idempotence": True})
             self._publish_and_sample(producer)
+            producer.close()
             self._processes.until(self._is_delivered, what="Delivering the last events", timeout_s=_START_S)
             self._check_order()
         return self._published.total()
