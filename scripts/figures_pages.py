@@ -147,7 +147,7 @@ def draw(runs: Sequence[Run]) -> None:
     rates = [int(rate) for *case, rate in _cases(figures, "latency", "p50_ms") if case == ["4", "iterator"]]
     found = [figures[f"latency 4 iterator {rate} p50_ms"] for rate in rates]
     lines = (
-        ("totalorder, live=True", "o-", "tab:blue", [each.value for each in found]),
+        ("totalorder, live=True, one event at a time", "o-", "tab:blue", [each.value for each in found]),
         ("plain consumer, no common order", "s-", "tab:gray", [each.baseline for each in found]),
     )
 
@@ -156,9 +156,10 @@ def draw(runs: Sequence[Run]) -> None:
     for label, style, color, spreads in lines:
         ranges = [[each.median - each.low for each in spreads], [each.high - each.median for each in spreads]]
         axes.errorbar(rates, [each.median for each in spreads], ranges, fmt=style, color=color, capsize=3, label=label)
-    axes.set_xscale("log")
+    axes.set(xscale="log", yscale="log")
+    axes.yaxis.set_major_formatter("{x:,g}")
     axes.set_xticks(rates, [f"{rate:,}" for rate in rates])
-    axes.set(xlabel="Events per second, in 4 partitions", ylabel="Median latency, ms", ylim=(0, None))
+    axes.set(xlabel="Events per second, in 4 partitions", ylabel="Median latency, ms", ylim=(1, None))
     axes.minorticks_off()
     axes.grid(alpha=0.3)
     axes.legend()
