@@ -133,7 +133,7 @@ async def apply_events(app: FastAPI) -> None:
             async with engine.begin() as connection:
                 await connection.run_sync(Base.metadata.create_all)
             async with app.state.subscriber as subscriber:  # a standby waits here, and its sync() already works
-                retry = to.Retry(times=5)
+                retry = to.Retry(times=5, exclude=to.PayloadError)
                 await subscriber.run(apply, concurrency=8, keys=rows, retry=retry, park="bank.parked", signals=False)
         except Exception as error:
             if not app.state.subscriber.stopped:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
-from totalorder.errors import SettingsError, StoreUnavailable
+from totalorder.errors import PayloadError, SettingsError, StoreUnavailable
 from totalorder.subscriber.positions.failures import Cause, cause_of
 from totalorder.subscriber.validation import check_count, check_seconds
 
@@ -24,20 +24,26 @@ class Retry:
         times: The maximum number of retries. None retries forever.
         first_s: The delay before the first retry, in seconds. It doubles with each retry.
         most_s: The maximum delay, in seconds.
+        exclude: The classes of errors that no retry would fix, such as PayloadError. An event that fails with one, or
+            with an error raised `from` one, is parked or ends `run` at once. Conflicts and outages of the database
+            are still retried, and so is a PayloadError that a ConnectionError or TimeoutError has caused.
 
     Raises:
-        SettingsError: `times` is not a positive integer, or a delay is not a positive number.
+        SettingsError: `times` is not a positive integer, a delay is not a positive number, or `exclude` has anything
+            but subclasses of Exception.
     """
 
     times: int | None = None
     first_s: float = 0.1
     most_s: float = 30.0
+    exclude: type[Exception] | tuple[type[Exception], ...] = ()
 
     def __post_init__(self) -> None:
         if self.times is not None:
             check_count("times", self.times)
         check_seconds("first_s", self.first_s)
         check_seconds("most_s", self.most_s)
+        object.__setattr__(self, "exclude", _error_classes(self.exclude))
 
     def wait_s(self, failures: int) -> float | None:
         """Compute the delay before the next attempt.
@@ -51,6 +57,34 @@ class Retry:
         if self.times is not None and failures > self.times:
             return None
         return min(self.most_s, self.first_s * 2.0 ** min(failures - 1, _MAX_DOUBLINGS))
+
+
+def _error_classes(given: object) -> tuple[type[Exception], ...]:
+    classes = tuple(given) if isinstance(given, tuple | list | set | frozenset) else (given,)
+    for each in classes:
+        if not isinstance(each, type) or not issubclass(each, Exception):
+            raise SettingsError(
+                f"exclude has {each!r:.100}, which is not a subclass of Exception",
+                remedy="Pass the classes as in an `except` clause, such as exclude=(totalorder.PayloadError, KeyError)",
+            )
+    return classes
+
+
+def _is_excluded(error: BaseException, classes: type[Exception] | tuple[type[Exception], ...]) -> bool:
+    """Return whether an error or one of its explicit causes has one of these classes. In a group, all must have.
+
+    An implicit context does not count: a handler may catch an excluded error, and then fail for another reason.
+    """
+    chain = [error]
+    while (cause := chain[-1].__cause__) is not None and not any(cause is each for each in chain):
+        chain.append(cause)
+
+    if any(isinstance(each, ConnectionError | TimeoutError) for each in chain):
+        # The deserializer could not reach its schema registry, so the record may be valid.
+        chain = [each for each in chain if not isinstance(each, PayloadError)]
+    if any(isinstance(each, classes) for each in chain):
+        return True
+    return isinstance(error, BaseExceptionGroup) and all(_is_excluded(each, classes) for each in error.exceptions)
 
 
 class Kind(Enum):
@@ -98,6 +132,11 @@ def kind_of(error: BaseException, unrelated: BaseException | None = None, *, at_
     if cause in (Cause.LOCKED, Cause.UNAVAILABLE) or isinstance(error, StoreUnavailable):
         return Kind.UNAVAILABLE
     return Kind.EVENT
+
+
+def retry_for(kind: Kind, error: BaseException, retry: Retry | None) -> Retry | None:
+    """Return `retry`, or None if it excludes this failure. It can exclude only a failure of the event."""
+    return None if retry is not None and kind is Kind.EVENT and _is_excluded(error, retry.exclude) else retry
 
 
 def decide(kind: Kind, failures: int, retry: Retry | None, *, can_park: bool, jitter: float) -> float | End:

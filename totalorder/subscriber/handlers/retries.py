@@ -5,7 +5,7 @@ import random
 from collections import Counter
 
 from totalorder.subscriber.event import describe_error
-from totalorder.subscriber.handlers.policy import RULES, End, Kind, Retry, decide
+from totalorder.subscriber.handlers.policy import RULES, End, Kind, Retry, decide, retry_for
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.positions.store import StoreConnections
 
@@ -26,6 +26,7 @@ class Retries:
         if RULES[kind].reconnects and self._store is not None:
             self._store.reconnect()
 
+        retry = retry_for(kind, error, retry)
         decision = decide(kind, self._failures[kind], retry, can_park=self._can_park, jitter=_RANDOM.random())
         if not isinstance(decision, End):
             is_routine = kind is Kind.CONFLICT and self._failures[kind] <= _ROUTINE_CONFLICTS

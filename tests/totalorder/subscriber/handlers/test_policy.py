@@ -6,7 +6,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from totalorder.errors import StoreUnavailable
+from totalorder.errors import PayloadError, SettingsError, StoreUnavailable
 from totalorder.subscriber.handlers.policy import RULES, End, Kind, Retry, decide, kind_of
 from totalorder.subscriber.handlers.retries import Retries
 
@@ -36,6 +36,48 @@ def wrapped(context):
     error = ValueError("no such customer")
     error.__context__ = context
     return error
+
+
+def caused(error, cause):
+    error.__cause__ = cause
+    return error
+
+
+def cycle():
+    error = ValueError()
+    return caused(error, caused(OSError(), error))
+
+
+@pytest.mark.parametrize(
+    ("exclude", "error", "is_retried"),
+    [
+        (PayloadError, caused(PayloadError(""), ValueError()), False),
+        ([ValueError], caused(PayloadError(""), UnicodeError()), False),
+        ((KeyError, PayloadError), caused(RuntimeError(), PayloadError("")), False),
+        (PayloadError, KeyError(), True),
+        (PayloadError, wrapped(PayloadError("")), True),
+        (PayloadError, cycle(), True),
+        (PayloadError, caused(PayloadError(""), ConnectionError("of a registry")), True),
+        (ConnectionError, caused(PayloadError(""), ConnectionError("of a registry")), False),
+        (KeyError, ExceptionGroup("", [KeyError(), ExceptionGroup("", [KeyError()])]), False),
+        (KeyError, ExceptionGroup("", [KeyError(), TimeoutError()]), True),
+        (psycopg.Error, psycopg.errors.UniqueViolation(), False),
+        (Exception, psycopg.errors.AdminShutdown(), True),
+        (Exception, psycopg.errors.DeadlockDetected(), True),
+        (PayloadError, caused(PayloadError(""), psycopg.errors.AdminShutdown()), True),
+    ],
+)
+def test_an_excluded_error_is_parked_at_once_unless_the_database_has_failed(exclude, error, is_retried):
+    retries, retry = Retries(None, can_park=True), Retry(times=30, exclude=exclude)
+    decisions = [retries.after(kind_of(error), error, retry, "") for _ in range(30)]
+    assert [isinstance(each, float) for each in decisions] == [is_retried] * 30
+    assert is_retried or decisions[0] is End.PARK
+
+
+@pytest.mark.parametrize("exclude", ["PayloadError", None, KeyError(), (KeyError, int), KeyboardInterrupt])
+def test_exclude_takes_only_classes_of_errors(exclude):
+    with pytest.raises(SettingsError, match="not a subclass of Exception"):
+        Retry(exclude=exclude)
 
 
 def mysql(code):

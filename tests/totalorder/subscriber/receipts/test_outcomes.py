@@ -14,13 +14,14 @@ from sim.lineage import lineage_of
 from sim.receipts import receipts_of
 from sim.small_domain import await_ready, take
 
-from totalorder.errors import Fenced, HandlerFailed
+from totalorder.errors import Fenced, HandlerFailed, PayloadError
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.subscriber import Retry, SqlitePositions
 from totalorder.subscriber.live.ordering.machine import LiveMachine
 from totalorder.subscriber.live.unconfirmed import Unconfirmed
+from totalorder.subscriber.payloads import json
 
 BOUND_S = 30
 QUICKLY = Retry(times=3, first_s=0.001)
@@ -180,6 +181,14 @@ def test_retried_parked_and_filtered_events(sim, is_live, is_async, concurrency)
         ("0", "filtered", 0, ""),
         ("4", "acknowledged", 1, ""),
     ]
+
+
+@pytest.mark.parametrize("concurrency", [None, 2])
+def test_malformed_event_is_parked_without_a_retry(sim, concurrency):
+    write(sim, "{", "1")
+    options = {"retry": Retry(first_s=1_000, exclude=PayloadError), "park": "dead", "concurrency": concurrency}
+    serve(sim, lambda event, stop: event.payload and stop(), is_async=False, options=options, deserializer=json)
+    assert rows(sim, "outcome", "attempts") == [("{", "parked", 1), ("1", "acknowledged", 1)]
 
 
 @live_or_stamped
