@@ -3,7 +3,7 @@
 --   the first one's stamp, and silent_s that of the subscriber's last receipt, both at the newest time in the tables. A
 --   running subscriber is a few seconds behind, because its receipts follow the stamps. A stopped one stays silent.
 -- how: Counts the events of the subscriber's topics after its last reported one, also while its lease is expired, and
---   those that its last reporting process left failed, unacknowledged or unstarted.
+--   those that its last reporting process left failed, unacknowledged or unstarted, or whose commit it never saw.
 -- limits: Subscribers without a receipt among the audited rows or before them are left out.
 -- judges: never
 WITH changes AS (
@@ -46,7 +46,8 @@ spans AS (
 unfinished AS (
   SELECT deliveries.subscriber, deliveries.g
   FROM deliveries JOIN heard ON heard.subscriber = deliveries.subscriber AND heard.generation = deliveries.generation
-  WHERE outcome IN ('failed', 'unacknowledged', 'unstarted') AND deliveries.subscriber IN (SELECT subscriber FROM held)
+  WHERE (outcome IN ('failed', 'unacknowledged', 'unstarted') OR (outcome IS NULL AND NOT inferred))
+    AND deliveries.subscriber IN (SELECT subscriber FROM held)
 ),
 pending AS (
   SELECT subscriber, events.g, stamped_time

@@ -9,7 +9,7 @@ WITH reported AS (
   SELECT subscriber, topic, g,
     min(CASE WHEN outcome = 'skipped' AND coalesce(tag, '') <> 'compacted' THEN generation END) AS reset_generation,
     min(CASE WHEN inferred THEN generation END) AS inferred_generation,
-    bool_or(NOT coalesce(inferred OR outcome IN ('skipped', 'failed', 'unacknowledged', 'unstarted'), false)) AS is_finished
+    bool_or(coalesce(outcome NOT IN ('skipped', 'failed', 'unacknowledged', 'unstarted'), inferred IS NULL)) AS is_finished
   FROM deliveries
   WHERE kafka_topic <> concat(domain, '.stamps')
     AND subscriber IN (SELECT subscriber FROM deliveries WHERE outcome = 'skipped' AND coalesce(tag, '') <> 'compacted')

@@ -30,6 +30,12 @@ class Delivery:
         """Whether the row says that `subscriptions reset` skipped the event."""
         return self.outcome == "skipped" and self.tag != "compacted"
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether the row says that a process completed the event. A commit that it never saw may have failed."""
+        is_commit_unknown = self.outcome is None and self.inferred is False
+        return self.outcome not in _UNFINISHED and not self.is_reset and not is_commit_unknown
+
 
 @dataclass(frozen=True, kw_only=True)
 class Change:
@@ -162,7 +168,7 @@ class Subscribers:
         return earlier > 0 and event.topic in self._changes[name][earlier - 1].topics
 
     def _state(self, name: str, event: EventTrace, deliveries: Sequence[Delivery]) -> State:
-        if any(delivery.outcome not in _UNFINISHED and not delivery.is_reset for delivery in deliveries):
+        if any(delivery.is_finished for delivery in deliveries):
             return "finished"
         if deliveries and deliveries[-1].is_reset:
             return "reset"

@@ -1,7 +1,7 @@
 """KafkaPositions commits an application's records and its position together."""
 
 import os
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 from fakes.brokers import INIT_PRODUCER_ID
@@ -126,6 +126,35 @@ def test_the_store_continues_after_records_that_cannot_be_written(shop, out, mon
     [[record]] = shop.partitions()
     assert (record.key, record.value, record.headers) == (b"k", b"\xc3\xa9", (("h", b"text"),))
     assert values(shop.partitions(small)[0]) == [b"fits"]
+
+
+def test_an_event_whose_records_kafka_refuses_is_parked(shop, out, monkeypatch):
+    def handle(event, transaction):
+        transaction.produce(out, event.value)
+        if event.value in order[1::2]:
+            transaction.produce(**{"value": os.urandom(270_000), **refused[order.index(event.value) // 2]})
+        if event.value == order[-2]:
+            with suppress(to.Error):  # the full queue is sent, and the handler ignores its refusal
+                for _ in range(40):
+                    transaction.produce(out, bytes(270_000))
+        if event.value == order[-1]:
+            subscriber.stop()
+
+    monkeypatch.setattr("totalorder.kafka.producing.producer._NEW_TOPIC_S", 0)
+    monkeypatch.setattr("totalorder.kafka.producing.producer._NEW_PARTITION_S", 0)
+    shop.create(small := f"{shop.domain}.small", max_message_bytes="100000", message_timestamp_before_max_ms="3600000")
+    shop.create(parked := f"{shop.domain}.parked", cleanup_policy="compact")
+    shop.create(keyed := f"{shop.domain}.keyed", cleanup_policy="compact")
+    refused = [{"topic": small}, {"topic": small, "value": b"", "timestamp_ms": 1}, {"topic": keyed}]
+    refused += [{"topic": out, "partition": 1}, {"topic": "no name"}, {"topic": f"{out}.not"}, {"topic": small}]
+    with subscriber_of(shop, store_of(shop), live=False) as subscriber:
+        order = values(shop.order(len(shop.publish(2 * len(refused) + 1))))
+        with pytest.raises(to.HandlerFailed, match=r"MessageSizeTooLarge.* park="):
+            subscriber.run(handle, signals=False)
+    with subscriber_of(shop, store_of(shop), live=False) as subscriber:
+        subscriber.run(handle, retry=to.Retry(times=1, first_s=0.001), park=parked, signals=False)
+    assert values(shop.partitions()[0]) == order[::2]
+    assert list(filter(None, values(shop.partitions(parked)[0]))) == order[1::2]
 
 
 def test_a_topic_that_would_expire_the_position_is_refused(shop):

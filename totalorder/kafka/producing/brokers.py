@@ -33,22 +33,22 @@ ADD_PARTITIONS = Api("AddPartitionsToTxn", 24, 0, 1)
 
 
 class Refused(Exception):
-    """A broker has returned an error code that no retry would change."""
+    """A broker has returned an error code that no retry would change. `topic` is the one that it concerns, if any."""
 
-    def __init__(self, code: int, detail: str | None = None) -> None:
+    def __init__(self, code: int, detail: str | None = None, topic: str | None = None) -> None:
         super().__init__(f"{for_code(code).__name__}{f': {detail}' if detail else ''}")
-        self.code = code
+        self.code, self.topic = code, topic
 
 
 class _Busy(BrokerUnavailable):
     """The coordinator is still ending the previous transaction."""
 
 
-def check(*codes: int, detail: str | None = None) -> None:
+def check(*codes: int, detail: str | None = None, topic: str | None = None) -> None:
     """Raises Refused or BrokerUnavailable unless all error codes are 0."""
     for code in (failed := [code for code in codes if code]):
         if code not in (_CONCURRENT_TRANSACTIONS, _NOT_ATTEMPTED) and not is_transient(code):
-            raise Refused(code, detail)
+            raise Refused(code, detail, topic)
     if failed:
         raise (_Busy if _CONCURRENT_TRANSACTIONS in failed else BrokerUnavailable)(for_code(min(failed)).__name__)
 
@@ -106,12 +106,12 @@ class Brokers:
             self._refresh_at = now + _METADATA_S
             for name in names & cluster.errors.keys():
                 if cluster.errors[name] == InvalidTopicError.errno:
-                    raise Refused(InvalidTopicError.errno, repr(name))
-                check(cluster.errors[name])
+                    raise Refused(InvalidTopicError.errno, repr(name), name)
+                check(cluster.errors[name], topic=name)
             self._topic_ids |= {name: topic.topic_id for name, topic in cluster.topics.items()}
             missing = {name: self._topic_ids[name] for name in names & self._topic_ids.keys() - cluster.topics.keys()}
             if gone := self._metadata.deleted(missing):
-                raise Refused(UnknownTopicOrPartitionError.errno, f"{min(gone)} was deleted")
+                raise Refused(UnknownTopicOrPartitionError.errno, f"{min(gone)} was deleted", min(gone))
         return cluster
 
     def leaders(self, places: Collection[NamedPartition]) -> dict[Address, list[NamedPartition]]:

@@ -101,7 +101,7 @@ class BatchProducer:
                 return leaders
             reason = f"{topic} has no partition {absent[0]}" if leaders else f"{topic} does not exist"
             if time.monotonic() - started >= (_NEW_PARTITION_S if leaders else _NEW_TOPIC_S):
-                raise Refused(UNKNOWN_TOPIC, reason)
+                raise Refused(UNKNOWN_TOPIC, reason, topic)
             raise BrokerUnavailable(reason)
 
         leaders = self._brokers.retrying(attempt, timeout_s)
@@ -219,17 +219,29 @@ class BatchProducer:
         waiting = {at for at, queue in self._queues.items() if queue}
         leaders = self._brokers.leaders(waiting)
         if new := waiting - self._added:
-            listed = _by_topic(new, attrgetter("partition"))
-            topics = self._brokers.request_coordinator(
-                ADD_PARTITIONS, *self._author, listed
-            ).results_by_topic_v3_and_below
-            check(*(each.partition_error_code for topic in topics for each in topic.results_by_partition))
-            self._added |= new
+            self._add_partitions(new)
         for address, places in leaders.items():
             batches = self._batches(places)
             data = _by_topic(batches, batches.get)
             self._unanswered.update(batches)
             self._flights.append(self._brokers.send(address, PRODUCE, _ALL_REPLICAS, REQUEST_MS, data))
+
+    def _add_partitions(self, new: set[NamedPartition]) -> None:
+        response = self._brokers.request_coordinator(
+            ADD_PARTITIONS, *self._author, _by_topic(new, attrgetter("partition"))
+        )
+        failed = {
+            each.partition_error_code: topic.name
+            for topic in response.results_by_topic_v3_and_below
+            for each in topic.results_by_partition
+            if each.partition_error_code
+        }
+        try:
+            check(*failed)
+        except Refused as error:
+            error.topic = failed[error.code]
+            raise
+        self._added |= new
 
     def _batches(self, places: Iterable[NamedPartition]) -> dict[NamedPartition, tuple[int, bytes]]:
         found, size = {}, 0
@@ -260,13 +272,13 @@ class BatchProducer:
                 if result.error_code in TOO_LARGE:
                     self._split(at, result.error_code)
                     continue
-                check(result.error_code, detail=result.error_message)
+                check(result.error_code, detail=result.error_message, topic=at.topic)
                 self._queues[at].acknowledge()
                 self.first_offsets.setdefault(at, result.base_offset)
 
     def _split(self, at: NamedPartition, code: int) -> None:
         if (max_bytes := self._queues[at].shrink()) is None:
-            raise Refused(code, f"a single record is too large for {at.topic}")
+            raise Refused(code, f"a single record is too large for {at.topic}", at.topic)
         self._topic_bytes[at.topic] = min(max_bytes, self._topic_bytes.get(at.topic, max_bytes))
 
 

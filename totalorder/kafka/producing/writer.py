@@ -16,6 +16,7 @@ from totalorder.kafka.config import plain_names
 from totalorder.kafka.producing.brokers import CONNECT_S, Brokers, Refused
 from totalorder.kafka.producing.encoding import BATCH_BYTES, CODECS, RECORD_BYTES, Author, body_of, encode_batch, frame
 from totalorder.kafka.producing.producer import ANY_PARTITION, BatchProducer
+from totalorder.kafka.producing.refusals import RecordsRefused
 from totalorder.kafka.producing.spans import Spans
 from totalorder.kafka.retry import OUTAGE_S
 
@@ -42,6 +43,12 @@ _LOST = (
     *(codes.InvalidProducerIdMappingError, codes.UnknownProducerIdError),
     codes.OutOfOrderSequenceNumberError,  # The partition has lost records, or has forgotten the producer.
 )
+_OF_RECORDS = (
+    *(codes.MessageSizeTooLargeError, codes.RecordListTooLargeError, codes.InvalidRecordError),
+    *(codes.InvalidTimestampError, codes.InvalidTopicError, codes.UnknownTopicOrPartitionError),
+    codes.TopicAuthorizationFailedError,
+)
+"""The refusals that a record's content or destination causes."""
 _FORBIDDEN = {
     codes.TransactionalIdAuthorizationFailedError: "the transactional id {id}",
     codes.TopicAuthorizationFailedError: "topic {id} and each topic that is written",
@@ -184,7 +191,8 @@ class TransactionalWriter:
         Raises:
             TransactionLost: Another writer has taken over, or the transaction has expired.
             BrokerUnavailable: Kafka did not complete the transaction in time.
-            Error: Kafka refused a record or the transaction.
+            RecordsRefused: Kafka refused a record for another topic than `topic`.
+            Error: Kafka refused the transaction for another reason.
         """
         if self.is_open:
             self._call(self._producer.commit_transaction, "commit a transaction")
@@ -252,8 +260,10 @@ class TransactionalWriter:
         )
 
     def _explained(self, error: Refused, doing: str) -> Error:
-        if (kind := codes.for_code(error.code)) in _FORBIDDEN:
-            return Error(
+        kind = codes.for_code(error.code)
+        refusal = RecordsRefused if kind in _OF_RECORDS and error.topic not in (None, self.topic) else Error
+        if kind in _FORBIDDEN:
+            return refusal(
                 f"Missing permission: Write on {_FORBIDDEN[kind].format(id=self.topic)}",
                 remedy="Grant it. `totalorder check --acls` prints the ACLs",
             )
@@ -269,4 +279,4 @@ class TransactionalWriter:
             remedy += "message.timestamp.type=LogAppendTime on the topic"
         elif kind is codes.MessageSizeTooLargeError:
             remedy += ". Raise the topic's max.message.bytes"
-        return Error(f"Cannot {doing}: {error}", remedy=remedy)
+        return refusal(f"Cannot {doing}: {error}", remedy=remedy)

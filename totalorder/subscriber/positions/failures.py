@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from enum import Enum, auto
 from traceback import walk_tb
 
+from totalorder.kafka.producing.refusals import RecordsRefused
+
 
 class Cause(Enum):
     """Why a statement or commit failed. If an error has several causes, the first in this list counts."""
@@ -18,7 +20,7 @@ class Cause(Enum):
     DUPLICATE = auto()
     """A row with the same key exists."""
     REJECTED = auto()
-    """The database has refused the statement for any other reason."""
+    """The database has refused the statement for any other reason, or Kafka has refused a record."""
 
 
 _DRIVERS = frozenset(("psycopg", "psycopg_pool", "psycopg2", "pg8000", "asyncpg"))
@@ -88,6 +90,8 @@ def _chain(error: BaseException | None, seen: set[int]) -> Iterator[BaseExceptio
 
 def _own_cause(error: BaseException) -> Cause | None:
     packages = {_package(each.__module__) for each in type(error).__mro__}  # a library may subclass a driver's errors
+    if isinstance(error, RecordsRefused):
+        return Cause.REJECTED
     if isinstance(error, sqlite3.Error):
         name = getattr(error, "sqlite_errorname", None)
         return _by_prefix(_SQLITE_NAMES, name.removeprefix("SQLITE_")) if name else None

@@ -11,6 +11,7 @@ from typing import Any, Self, cast
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError, StoreUnavailable
 from totalorder.kafka.producing.producer import ANY_PARTITION
+from totalorder.kafka.producing.refusals import RecordsRefused
 from totalorder.kafka.producing.state import State, StateWriter
 from totalorder.kafka.producing.writer import MAX_ATTEMPTS, TransactionLost
 from totalorder.subscriber.position import Position
@@ -32,6 +33,8 @@ class KafkaTransaction:
         """The row that an acknowledgement in this transaction has written."""
         self._kept: list[Callable[[], None]] = []
         self._bytes = 0
+        self._refusal: RecordsRefused | None = None
+        """Why Kafka has aborted the transaction. The commit raises it again, in case the application has caught it."""
 
     def produce(
         self,
@@ -65,7 +68,7 @@ class KafkaTransaction:
         number, time_ms = array("q", (ANY_PARTITION if partition is None else partition, timestamp_ms or 0))
         write = partial(self._writer.produce, topic, value, key, number, headers, time_ms)
         with self._positions._lock:
-            self._check_open()
+            self._check_writable()
             self._attempt(write, None)
             self._bytes += _RECORD_BYTES + sum(len(part or b"") for part in (key, value, *(one[1] for one in headers)))
             self._kept.append(write)
@@ -79,6 +82,9 @@ class KafkaTransaction:
                 for write in self._kept if attempt else ():
                     write()
                 step()
+            except RecordsRefused as refusal:
+                self._refusal = refusal
+                raise
             except TransactionLost as lost:
                 if self._positions._reconnect(lost, row):
                     return
@@ -97,12 +103,13 @@ class KafkaTransaction:
         Raises:
             Fenced: Another process took over the id.
             StoreUnavailable: The transaction expired, and is too large or too slow to be repeated. Repeat its work.
-            Error: Kafka refused a record or did not respond. Create a new Subscriber, which resumes after the last
-                commit.
+            Error: Kafka refused a record, and the transaction is aborted. In `run`, that is a failure of the event.
+                If Kafka did not respond instead, create a new Subscriber, which resumes after the last commit.
         """
         with self._positions._lock:
             self._check_open()
             try:
+                self._check_writable()
                 self._attempt(partial(self._writer.commit, self._row), self._row)
                 self._positions._row = self._row or self._positions._row
             finally:
@@ -125,8 +132,13 @@ class KafkaTransaction:
     def _check_open(self) -> None:
         if not self._is_open():
             raise SettingsError("The Kafka transaction has ended", remedy="Start another one with transaction()")
-        if not self._writer.is_open:
+        if not self._writer.is_open and self._refusal is None:
             raise StoreUnavailable("The Kafka transaction has failed", remedy="Close it, and repeat its work")
+
+    def _check_writable(self) -> None:
+        self._check_open()
+        if self._refusal is not None:
+            raise RecordsRefused(self._refusal.what, remedy=self._refusal.remedy)
 
     def _execute(self, statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
         row = self._row or self._positions._row
@@ -171,7 +183,7 @@ class KafkaPositions(PositionStore):
         SettingsError: `topic` is not a valid name.
     """
 
-    _failures = (BrokerUnavailable,)
+    _failures = (BrokerUnavailable, RecordsRefused)
 
     def __init__(
         self,

@@ -71,6 +71,8 @@ class DeliveryJournal:
         """The first event of that `run`, or 0 if there is none."""
         self._pending_from = MAX_COUNT
         """After `end`, the first event that is not finished."""
+        self._finished_early: set[int] = set()
+        """The later events that are finished nevertheless."""
         self._forgotten = 0
 
     # --- delivery -----------------------------------------------------------------------------------------------------
@@ -141,6 +143,7 @@ class DeliveryJournal:
     def note_finished_early(self, number: int) -> None:
         """Note that `run` ends, and that this event was finished while an earlier one was not."""
         self._update(number, outcome=Outcome.ACKNOWLEDGED)
+        self._finished_early.add(number)
 
     def close_window(self) -> None:
         """Note that `run` has ended with every event finished."""
@@ -197,12 +200,16 @@ class DeliveryJournal:
         errors = {}
         for number in found:
             entry, row = self._entries[number], number - numbers.start
-            is_replaced = entry.outcome in _PENDING and number < self._pending_from
-            outcome[row] = Outcome.ACKNOWLEDGED if is_replaced else entry.outcome
+            outcome[row] = self._final(entry.outcome, number)
             attempts[row], inferred[row] = entry.attempts, entry is _INFERRED
             if entry.error:
                 errors[row] = entry.error
         return report._replace(outcome=outcome, attempts=attempts, inferred=inferred, errors=errors)
+
+    def _final(self, outcome: Outcome, number: int) -> Outcome:
+        if number < self._pending_from or number in self._finished_early:
+            return Outcome.ACKNOWLEDGED if outcome in _PENDING else outcome
+        return Outcome.FAILED if outcome is Outcome.PARKED else outcome  # its parking is not known to be committed
 
     def _entries_in(self, numbers: range) -> list[int]:
         entries = self._entries

@@ -3,7 +3,7 @@
 import asyncio
 import sqlite3
 import threading
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -14,10 +14,11 @@ from sim.lineage import lineage_of
 from sim.receipts import receipts_of
 from sim.small_domain import await_ready, take
 
-from totalorder.errors import Fenced, HandlerFailed, PayloadError
+from totalorder.errors import Fenced, HandlerFailed, PayloadError, StoreUnavailable
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sinks.decode import SCHEMAS
+from totalorder.sinks.trace.timeline import Delivery
 from totalorder.subscriber import Retry, SqlitePositions
 from totalorder.subscriber.live.ordering.machine import LiveMachine
 from totalorder.subscriber.live.unconfirmed import Unconfirmed
@@ -344,6 +345,51 @@ def test_outcome_of_a_transaction_that_a_fenced_process_cannot_see_is_unknown(si
         with pytest.raises(Fenced):
             old.poll(60)
     assert rows(sim, "inferred", "outcome")[:2] == [("0", False, None), ("1", False, "unacknowledged")]
+
+
+def pending(sim):
+    """Return the states that `trace` gives the events, and how many of them `behind` counts."""
+    tables = lineage_of(
+        SimpleNamespace(domain=sim.sequencer.domain, names=sim.sequencer.names, kafka=sim.kafka, seed=1)
+    )
+    fields = ("outcome", "attempts", "error", "inferred", "tag")
+    is_finished = [
+        Delivery(subscriber="s", process="", time_ms=0, **{name: row[name] for name in fields}).is_finished
+        for row in tables.rows("deliveries").to_pylist()
+    ]
+    with DuckAuditor({name: tables.rows(name) for name in SCHEMAS}) as auditor:
+        (behind,) = (result for result in ask_all(auditor) if result.audit.name == "behind")
+    return is_finished, [row[behind.columns.index("events")] for row in behind.rows]
+
+
+@live_or_stamped
+def test_event_whose_own_transaction_failed_is_not_shown_as_finished(sim, is_live, tmp_path):
+    store = SqlitePositions(tmp_path / "shop.db")
+    with (
+        closing(sqlite3.connect(tmp_path / "shop.db")) as connection,
+        start(sim, is_live=is_live, positions=store) as own,
+    ):
+        write(sim, "0", "1")
+        for end in (connection.commit, connection.rollback):
+            own.ack(own.poll(60), within=connection)
+            end()
+    assert pending(sim) == ([True, False], [1])
+
+
+@pytest.mark.parametrize("concurrency", [None, 1])
+def test_event_whose_parking_was_not_committed_is_not_shown_as_parked(sim, concurrency, tmp_path):
+    class Failing(SqlitePositions):
+        @contextmanager
+        def _own_connection(self):
+            with super()._own_connection() as connection:
+                connection.set_authorizer(lambda _, action, *__: int(action == "COMMIT"))
+                yield connection
+
+    with start(sim, positions=Failing(tmp_path / "shop.db")) as subscriber:
+        write(sim, "0")
+        with pytest.raises(StoreUnavailable):
+            subscriber.run(lambda *_: 1 / 0, park="dead", concurrency=concurrency)
+    assert rows(sim, "outcome") == [("0", "failed")]
 
 
 @live_or_stamped
