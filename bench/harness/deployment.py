@@ -29,12 +29,12 @@ _MAIN = "from totalorder.cli.app import main; main()"
 
 
 @contextmanager
-def deployed(partitions: int) -> Iterator["Deployment"]:
+def deployed(partitions: int, domain: str = DOMAIN) -> Iterator["Deployment"]:
     """Starts a broker with this many partitions over up to four topics. All processes end with the block."""
     with LocalBroker() as broker, Processes() as processes:
         topics = TOPICS[: math.gcd(partitions, len(TOPICS))]
         create_topics(broker.bootstrap_servers, topics, each := partitions // len(topics))
-        deployment = Deployment(broker.bootstrap_servers, processes, topics, each)
+        deployment = Deployment(broker.bootstrap_servers, processes, topics, each, domain)
         deployment.broker_pid = broker.pid
         yield deployment
 

@@ -73,11 +73,7 @@ class RatesPlan:
                 raise SettingsError(f"--{name.replace('_', '-')} needs the part {parts[0]}", remedy="Add it to --parts")
         if plan.client not in (None, *CLIENTS):
             raise SettingsError(f"Invalid --client: {plan.client!r}", remedy=f"Use one of: {', '.join(CLIENTS)}")
-        if plan.against is not None and not (plan.against / "totalorder" / "bench" / "harness").is_dir():
-            raise SettingsError(
-                f"Invalid --against: {plan.against} holds no release of totalorder from 0.5.0 on",
-                remedy="Install one there with `pip install --no-deps --target DIR CHECKOUT`",
-            )
+        check_release(plan.against)
         return plan
 
     def backlog(self, partitions: int) -> tuple[int, int]:
@@ -105,6 +101,15 @@ PLANS = {
     Size.QUICK: replace(_SMALL, ways=("stamps", "live"), rates=(200, 5_000, 20_000, 50_000)),
     Size.FULL: RatesPlan(warm_up_s=60, backlog_s=40, seconds=10),
 }
+
+
+def check_release(against: Path | None) -> None:
+    """Raises SettingsError if `--against` names a folder without a release that can be compared."""
+    if against is not None and not (against / "totalorder" / "bench" / "harness").is_dir():
+        raise SettingsError(
+            f"Invalid --against: {against} holds no release of totalorder from 0.5.0 on",
+            remedy="Install one there with `pip install --no-deps --target DIR CHECKOUT`",
+        )
 
 
 def _parsed(name: str, value: Any) -> Any:

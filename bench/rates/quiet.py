@@ -24,7 +24,7 @@ from totalorder.bench.rates.services import Service, Usage, check_agreement
 PARTITIONS = 4
 CASES = ((0, 0), (1, 0), (1, 500), (20, 500), (200, 0))
 """The events per second in a service's two topics, and in another."""
-_BESIDE = (1, 500)
+BESIDE = (1, 500)
 _KINDS = ("asyncio", "concurrent", "standby", "reader")
 _RARE_FACTOR = 3
 """A trial with one event a second is this many times longer, so that its median has enough events."""
@@ -35,7 +35,7 @@ _FIGURES = ("cores", "requests_per_s", "p50_ms")
 Figures = dict[str, float]
 
 
-class _Traffic:
+class Traffic:
     """Two unbatched producers: one for the services' topics, and one for another topic."""
 
     def __init__(self, stack: ExitStack, deployment: Deployment) -> None:
@@ -70,14 +70,14 @@ def measure(plan: RatesPlan, flags: Sequence[str]) -> dict[str, list[dict[str, A
     found = {}
     with deployed(PARTITIONS) as deployment, ExitStack() as stack:
         deployment.start_job(*flags)
-        traffic = _Traffic(stack, deployment)
+        traffic = Traffic(stack, deployment)
         with traffic.flowing((20, 500), plan.warm_up_s):
             progress("Warming up the producers, the broker and the job")
 
         if "quiet" in plan.parts:
-            found["quiet"] = list(_compare(deployment, traffic, plan, ("run",), CASES))
+            found["quiet"] = list(compare(deployment, traffic, plan, ("run",), CASES))
         if "kinds" in plan.parts:
-            found["kinds"] = list(_compare(deployment, traffic, plan, _KINDS, (CASES[0], _BESIDE)))
+            found["kinds"] = list(compare(deployment, traffic, plan, _KINDS, (CASES[0], BESIDE)))
         if "group" in plan.parts:
             found["group"] = list(_compare_group(deployment, traffic, plan))
         if "fifty" in plan.parts:
@@ -85,8 +85,8 @@ def measure(plan: RatesPlan, flags: Sequence[str]) -> dict[str, list[dict[str, A
     return {part: [{"partitions": PARTITIONS} | row for row in rows] for part, rows in found.items()}
 
 
-def _compare(
-    deployment: Deployment, traffic: _Traffic, plan: RatesPlan, kinds: Sequence[str], cases: Sequence[tuple[int, int]]
+def compare(
+    deployment: Deployment, traffic: Traffic, plan: RatesPlan, kinds: Sequence[str], cases: Sequence[tuple[int, int]]
 ) -> Iterator[dict[str, Any]]:
     """Yields a row for each case and kind of service."""
     releases = {"this": None} | ({} if plan.against is None else {"other": plan.against})
@@ -110,7 +110,7 @@ def _compare(
                 yield {"service": kind, "case": f"{case[0]} + {case[1]}"} | row_of(own)
 
 
-def _compare_group(deployment: Deployment, traffic: _Traffic, plan: RatesPlan) -> Iterator[dict[str, Any]]:
+def _compare_group(deployment: Deployment, traffic: Traffic, plan: RatesPlan) -> Iterator[dict[str, Any]]:
     """Yields the rows of a service that commits to a consumer group. "other" is the same service without one."""
     with ExitStack() as stack:
         kinds = {"this": "group", "other": "run", "plain": "plain"}
@@ -127,7 +127,7 @@ def _compare_group(deployment: Deployment, traffic: _Traffic, plan: RatesPlan) -
 
 
 def _trials(
-    services: Collection[Service], traffic: _Traffic, plan: RatesPlan, case: tuple[int, int]
+    services: Collection[Service], traffic: Traffic, plan: RatesPlan, case: tuple[int, int]
 ) -> dict[Service, list[Figures]]:
     seconds = plan.seconds * (_RARE_FACTOR if case[0] == 1 else 1)
     with traffic.flowing(case, seconds * plan.trials):
@@ -139,7 +139,7 @@ def _trials(
     return {one: [_figures(one, first[one], last[one]) for first, last in pairwise(marks)] for one in services}
 
 
-def _idle_trials(services: Collection[Service], traffic: _Traffic, plan: RatesPlan) -> dict[Service, list[Figures]]:
+def _idle_trials(services: Collection[Service], traffic: Traffic, plan: RatesPlan) -> dict[Service, list[Figures]]:
     """The latency is that of one event, which follows each trial."""
     found: dict[Service, list[Figures]] = {service: [] for service in services}
     for _ in range(plan.trials):
@@ -180,10 +180,10 @@ def row_of(trials: Mapping[str, Sequence[Figures]]) -> dict[str, Any]:
     return row
 
 
-def _measure_many(deployment: Deployment, traffic: _Traffic, plan: RatesPlan) -> dict[str, Any]:
+def _measure_many(deployment: Deployment, traffic: Traffic, plan: RatesPlan) -> dict[str, Any]:
     """All services read the same two topics, so each event wakes all of them at once."""
     seconds = plan.seconds * max(plan.trials, _RARE_FACTOR)
-    with traffic.flowing(_BESIDE, seconds / 2):
+    with traffic.flowing(BESIDE, seconds / 2):
         alone = _broker_cores(deployment, seconds / 2)
 
     progress(f"Starting {plan.services} services")
@@ -196,7 +196,7 @@ def _measure_many(deployment: Deployment, traffic: _Traffic, plan: RatesPlan) ->
         check_agreement(everyone, traffic.events)
 
         progress("Measuring them")
-        with traffic.flowing(_BESIDE, seconds):
+        with traffic.flowing(BESIDE, seconds):
             first, broker, last = _usages(everyone), _broker_cores(deployment, seconds), _usages(everyone)
         memory = median(resident_mb(service.pid) for service in services)
         traffic.publish(_RACE_EVENTS, _RACE_RATE)

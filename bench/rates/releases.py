@@ -60,7 +60,7 @@ def measure(plan: RatesPlan, flags: Sequence[str]) -> Iterator[dict[str, Any]]:
     releases = ("this",) if plan.against is None else ("this", "other")
     with deployed(plan.partitions[0]) as deployment:
         job = deployment.start_job(*flags)
-        yield from _measure_backlog(deployment, plan, releases)
+        yield from measure_backlog(deployment, plan, releases, list(service.WAYS))
 
         deployment.start("sample", SAMPLER_READY)
         trials, events = [], round(_OUTAGE_RATE * plan.seconds)
@@ -87,17 +87,20 @@ def measure(plan: RatesPlan, flags: Sequence[str]) -> Iterator[dict[str, Any]]:
             yield _row("outage", way, events, [{one: trial[way, one] for one in releases} for trial in trials])
 
 
-def _measure_backlog(deployment: Deployment, plan: RatesPlan, releases: Sequence[str]) -> Iterator[dict[str, Any]]:
+def measure_backlog(
+    deployment: Deployment, plan: RatesPlan, releases: Sequence[str], ways: Sequence[str]
+) -> Iterator[dict[str, Any]]:
+    """Publishes a backlog, and yields a row for each of these ways of `service`."""
     events, rate = plan.backlog(plan.partitions[0])
-    for way, (_, options) in service.WAYS.items():
+    for way in ways:
         for name in (f"{way}-{release}-{trial}" for release in releases for trial in range(plan.trials)):
-            if "initial" not in options:
+            if "initial" not in service.WAYS[way][1]:
                 deployment.subscribe(name)
     progress(f"Publishing a backlog of {events:,} events")
     deployment.publish(events, rate, plan.compression[0])
     deployment.wait_until_stamped()
 
-    for way in service.WAYS:
+    for way in ways:
         trials = []
         for trial in range(plan.trials):
             with ExitStack() as stack:

@@ -25,6 +25,7 @@ _BENCHMARKS = {
     "job": "Throughput and latency of the sequencer job, compared with Spark queries that only copy.",
     "latency": "Live delivery, compared with a plain consumer; restarts of the job and of services; the job's pace.",
     "rates": "The highest rate, CPU time and memory of each way of reading, compared with a plain consumer.",
+    "services": "Exactly-once throughput, cost and restarts of services, compared with hand-written consumers.",
     "bytes": "Broker storage that stamps use per event.",
     "growth": "Cost of an event and of a subscription as topics and subscriptions grow.",
     "shards": "The sequencer job with 1, 2 and 4 shards on separate executors.",
@@ -69,7 +70,13 @@ Out = Annotated[Path, typer.Option("--out", metavar="DIR", help="Directory for p
 def register(app: typer.Typer) -> None:
     """Add the group, with one command per benchmark."""
     group = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
-    own: dict[str, Callable[..., None]] = {"job": _job, "rates": _rates, "latency": _latency, "lineage": _lineage}
+    own: dict[str, Callable[..., None]] = {
+        "job": _job,
+        "rates": _rates,
+        "services": _services,
+        "latency": _latency,
+        "lineage": _lineage,
+    }
     for name, text in _BENCHMARKS.items():
         group.command(name, help=text)(own.get(name) or _command(name))
     app.add_typer(group, name="bench", help="Run benchmarks on this machine (docs/performance/README.md).")
@@ -206,6 +213,45 @@ def _rates(
     _measure("rates", Path(), quick=quick, smoke=smoke, as_json=as_json, flags=flags)
 
 
+def _services(
+    quick: Quick = False,
+    smoke: Smoke = False,
+    as_json: Json = False,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--only",
+            metavar="NAME,…",
+            help="Run only these rows, such as sqlite, or parts: backlog, live, restart, bank or releases.",
+        ),
+    ] = None,
+    trials: Annotated[
+        int | None, typer.Option("--trials", min=1, max=100, metavar="N", help="New processes for each median.")
+    ] = None,
+    seconds: Annotated[
+        int | None, typer.Option("--seconds", min=1, max=300, metavar="N", help="Timed duration of each trial.")
+    ] = None,
+    events: Annotated[
+        int | None, typer.Option("--events", min=1_000, max=10**7, metavar="N", help="Events in the backlog.")
+    ] = None,
+    batch_size: Annotated[
+        int | None,
+        typer.Option("--batch-size", min=1, max=10**5, metavar="N", help="The services' batch_size on databases."),
+    ] = None,
+    against: Annotated[
+        Path | None, typer.Option("--against", metavar="DIR", help="Also run each service with the release in DIR.")
+    ] = None,
+    profile: Annotated[
+        Path | None,
+        typer.Option("--profile", metavar="DIR", help="Write each trial's CPU profile to DIR. It slows the trials."),
+    ] = None,
+) -> None:
+    flags = given_flags(locals(), without=("quick", "smoke", "as_json"))
+    if profile is not None:
+        _make(profile, "--profile")
+    _measure("services", Path(), quick=quick, smoke=smoke, as_json=as_json, flags=flags)
+
+
 def _measure(
     name: str,
     out: Path,
@@ -244,12 +290,14 @@ def _measure(
         )
 
 
-def _make(out: Path) -> None:
+def _make(out: Path, flag: str = "--out") -> None:
     """Creates the output directory before the benchmark runs, so that a bad path fails early."""
     try:
         out.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise SettingsError(f"--out: {out} cannot be created: {error.strerror}", remedy="Name another folder") from None
+        raise SettingsError(
+            f"{flag}: {out} cannot be created: {error.strerror}", remedy="Name another folder"
+        ) from None
 
 
 def _written(outcome: "Outcome", out: Path) -> Sequence[Path]:

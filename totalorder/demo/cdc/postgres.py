@@ -43,9 +43,10 @@ def find_programs() -> Path:
 
 
 class Postgres:
-    """Runs for the duration of a `with` block."""
+    """Runs for the duration of a `with` block. `settings`, such as "fsync=on", replace those of the demo."""
 
-    def __init__(self, processes: Processes) -> None:
+    def __init__(self, processes: Processes, *settings: str) -> None:
+        self._settings = (*_SETTINGS, *settings)
         self._processes, self._programs, self._numbers = processes, find_programs(), count()
         self.port, self.password = free_port(), secrets.token_hex(16)
 
@@ -73,7 +74,7 @@ class Postgres:
             "--no-locale",
         ]
         self._processes.dismiss([self._start("initdb", [*options, data], user)], timeout_s=TIMEOUT_S)
-        settings = [word for setting in _SETTINGS for word in ("-c", setting)]
+        settings = [word for setting in self._settings for word in ("-c", setting)]
         self._server = self._start("postgres", ["-D", data, "-h", HOST, "-p", self.port, *settings], user)
         ready = [str(self._programs / "pg_isready"), "-q", "-h", HOST, "-p", str(self.port), "-U", USER]
         self._processes.until(

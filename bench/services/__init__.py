@@ -1,0 +1,1 @@
+"""`totalorder bench services`: the services that the manual teaches, compared with hand-written consumers."""

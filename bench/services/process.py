@@ -1,0 +1,102 @@
+"""Runs a task in a new process, and checks that its report has no gap."""
+
+import json
+import os
+import select
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from subprocess import PIPE, Popen
+from typing import Any
+
+import numpy as np
+
+from totalorder.bench.harness.lifecycle import Check, wait_until
+from totalorder.bench.services.task import Task
+from totalorder.bench.workload import Floats, Ints
+from totalorder.errors import Error
+
+_TIMEOUT_S, _CHECK_S = 600.0, 0.2
+_MAIN = (
+    "import sys, totalorder.bench; totalorder.bench.__path__.insert(0, sys.argv[1]); "
+    "from totalorder.bench.services.program import main; main()"
+)
+"""Runs this release's program, whichever release the library is from."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Report:
+    """What a process measured. `seconds` and `cpu_s` count from `began_s`, the end of its warm-up."""
+
+    began_s: float
+    seconds: float
+    cpu_s: float
+    peak_mb: float
+    rows: Floats
+    """The number, send time and arrival time of each call of the handler."""
+
+    @property
+    def numbers(self) -> Ints:
+        """The events in the order of their first calls. A batch that is rolled back repeats calls."""
+        numbers = self.rows[:, 0].astype(np.int64)
+        return numbers[np.sort(np.unique(numbers, return_index=True)[1])]
+
+    @property
+    def timed(self) -> Floats:
+        """The rows after the warm-up."""
+        return self.rows[self.rows[:, 2] >= self.began_s]
+
+    def figures(self, applied: Sequence[int] | None = None) -> dict[str, float]:
+        """Returns the figures that any trial has. They count the timed events, as far as they were `applied`."""
+        timed = self.timed
+        events = len(np.unique(timed[:, 0]) if applied is None else np.intersect1d(timed[:, 0], applied))
+        return {
+            "events": events,
+            "events_per_s": events / self.seconds,
+            "cpu_us_per_event": self.cpu_s / events * 1e6,
+            "cores": self.cpu_s / self.seconds,
+            "p50_ms": float(np.median(timed[:, 2] - timed[:, 1])) * 1_000,
+            "peak_mb": self.peak_mb,
+        }
+
+
+class ServiceProcess:
+    """A process with the library in `release`, or this one. It is ready once created, and is killed with the stack."""
+
+    def __init__(self, stack: ExitStack, task: Task, release: Path | None, check: Check) -> None:
+        self._task, self._check = task, check
+        command = [sys.executable, "-P", "-c", _MAIN, str(Path(__file__).parents[1])]
+        path = {} if release is None else {"PYTHONPATH": str(release)}
+        self._process = stack.enter_context(Popen(command, bufsize=0, stdin=PIPE, stdout=PIPE, env=os.environ | path))
+        stack.callback(self._process.kill)
+
+        assert self._process.stdin is not None
+        self._process.stdin.write(json.dumps(asdict(task)).encode())
+        self._process.stdin.close()
+        self._receive(is_last=False)
+
+    def report(self) -> Report:
+        """Waits until the process has finished its task."""
+        fields = self._receive(is_last=True)
+        return Report(**fields | {"rows": np.array(fields["rows"]).reshape(-1, 3)})
+
+    def _receive(self, *, is_last: bool) -> Any:
+        output, what = self._process.stdout, f"Waiting for {self._task.id}"
+        assert output is not None
+        wait_until(lambda: select.select([output], [], [], _CHECK_S)[0], what, _TIMEOUT_S, check=self._check, every_s=0)
+        if not (line := output.read() if is_last else output.readline()):
+            raise Error(f"Worker process failed: {self._task.id}", remedy="See its output above")
+        return json.loads(line)
+
+
+def check_no_gap(name: str, numbers: Ints, partitions: int, first: int) -> None:
+    """Raises Error unless these are each partition's events from the number `first` on, in order and once each.
+
+    The producer rotates over the partitions.
+    """
+    for partition in range(partitions):
+        own = numbers[(numbers - first) % partitions == partition]
+        if not np.array_equal(own, first + partition + partitions * np.arange(len(own))):
+            raise Error(f"Events missing, repeated or out of order: {name}", remedy="Please report this as a bug")
