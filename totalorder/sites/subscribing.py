@@ -1,7 +1,7 @@
 """The source of `Subscriber(federation=...)`."""
 
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -17,7 +17,7 @@ from totalorder.sites.session.directory import WAIT_S
 from totalorder.sites.session.receipts import SiteReceipts
 from totalorder.sites.session.subscription import Subscription
 from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
-from totalorder.subscriber.api.dead_letter import DeadLetterWriter
+from totalorder.subscriber.api.dead_letter import DeadLetterWriter, SideReader
 from totalorder.subscriber.api.source import Delivered, SubscriptionSource
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.monitor import Changed, Granted
@@ -147,10 +147,20 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
 
     def open_dead_letters(self, topic: str) -> None:
         """See SubscriptionSource. Each site holds its own dead letters, so they can be replayed there."""
-        self.stream.directory.gather(
-            self.stream.merge.lanes, partial(self._writer, topic), self.options.start_timeout_s
-        )
+
+        def open_at(site: str, client: KafkaSiteClient) -> DeadLetterWriter:
+            writer = self._writer(topic, site, client)
+            if self.options.positions is not None:
+                writer.read_parked(partial(nullcontext, SideReader(client.transport)))
+            return writer
+
+        self._opened = self.stream.directory.gather(self.stream.merge.lanes, open_at, self.options.start_timeout_s)
         self._dead_letters = topic
+
+    def was_parked(self, event: Any) -> bool:
+        """See SubscriptionSource. A site that was added since then has not been read."""
+        writer = self._opened.get(event.site)
+        return event.tag is not None if writer is None else writer.was_parked(event)
 
     def _writer(self, topic: str, site: str, client: KafkaSiteClient) -> DeadLetterWriter:
         """Check the dead-letter topic at a site, and return its writer. This runs in the site's thread."""

@@ -6,8 +6,9 @@ earlier record, also under compaction, and a tombstone removes it. docs/referenc
 
 import json
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, WireError
 from totalorder.kafka.transport import Partition, Record, Transport
@@ -20,6 +21,7 @@ VERSION = 1
 HEADER, KEY_HEADER = "totalorder.parked", "totalorder.key"
 _MAX_BYTES = 1 << 20
 """The header's size limit, the same as a record's. Names and error text are bounded; each null header adds a number."""
+_POLL_S, _SILENT_POLLS = 0.2, 300
 Headers = tuple[tuple[str, bytes | None], ...]
 
 
@@ -136,12 +138,45 @@ def _time(value: object) -> int:
     return value
 
 
+class SideReader(NamedTuple):
+    """A Kafka client that may read the dead-letter topic. `poll_aside` polls it if it also reads other topics."""
+
+    transport: Transport
+    poll_aside: Callable[[str, float], list[Record]] | None = None
+
+
+def _parked_keys(reader: SideReader, at: Partition, offsets: range, prefix: bytes) -> frozenset[bytes]:
+    """Return the keys with a prefix whose last record is no tombstone. It keeps no payloads."""
+    transport, keys = reader.transport, set[bytes]()
+    position, silent_polls = offsets.start, 0
+    transport.read(at, position)
+    try:
+        while position < offsets.stop:
+            records = transport.poll(_POLL_S) if reader.poll_aside is None else reader.poll_aside(at.topic, _POLL_S)
+            for record in records:
+                if record.key is not None and record.key.startswith(prefix):
+                    (keys.discard if record.value is None else keys.add)(record.key)
+
+            before, position = position, transport.position(at)
+            silent_polls = silent_polls + 1 if position == before else 0
+            if silent_polls > _SILENT_POLLS:
+                raise BrokerUnavailable(
+                    f"Read timed out: the dead-letter topic {at.topic} returned no records before its end",
+                    remedy="Check that the broker is healthy, and create a new Subscriber; nothing is lost",
+                )
+    finally:
+        transport.stop(at)
+    return frozenset(keys)
+
+
 class DeadLetterWriter:
     """Parks one subscriber's events. It writes them all to one partition so that they stay in order."""
 
     def __init__(self, transport: Transport, *, domain: str, id: str, wall_clock: Callable[[], float]) -> None:  # noqa: A002
         self._transport, self._domain, self._id, self._wall_clock = transport, domain, id, wall_clock
         self._at: Partition | None = None
+        self._inherited: frozenset[bytes] | None = frozenset()
+        """The keys of the id's parked events at `read_parked`, or None if ACLs hide them."""
 
     def open(self, topic: str, may_read: Callable[[str], bool]) -> None:
         """Select the dead-letter topic.
@@ -179,6 +214,34 @@ class DeadLetterWriter:
                 "expire unnoticed",
                 remedy="Create a dedicated topic: totalorder parked create NAME",
             )
+
+    def read_parked(self, reading: Callable[[], AbstractContextManager[SideReader]]) -> None:
+        """Find the events that are parked now. Call it once no previous process can park any more."""
+        at, transport = self._at, self._transport
+        assert at is not None, "open() must be called before read_parked()"
+        try:
+            offsets = range(transport.beginning_offsets([at])[at], transport.end_offsets([at])[at])
+            self._inherited = frozenset()
+            if offsets:
+                with reading() as reader:
+                    self._inherited = _parked_keys(reader, at, offsets, f"{self._id}/".encode())
+        except Error as error:
+            from totalorder.kafka.errors import is_denied  # importing the library must not import a client
+
+            if not is_denied(error):
+                raise
+            self._inherited = None
+            LOG.warning(
+                "ACLs forbid reading the dead-letter topic %r, so each redelivered event costs a write to it. Grant "
+                "this user Read on the topic",
+                at.topic,
+            )
+
+    def was_parked(self, event: Event) -> bool:
+        """Return whether the event may have been parked at `read_parked`. Safe in any thread."""
+        if self._inherited is None:
+            return event.tag is not None
+        return bool(self._inherited) and _key(self._id, event) in self._inherited
 
     def unpark(self, event: Event) -> None:
         """Delete the event's dead-letter record, if it has one."""

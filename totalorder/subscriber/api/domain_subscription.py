@@ -1,7 +1,8 @@
 """The source of a Subscriber of one domain."""
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +17,7 @@ from totalorder.errors import (
 )
 from totalorder.sequencer.wire.position import SavedPosition
 from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
-from totalorder.subscriber.api.dead_letter import DeadLetterWriter
+from totalorder.subscriber.api.dead_letter import DeadLetterWriter, SideReader
 from totalorder.subscriber.api.domain_source import DomainSource
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.api.source import Delivered, SubscriptionSource
@@ -298,6 +299,21 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
     def open_dead_letters(self, topic: str) -> None:
         """See SubscriptionSource."""
         self._dead_letters.open(topic, self.session.may_read)
+        if self.options.positions is not None:
+            self._dead_letters.read_parked(self._side_reader)
+
+    @contextmanager
+    def _side_reader(self) -> Iterator[SideReader]:
+        """Use another Kafka client if possible, so that no events pile up during a long read."""
+        if self.options.transport is not None:
+            yield SideReader(self.transport, self.session.poll_aside)
+            return
+        with closing(self._connect()) as transport:
+            yield SideReader(transport)
+
+    def was_parked(self, event: Event) -> bool:
+        """See SubscriptionSource."""
+        return self._dead_letters.was_parked(event)
 
     def park(self, event: Event, error: Exception, attempts: int) -> str:
         """See SubscriptionSource."""

@@ -249,6 +249,10 @@ class SubscriptionSource(StreamSource):
         """Select the dead-letter topic. Raises SettingsError, and changes nothing, if it is unsuitable."""
 
     @abstractmethod
+    def was_parked(self, event: Event) -> bool:
+        """With a store, return whether the event may have been parked at `open_dead_letters`. Safe in any thread."""
+
+    @abstractmethod
     def unpark(self, event: Event) -> None:
         """Delete an event's dead-letter record, if it has one."""
 

@@ -208,6 +208,13 @@ class DomainFetcher:
         """Return new records to pass to `give`."""
         return [record for at, block in self._poll(timeout_s) for record in block.records(at)]
 
+    def poll_aside(self, topic: str, timeout_s: float) -> list[Record]:
+        """Return new records of a topic that other code has assigned, and pass the others to the listener."""
+        self._moved.clear()
+        fetched = self._poll(timeout_s)
+        self._give_blocks([(at, block) for at, block in fetched if at.topic != topic])
+        return [record for at, block in fetched if at.topic == topic for record in block.records(at)]
+
     def _poll(self, timeout_s: float) -> Fetched:
         """Return new blocks. If Kafka has deleted events or cuts, continue after them.
 

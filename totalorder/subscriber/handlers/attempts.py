@@ -241,13 +241,19 @@ class Attempts:
         return await given if self._is_async and inspect.isawaitable(given) else given
 
     def _may_be_parked(self, event: Item) -> bool:
-        """Return whether a previous process may have parked the event and then failed to commit that."""
+        """Return whether a previous process may have parked the event, before a reset or a failed commit."""
         if self._plan.park is None:
             return False
         site = getattr(event, "site", None)
         first = self._first[site] = min(self._first.get(site, event.sequence), event.sequence)
-        if not isinstance(event, Event) or event.tag is None or event.sequence in self._unparked:
+        if not isinstance(event, Event) or event.sequence in self._unparked:
             return False
+        if self._host.source.was_parked(event):
+            return True
+        if event.tag is None:
+            return False
+
+        # The record of a write that timed out can arrive after the dead-letter topic was read.
         marks = self._host.source.marks
         return first == event.sequence or (marks is not None and marks.was_parking(event))
 

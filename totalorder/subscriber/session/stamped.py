@@ -125,6 +125,10 @@ class StampedSession(FetchListener, Generic[M]):
         self.observer, self._tails = observer, tails
         self._fetcher.share_events(fetched)
 
+    def poll_aside(self, topic: str, timeout_s: float) -> list[Record]:
+        """See DomainFetcher."""
+        return self._fetcher.poll_aside(topic, timeout_s)
+
     def has_read_stamps(self, ends: Mapping[int, int] | None = None) -> bool:
         """Return whether the stamps partitions are read up to these offsets, or else up to their current ends."""
         partitions = self._fetcher.stamps
