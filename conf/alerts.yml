@@ -183,6 +183,13 @@ groups:
         annotations:
           summary: Subscriber {{ $labels.id }} is stalled, and waits for {{ $labels.waits_for }}.
           runbook: docs/operations/runbook.md#totalordersubscriberstalled
+      - alert: TotalorderHandlerStuck
+        expr: totalorder_subscriber_oldest_unfinished_seconds > 120
+        labels:
+          severity: warning
+        annotations:
+          summary: Subscriber {{ $labels.id }} has not finished an event for two minutes.
+          runbook: docs/operations/runbook.md#totalorderhandlerstuck
       - alert: TotalorderSubscriberNotPolling
         expr: totalorder_subscriber_poll_age_seconds > 300
         labels:

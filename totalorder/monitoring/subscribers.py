@@ -110,9 +110,18 @@ class SubscriberCollector:
         blocked = {(*key, event): 1 for key, each in active.items() if (event := each.metrics.blocked_by)}
         text = "1 for the event that keeps the window of concurrent handlers full."
         yield families.gauge("subscriber_window_blocked", text, blocked, *labels, "event")
+        unfinished = {key: _unfinished_s(each.subscriber()) for key, each in active.items()}
+        text = "For how long one event has been the oldest that run() has not finished. It is measured at the scrape."
+        yield families.gauge("subscriber_oldest_unfinished_seconds", text, unfinished, *labels)
         ages = {key: now - each.taken_at for key, each in active.items()}
         text = "The age of the other values. It rises while the application does not poll."
         yield families.gauge("subscriber_poll_age_seconds", text, ages, *labels)
+
+
+def _unfinished_s(subscriber: Any) -> float | None:
+    """Return None for a reader, which has no handlers."""
+    age_s = None if subscriber is None else getattr(subscriber._source, "unfinished_s", None)
+    return None if age_s is None else age_s()
 
 
 def _is_active(subscriber: Any) -> bool:

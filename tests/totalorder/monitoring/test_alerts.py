@@ -56,6 +56,7 @@ CASES = {
         'totalorder_subscriber_wait_seconds{id="a",waits_for="stamps"}': (100, "100x20"),
         'totalorder_subscriber_stalled{id="a"}': (0, "1x20"),
     },
+    "HandlerStuck": {'totalorder_subscriber_oldest_unfinished_seconds{id="a"}': (90, "150+60x20")},
     "SubscriberNotPolling": {'totalorder_subscriber_poll_age_seconds{id="a"}': (1, "1+60x20")},
     "LineageBehind": {"totalorder_lineage_lag_seconds": (60, "1000x20")},
     "AuditViolated": {'totalorder_audit_violations{audit="gaps"}': (0, "2x20")},

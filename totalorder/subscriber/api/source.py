@@ -163,6 +163,8 @@ class SubscriptionSource(StreamSource):
     """The number of events that were skipped because of a previous process's marks."""
     oldest_unfinished: Callable[[], Event | Lost | None] = staticmethod(lambda: None)
     """During `run`, returns the oldest event that is being handled or awaits a retry. Safe in any thread."""
+    unfinished_s: Callable[[], float] = staticmethod(lambda: 0.0)
+    """Returns for how many seconds that event has been the oldest, or 0. Safe in any thread."""
 
     def pause(self, *, is_paused: bool) -> None:
         """Suspend or resume delivery."""

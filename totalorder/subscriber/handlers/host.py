@@ -44,6 +44,7 @@ class Source(Protocol):
     is_stopped: bool
     is_draining: bool
     oldest_unfinished: Callable[[], Item | None]
+    unfinished_s: Callable[[], float]
 
     @property
     def filtered(self) -> int: ...

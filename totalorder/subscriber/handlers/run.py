@@ -10,10 +10,10 @@ from totalorder.subscriber.handlers.concurrent_loop import ConcurrentLoop
 from totalorder.subscriber.handlers.feeder import WINDOW_EVENTS
 from totalorder.subscriber.handlers.host import Host
 from totalorder.subscriber.handlers.keys import KeysOf
-from totalorder.subscriber.handlers.lock_watch import watching_locks
 from totalorder.subscriber.handlers.policy import FailurePolicy
 from totalorder.subscriber.handlers.sequential_loop import SequentialLoop
 from totalorder.subscriber.handlers.signals import ended_by_signals
+from totalorder.subscriber.handlers.watch import HandlerWatch
 from totalorder.subscriber.validation import check_count
 
 
@@ -38,16 +38,11 @@ async def run_handlers(
         if signals:
             stack.enter_context(ended_by_signals(host.stop, loop.awaited, is_async=host.is_async))
         await host.call(partial(host.prepare, plan.park))
-        if host.store is not None and host.store.is_postgresql:
-            stack.enter_context(watching_locks(host.store, loop.oldest))
         if host.store is not None and host.is_async:
             await stack.enter_async_context(host.store.reserved_in_loop())
 
-        before, host.source.oldest_unfinished = host.source.oldest_unfinished, loop.oldest
-        try:
+        with HandlerWatch(host, loop.oldest, loop.awaited).running():
             await loop.run()
-        finally:
-            host.source.oldest_unfinished = before
 
 
 def _check(concurrency: int | None, keys: KeysOf | None) -> None:

@@ -465,7 +465,8 @@ def test_a_standby_names_the_session_that_blocks_it_and_keeps_trying(pending, ad
 
 @pytest.mark.parametrize(("mode", "driver"), [("sequential", "psycopg"), ("tasks", "asyncpg")])
 def test_a_handler_that_waits_for_a_suspended_session_is_reported(start, admin, caplog, monkeypatch, mode, driver):
-    monkeypatch.setattr("totalorder.subscriber.handlers.lock_watch._CHECK_S", 0.1)
+    monkeypatch.setattr("totalorder.subscriber.handlers.watch._SAMPLE_S", 0.1)
+    monkeypatch.setattr("totalorder.subscriber.handlers.watch._LOCKS_S", 0.1)
     follow_the_remedy(start(mode, 2, driver=driver).apply, admin, caplog, "INSERT INTO effects VALUES (0)")
     assert effects(admin) == [0, 1]
 
