@@ -88,9 +88,9 @@ class GroupSimulation(LiveSimulation):
     def offsets(self):
         return {f"{topic}{number}": one.offset for (topic, number), one in self.groups.offsets(GROUP).items()}
 
-    def service(self, **settings):
+    def service(self, topics="ab", **settings):
         defaults = {"live": True, "group_id": GROUP, "live_transport": self.transport()}
-        self._services.append(self.subscriber("ab", **defaults | settings))
+        self._services.append(self.subscriber(topics, **defaults | settings))
         return self._services[-1]
 
     def commit_round(self):

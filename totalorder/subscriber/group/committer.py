@@ -10,17 +10,36 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 
-from totalorder.errors import Error
+from totalorder.errors import Error, SettingsError
 from totalorder.kafka import groups
 from totalorder.sequencer.wire.position import SavedPosition
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.group.offsets import Offsets, committed, finished, foreign, highest, listed, metadata_of
+from totalorder.subscriber.group.offsets import (
+    Author,
+    Offsets,
+    committed,
+    finished,
+    foreign,
+    highest,
+    in_use,
+    listed,
+    metadata_of,
+    of_other_ids,
+)
 from totalorder.subscriber.options import Options
 
 _LOG = logging.getLogger("totalorder.subscriber")
 COMMIT_S, WATCH_S = 5.0, 1.0
 """The intervals between commits, and between checks for members."""
 _REQUEST_S, _CLOSE_S, _WARN_S = 5.0, 10.0, 60.0
+
+
+def commits_of(domain: str, id: str, offsets: Offsets) -> groups.Commits:  # noqa: A002
+    """Return an id's commits of these offsets."""
+    return {
+        (at.topic, at.partition): groups.Committed(offset, metadata_of(domain, id, offset))
+        for at, offset in offsets.items()
+    }
 
 
 class GroupCommitter:
@@ -42,7 +61,7 @@ class GroupCommitter:
     ) -> None:
         assert options.group_id is not None
         self._name, self._domain, self._id = options.group_id, options.domain, options.id
-        self._saved, self._on_commit = saved, on_commit
+        self._servers, self._saved, self._on_commit = options.bootstrap_servers, saved, on_commit
         self._closing, self._cancelled = threading.Event(), threading.Event()
         self._commits_last = False
         self._client = groups.GroupClient(
@@ -56,10 +75,17 @@ class GroupCommitter:
         self._events: dict[Source, int] = {}
         """Offsets that are known to hold an event."""
         self._problem, self._warn_at = "", 0.0
+        self._in_use: SettingsError | None = None
+        """Set if the last commit left out partitions that another id commits."""
 
     def start(self) -> None:
-        """Try one commit, so that every partition has an offset before any event is delivered. Start the thread."""
+        """Try one commit, so that every partition has an offset before any event is delivered. Start the thread.
+
+        Raises SettingsError if another id has taken the group while this one started.
+        """
         self._attempt(commits=True)
+        if self._in_use is not None:
+            raise self._in_use
         self._thread.start()
 
     def close(self, *, commits: bool) -> None:
@@ -119,14 +145,20 @@ class GroupCommitter:
                 offsets |= self._after_markers(resting)
         self._reached = reached | offsets
 
-        # 3. Kafka has no conditional commit, so the check comes right before it.
-        self._warn_of_foreign(offsets)
-        commits = {
-            (at.topic, at.partition): groups.Committed(offset, metadata_of(self._domain, self._id, offset))
-            for at, offset in offsets.items()
-        }
-        self._client.commit(self._name, commits)
+        # 3. Kafka has no conditional commit, so the checks come right before it. Another id keeps its partitions.
+        found = self._client.offsets(self._name)
+        others = of_other_ids(found, {at.topic for at in offsets}, Author(self._domain, self._id))
+        self._in_use = in_use(self._name, self._servers, others) if others else None
+        offsets = {at: offset for at, offset in offsets.items() if (at.topic, at.partition) not in others}
+        self._warn_of_foreign(found, offsets)
+
+        # 4. Commit.
+        if offsets:
+            self._client.commit(self._name, commits_of(self._domain, self._id, offsets))
         self._expected = {}
+        if self._in_use is not None:
+            self._report(str(self._in_use))
+            return
 
         self._on_commit(self._name)
         if self._problem:
@@ -141,8 +173,8 @@ class GroupCommitter:
         self._events |= {at: offset for at, offset in found.items() if offset in logs[at]}
         return found
 
-    def _warn_of_foreign(self, offsets: Offsets) -> None:
-        found = committed(foreign(self._client.offsets(self._name), self._domain, self._id), offsets)
+    def _warn_of_foreign(self, commits: groups.Commits, offsets: Offsets) -> None:
+        found = committed(foreign(commits, self._domain, self._id), offsets)
         moved = {at: offset for at, offset in found.items() if offset not in (offsets[at], self._expected.get(at))}
         if moved:
             self._expected |= moved

@@ -12,7 +12,18 @@ from totalorder.kafka import groups
 from totalorder.sequencer.wire.position import SavedPosition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.cancellation import is_cancelled
-from totalorder.subscriber.group.offsets import Offsets, beyond, committed, finished, foreign, listed
+from totalorder.subscriber.group.offsets import (
+    Author,
+    Offsets,
+    beyond,
+    committed,
+    finished,
+    foreign,
+    in_use,
+    listed,
+    of_other_ids,
+    reset_command,
+)
 from totalorder.subscriber.options import Options
 from totalorder.text import few
 
@@ -30,7 +41,7 @@ class GroupOffsets(NamedTuple):
 
 
 class Handover:
-    """The group's part in one start. Call `await_empty` before the request, and `close` at the end."""
+    """The group's part in one start. Call `await_free` before the request, and `close` at the end."""
 
     def __init__(self, options: Options) -> None:
         assert options.group_id is not None
@@ -42,7 +53,15 @@ class Handover:
         self.ends: dict[Source, int] = {}
         """The ends of the logs when this process began to wait. For `initial`, that moment is "now"."""
 
-    def await_empty(self, topics: Collection[str]) -> None:
+    def await_free(self, topics: Collection[str]) -> groups.Commits:
+        """Return the group's commits once it has no members. Raises SettingsError if another id commits the topics."""
+        self._await_empty(topics)
+        options, commits = self._options, self._client.offsets(self.name)
+        if others := of_other_ids(commits, topics, Author(options.domain, options.id)):
+            raise in_use(self.name, options.bootstrap_servers, others)
+        return commits
+
+    def _await_empty(self, topics: Collection[str]) -> None:
         """Wait without a limit until the group has no members."""
         options, warn_at = self._options, 0.0
         while self._client.has_members(self.name):
@@ -64,8 +83,7 @@ class Handover:
             self.ends = {source: log.stop for source, log in logs.items()} | self.ends
 
     def _commits(self, topics: Collection[str]) -> groups.Commits:
-        self.await_empty(topics)  # the consumers may have returned while the request waited
-        return self._client.offsets(self.name)
+        return self.await_free(topics)  # the consumers may have returned while the request waited
 
     # --- an id without a position -------------------------------------------------------------------------------------
 
@@ -145,5 +163,4 @@ class Handover:
             )
 
     def _reset_command(self, topics: Collection[str]) -> str:
-        flags = " ".join(f"--topic {topic}" for topic in sorted(topics)[:_MAX_NAMED])
-        return f"`kafka-consumer-groups.sh --group {self.name} --reset-offsets --to-earliest {flags} --execute`"
+        return reset_command(self.name, self._options.bootstrap_servers, "--to-earliest", sorted(topics)[:_MAX_NAMED])

@@ -155,7 +155,7 @@ class Takeover:
         with _handover(self._options) as group:
             # 1. Wait for the group's consumers. Until the request, this process has changed nothing.
             if group is not None:
-                group.await_empty(topics)
+                group.await_free(topics)
                 self._waiting.restart()
 
             # 2. Request the id, and read what previous processes have left.
