@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import figures_pages
+import figures_services
 import psutil
 from figures_results import COMMANDS, RESULTS, ROOT, Run, Trials, comparisons, trials_of
 
@@ -25,12 +26,7 @@ def measure() -> Run:
     started_s, commit = time.monotonic(), _commit()
     trials: Trials = {}
     for name, command in COMMANDS.items():
-        print(f"figures: totalorder bench {command}", file=sys.stderr, flush=True)
-        program = [str(Path(sys.executable).with_name("totalorder")), "bench", *shlex.split(command), "--json"]
-        done = subprocess.run(program, stdout=subprocess.PIPE, check=False)
-        if done.returncode:
-            sys.exit("figures: that benchmark failed, so no file was changed")
-        trials |= trials_of(name, json.loads(done.stdout))
+        trials |= trials_of(name, _bench(command))
 
     return {
         "commit": commit,
@@ -39,6 +35,25 @@ def measure() -> Run:
         "hardware": _hardware(),
         "trials": trials,
     }
+
+
+def measure_services(files: list[Path]) -> Run:
+    """Run `bench services`, or read its JSON output from files, which must be from this commit and machine."""
+    origin = {"commit": _commit(), "date": datetime.now(UTC).date().isoformat(), "hardware": _hardware()}
+    try:
+        outputs = [json.loads(file.read_text(encoding="utf-8")) for file in files]
+        return origin | figures_services.result_of(outputs or [_bench(figures_services.COMMAND)])
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        sys.exit(f"figures: --services needs the output of `totalorder bench services --json`: {error!r}")
+
+
+def _bench(command: str) -> Any:
+    print(f"figures: totalorder bench {command}", file=sys.stderr, flush=True)
+    program = [str(Path(sys.executable).with_name("totalorder")), "bench", *shlex.split(command), "--json"]
+    done = subprocess.run(program, stdout=subprocess.PIPE, check=False)
+    if done.returncode:
+        sys.exit("figures: that benchmark failed, so no file was changed")
+    return json.loads(done.stdout)
 
 
 def _commit() -> str:
@@ -78,22 +93,34 @@ def main() -> None:
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument("--add", action="store_true", help="pool this run with the stored ones of the same machine")
     modes.add_argument("--render", action="store_true", help="measure nothing, and rewrite from the stored results")
+    modes.add_argument(
+        "--services",
+        nargs="*",
+        type=Path,
+        metavar="FILE",
+        help="replace only the result of `bench services`: measure it, or read its JSON output from these files",
+    )
     arguments = parser.parse_args()
 
     runs: list[Run] = json.loads(RESULTS.read_text(encoding="utf-8"))["runs"] if RESULTS.exists() else []
     if arguments.add and any(run["hardware"] != _hardware() for run in runs):
         sys.exit("figures: the stored results are from other hardware. Run without --add to replace them")
-    if not arguments.render:
+    services = figures_services.stored()
+    if not arguments.render and not arguments.add:
+        services = measure_services(arguments.services or [])
+    if not arguments.render and arguments.services is None:
         run = measure()
         if runs:
             compare(runs, run)
         runs = [*runs, run] if arguments.add else [run]
         RESULTS.write_text(figures_pages.results_text(runs), encoding="utf-8")
+    if services is not None:
+        figures_services.RESULT.write_text(figures_pages.json_text(services), encoding="utf-8")
 
-    for path, text in figures_pages.pages(runs).items():
+    for path, text in figures_pages.pages(runs, services).items():
         path.write_text(text, encoding="utf-8")
     figures_pages.draw(runs)
-    print(f"The tables and the plot now show {RESULTS.relative_to(ROOT)}. `git diff` shows what changed.")
+    print("The tables and the plot now show the stored results. `git diff` shows what changed.")
 
 
 if __name__ == "__main__":

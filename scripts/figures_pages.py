@@ -5,29 +5,42 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+import figures_services
 import matplotlib as mpl
 from figures_results import COMMANDS, ROOT, Comparison, Run, Spread, comparisons
 from matplotlib.figure import Figure
 
 Figures = Mapping[str, Comparison]
-_PAGES = ("README.md", "docs/performance/README.md", "docs/performance/job.md", "docs/performance/rates.md")
+_PAGES = (
+    "README.md",
+    "docs/operations/sizing.md",
+    *(f"docs/performance/{name}.md" for name in ("README", "job", "rates", "services")),
+)
 _BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
 _PLOT = "docs/figures/latency.svg"
 _MIN_TRIALS = 3
 _NOT_MEASURED = "too few trials"
 """A trial ends at the first rate that it cannot keep up with, so a higher one may have too few trials."""
 
+_NO_SERVICES = "No result is stored. `make figures ARGS=--services` measures it."
+_MACHINE = "{cores} cores of {cpu}, {memory_gib} GiB, Python {python}"
+
 _HEADLINE = {
     "[Sequencer](docs/performance/job.md) on a backlog, events/s": "throughput copy",
+    "[Exactly-once service](docs/performance/services.md) on PostgreSQL, events/s": "services postgresql",
+    "The same with Kafka as the output, events/s": "services kafka",
     "[Live latency](docs/performance/rates.md) at 200 events/s, ms": "latency 4 iterator 200 p50_ms",
     "Live latency at 20,000 events/s, ms": "latency 4 iterator 20000 p50_ms",
     "Latency by stamps at 200 events/s, ms": "latency 4 stamps-subscriber 200 p50_ms",
-    "A live subscriber's CPU time per event of a backlog, µs": "backlog 4 iterator cpu_us_per_event",
+    "CPU time per live event at 10,000 events/s, beside aiokafka, µs": "services cpu",
+    "CPU time per stamped event of a backlog, µs": "backlog 4 iterator cpu_us_per_event",
     "The same with `poll_batch`, µs": "backlog 4 subscriber cpu_us_per_event",
     "A [quiet service's](docs/performance/rates.md#a-quiet-service) CPU time at 1 event/s beside 500, ms per s": (
         "quiet 1+500 cpu_ms_per_s"
     ),
 }
+_PREFERRED = {"latency 4 iterator 20000 p50_ms": "services latency"}
+"""The headline shows these figures of `run` instead, if they are stored."""
 
 
 def number(value: float) -> str:
@@ -58,6 +71,7 @@ def _cases(figures: Figures, kind: str, figure: str) -> list[list[str]]:
 
 
 def _headline(runs: Sequence[Run], figures: Figures) -> str:
+    figures = {**figures, **{name: figures[other] for name, other in _PREFERRED.items() if other in figures}}
     rows = [[label, *_cells(figures[name])] for label, name in _HEADLINE.items() if name in figures]
     method = (
         "[`make figures`](docs/performance/README.md#headline-figures) measured these medians and ranges, with "
@@ -69,8 +83,9 @@ def _headline(runs: Sequence[Run], figures: Figures) -> str:
 
 
 def _runs(runs: Sequence[Run], _: Figures) -> str:
-    machine = "{cores} cores of {cpu}, {memory_gib} GiB, Python {python}"
-    rows = [[run["date"], f"`{run['commit']}`", machine.format(**run["hardware"]), str(run["minutes"])] for run in runs]
+    rows = [
+        [run["date"], f"`{run['commit']}`", _MACHINE.format(**run["hardware"]), str(run["minutes"])] for run in runs
+    ]
     commands = "\n".join(f"    totalorder bench {command}" for command in COMMANDS.values())
     return f"{commands}\n\n{_table(('Run', 'Commit', 'Machine', 'Minutes'), rows)}"
 
@@ -115,6 +130,31 @@ def _quiet(_: Sequence[Run], figures: Figures) -> str:
     return _table(("Own + other events/s", "CPU ms per s", "Plain", "Requests/s", "Plain", "p50, ms", "Plain"), rows)
 
 
+def _services(result: Run) -> str:
+    rows = []
+    for row in result["rows"].values():
+        if "baseline" in row:
+            target = f"{'at most' if row['is_cost'] else 'at least'} {row['must']:g}"
+            rows.append([row["title"], *_cells(figures_services.comparison(row)), target])
+    method = (
+        f"Measured on {result['date']} at commit `{result['commit']}`, on {_MACHINE.format(**result['hardware'])}.\n"
+        f"Trials take {result['seconds']:g} s, the backlog has {result['events']:,} events, and `batch_size` is "
+        f"{result['batch_size']:,} on the databases."
+    )
+    return f"{method}\n\n{_table(('Figure', 'totalorder', 'Baseline', 'Ratio', 'Target'), rows)}"
+
+
+def _bank(result: Run) -> str:
+    own = [row for row in result["rows"].values() if row["part"] == "bank"]
+    rows = [[row["title"], _spread(figures_services.spread(row))] for row in own]
+    return (
+        _table((f"With everything on {result['hardware']['cores']} cores", "Median (range)"), rows)
+        if rows
+        else _NO_SERVICES
+    )
+
+
+_SERVICES_BLOCKS = {"services": _services, "bank": _bank}
 _BLOCKS = {
     "headline": _headline,
     "runs": _runs,
@@ -125,19 +165,31 @@ _BLOCKS = {
 }
 
 
-def pages(runs: Sequence[Run]) -> dict[Path, str]:
-    """Return the new text of each page."""
+def pages(runs: Sequence[Run], services: Run | None = None) -> dict[Path, str]:
+    """Return the new text of each page. `services` is the result of `bench services`."""
     figures = comparisons(runs)
+    for name, row in services["rows"].items() if services else ():
+        if "baseline" in row:
+            figures[f"services {name}"] = figures_services.comparison(row)
 
     def filled(block: re.Match[str]) -> str:
-        return f"{block[1]}\n{_BLOCKS[block[2]](runs, figures)}\n\n{block[3]}"
+        if block[2] in _BLOCKS:
+            text = _BLOCKS[block[2]](runs, figures)
+        else:
+            text = _SERVICES_BLOCKS[block[2]](services) if services else _NO_SERVICES
+        return f"{block[1]}\n{text}\n\n{block[3]}"
 
     return {ROOT / page: _BLOCK.sub(filled, (ROOT / page).read_text(encoding="utf-8")) for page in _PAGES}
 
 
 def results_text(runs: Sequence[Run]) -> str:
     """Return the results file, with one line for each figure of a run."""
-    text = json.dumps({"runs": runs}, indent=1)
+    return json_text({"runs": runs})
+
+
+def json_text(data: Run) -> str:
+    """Return JSON with each list of numbers on one line."""
+    text = json.dumps(data, indent=1)
     return re.sub(r"\[[\[\]\d\s.,]+\]", lambda trials: json.dumps(json.loads(trials[0])), text) + "\n"
 
 

@@ -37,8 +37,13 @@ def trials_of(name: str, data: Mapping[str, Any]) -> Trials:
     (pairs,) = (read(data) for word, read in readers.items() if word in name)
     trials: Trials = defaultdict(list)
     for figure, value, baseline in pairs:
-        trials[figure].append((float(f"{value:.{_DIGITS}g}"), float(f"{baseline:.{_DIGITS}g}")))
+        trials[figure].append((rounded(value), rounded(baseline)))
     return trials
+
+
+def rounded(value: float) -> float:
+    """Drop the digits that are not worth storing."""
+    return float(f"{value:.{_DIGITS}g}")
 
 
 def _throughput(data: Mapping[str, Any]) -> Iterator[tuple[str, float, float]]:

@@ -6,6 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from totalorder.bench.harness.outcome import Size
+from totalorder.bench.services.command import result_of
+from totalorder.bench.services.plan import PLANS
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -18,7 +22,7 @@ def script(monkeypatch):
 def test_the_pages_show_the_stored_results(script):
     results, pages = script("figures_results"), script("figures_pages")
     runs = json.loads(results.RESULTS.read_text(encoding="utf-8"))["runs"]
-    for path, text in pages.pages(runs).items():
+    for path, text in pages.pages(runs, script("figures_services").stored()).items():
         assert "<!-- figures: " in text
         assert text == path.read_text(encoding="utf-8"), "run `make figures ARGS=--render`"
     assert min(each.trials for each in results.comparisons(runs).values()) >= 3
@@ -54,6 +58,36 @@ def test_the_table_of_quiet_services_shows_each_figure_beside_the_plain_consumer
     page = script("figures_pages").pages(runs)[ROOT / "docs/performance/rates.md"]
 
     assert "| 7 + 9 | 30 (20-50) | 1.0 | 11 (11-11) | 3.0 | 27 (27-27) | 6.0 |" in page.replace("\N{EN DASH}", "-")
+
+
+def services_output(name, seconds=3, **values):
+    (row,) = PLANS[Size.QUICK].narrowed({"only": [name]}).rows()
+    trials = {role: [{row.figure: value} for value in own] for role, own in values.items()}
+    return {"seconds": seconds, "events": 1_000, "batch_size": 100, "rows": [result_of(row, trials)]}
+
+
+def test_the_output_of_bench_services_fills_the_readme_its_page_and_the_sizing_page(script):
+    outputs = [
+        services_output("postgresql", this=[1, 1, 1], baseline=[1, 1, 1]),
+        services_output("postgresql", this=[900, 1_200, 1_000], baseline=[1_000, 1_000, 2_000]),
+        services_output("cpu", this=[20, 21, 22], baseline=[40, 42, 44]),
+        services_output("bank-http", this=[310, 300, 330]),
+    ]
+    runs = json.loads(script("figures_results").RESULTS.read_text(encoding="utf-8"))["runs"]
+    services = runs[0] | script("figures_services").result_of(outputs)
+
+    pages = script("figures_pages").pages(runs, services)
+
+    texts = {path.relative_to(ROOT).as_posix(): text.replace("\N{EN DASH}", "-") for path, text in pages.items()}
+    assert "PostgreSQL, events/s | 1,000 (900-1,200) | 1,000 (1,000-2,000) | 0.90 |" in texts["README.md"]
+    assert "aiokafka, µs | 21 (20-22) | 42 (40-44) | 0.50 |" in texts["README.md"]
+    assert "| 0.50 | at most 0.9 |" in texts["docs/performance/services.md"]
+    assert "payments/s | 310 (300-330) |" in texts["docs/operations/sizing.md"]
+
+
+def test_outputs_of_bench_services_with_different_sizes_are_not_combined(script):
+    with pytest.raises(ValueError, match="different sizes"):
+        script("figures_services").result_of([services_output("bank-http", size, this=[1]) for size in (3, 9)])
 
 
 @pytest.mark.parametrize(("value", "text"), [(0.724, "0.72"), (0.999, "1.0"), (9.97, "10"), (389_729, "390,000")])
