@@ -1,4 +1,4 @@
-"""Generate the pages in docs/reference/ that describe the API, settings, commands and lineage tables."""
+"""Generate the pages in docs/reference/ that describe the API, settings, commands, options and lineage tables."""
 
 import argparse
 import sys
@@ -6,6 +6,7 @@ from pathlib import Path
 
 import reference_api
 import reference_cli
+import reference_options
 import reference_settings
 
 from totalorder.sinks import schema
@@ -14,6 +15,7 @@ PAGES = {
     "api.md": reference_api.page,
     "cli.md": reference_cli.page,
     "settings.md": reference_settings.page,
+    "options.md": reference_options.page,
     "lineage-schema.md": schema.markdown,
 }
 

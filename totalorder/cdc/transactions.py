@@ -40,22 +40,12 @@ from totalorder.subscriber.delivery.budget import BATCH_BYTES
 from totalorder.subscriber.event import Event, with_payload
 from totalorder.subscriber.live_position import AnyPosition, compare, newest_witness, with_witness
 from totalorder.subscriber.monitoring.metrics import Metrics
+from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.positions.store import PositionStore
+from totalorder.subscriber.refusals import check_features, check_options
 from totalorder.subscriber.start import Start
 from totalorder.subscriber.validation import check_count, check_deserializer, check_positions, check_timeout
 
-_REFUSED = (
-    "topics",
-    "pattern",
-    "where",
-    "on_lost",
-    "max_wait_ms",
-    "max_buffered_events",
-    "federation",
-    "wait_for",
-    "initial",
-)
-"""The Subscriber's arguments that would omit or reorder records."""
 _FEED = 2_000
 _FEW = 100
 """A smaller batch shows that there is no backlog."""
@@ -100,8 +90,8 @@ class Transactions:
         max_memory_bytes: Waiting rows and events go to disk when their estimated size exceeds this. At most one
             transaction per 256 of these bytes may wait, or 10,000 if that is more.
         spill_dir: The directory for those temporary files. By default it is the system's.
-        **options: Arguments of Subscriber, such as `bootstrap_servers`, `live` and `standby`, except those that omit
-            or reorder events.
+        **options: Arguments of Subscriber, such as `bootstrap_servers`, `live` and `standby`, except `group_id` and
+            those that omit or reorder events (docs/reference/options.md).
 
     Raises:
         SettingsError: An argument is invalid, a topic is compacted, or the transaction or notification topic has
@@ -136,7 +126,8 @@ class Transactions:
         self._choices = {prefix: self._new_choice(chosen, exclude) for prefix, chosen in self._tables.items()}
         self._resync = Resync(self._tables, resync, skip, is_required=require_snapshot, has_events=bool(also))
         self._start, self._deserializer = start, deserializer
-        _check_arguments(start, deserializer, key_deserializer, options)
+        _check_arguments(start, deserializer, key_deserializer)
+        options = _checked_options(options, start)
         check_positions(positions)
         check_count("max_memory_bytes", max_memory_bytes)
         disk.check()
@@ -517,21 +508,28 @@ class Transactions:
                 raise
 
 
-def _check_arguments(start: object, values: object, keys: object, options: Mapping[str, Any]) -> None:
-    if not isinstance(start, Cursor) and not (isinstance(start, str) and start in ("saved", "earliest")):
-        raise SettingsError(
-            f"Invalid start: {start!r:.200}",
-            remedy='Use "saved", "earliest" or a Cursor. Any other point may lie inside a transaction',
-        )
-    if options.get("standby") and start != "saved":
-        raise SettingsError(
-            "A standby cannot have a start: every takeover would start there again",
-            remedy="Apply the start once with a single process, and then run the replicas without it",
-        )
+def _checked_options(options: Mapping[str, Any], start: object) -> dict[str, Any]:
+    """Return the arguments for the Subscriber, without those that have their default. Raises SettingsError."""
+    parameters = signature(Subscriber.__init__).parameters
     for name in options:
-        if name in _REFUSED or name not in signature(Subscriber.__init__).parameters:
-            why = "It would omit or reorder records" if name in _REFUSED else "See the arguments of Subscriber"
-            raise SettingsError(f"Transactions does not take the argument {name}", remedy=why)
+        if name not in parameters or name == "self":
+            raise SettingsError(
+                f"Transactions does not take the argument {name}", remedy="See the arguments of Subscriber"
+            )
+    given = {name: value for name, value in options.items() if not _is_same(value, parameters[name].default)}
+    check_options(Kind.TRANSACTIONS, {name: name for name in given})
+    if given.get("standby") and start != "saved":
+        check_features(dict.fromkeys(("Transactions", "standby", "start")))
+    return given
+
+
+def _is_same(value: object, default: object) -> bool:
+    return type(value) is type(default) and value == default
+
+
+def _check_arguments(start: object, values: object, keys: object) -> None:
+    if not isinstance(start, Cursor) and not (isinstance(start, str) and start in ("saved", "earliest")):
+        check_options(Kind.TRANSACTIONS, {"a point in the order": f"{start!r:.200}"})
     check_deserializer(values)
     check_deserializer(keys)
     if (values is None) != (keys is None):

@@ -165,9 +165,7 @@ def run(
     from totalorder.export.settings import load_export_settings
     from totalorder.export.unused import warn_of_unused
 
-    settings = load_export_settings(config, given)
-    if verify and settings.cdc is not None:
-        raise SettingsError("Not available with --cdc: --verify", remedy="It compares with the order of raw events")
+    settings = load_export_settings(config, given, verifies=verify)
     with _logging(settings.log_format):
         flags = {name for name, value in given.items() if value is not None}
         warn_of_unused(settings, flags, "--verify" if verify else "--reset" if reset else None)

@@ -110,18 +110,19 @@ def run(
     settings = kafka_settings(kafka)
     if follow and until is not None:
         raise SettingsError("--follow and --until exclude each other", remedy="Use one of them")
-    if relays and pattern is not None:
-        raise SettingsError("--relay and --pattern exclude each other", remedy="Name the topics, or none for all")
-    if relays and (federation is not None or max_wait_ms is not None):
-        raise SettingsError(
-            "--relay cannot be used with --federation or --max-wait-ms", remedy="A relay serves one domain"
-        )
-    if relays and kafka_topics:
-        raise SettingsError("--relay and --kafka-topic exclude each other", remedy="A relay sends only your topics")
-    if token_file is not None and not relays:
-        raise SettingsError("--token-file needs --relay", remedy="Add --relay URL")
 
     from totalorder.subscriber import Reader
+    from totalorder.subscriber.option_table import Kind
+    from totalorder.subscriber.refusals import check_options
+
+    flags = {
+        "pattern": pattern is not None and "--pattern",
+        "federation": federation is not None and "--federation",
+        "max_wait_ms": max_wait_ms is not None and "--max-wait-ms",
+        "kafka_topics": kafka_topics and "--kafka-topic",
+        "token": token_file is not None and "--token-file",
+    }
+    check_options(Kind.RELAY_READER if relays else Kind.READER, {name: flag for name, flag in flags.items() if flag})
 
     is_endless = until is None and (follow or live)
     end = None if is_endless else place_of("--until", "now" if until is None else until, *ENDS)

@@ -154,15 +154,10 @@ class ExportSettings(BaseSettings):
         return shared | {"domain": self.domain, "bootstrap_servers": self.bootstrap_servers, "kafka": self.kafka}
 
 
-def load_export_settings(config: Path | None, flags: Mapping[str, Any]) -> ExportSettings:
+def load_export_settings(config: Path | None, flags: Mapping[str, Any], *, verifies: bool = False) -> ExportSettings:
     """Loads settings from a TOML file, the environment and flags, in rising priority. Raises SettingsError."""
     settings = load(ExportSettings, config, flags, command="export")
-    if settings.federation is not None and (settings.standby or settings.pattern):
-        raise SettingsError(
-            f"Not available with --federation: {'--standby' if settings.standby else '--pattern'}",
-            remedy="List the topics, and run one process under a supervisor that restarts it",
-        )
-    _check_cdc(settings)
+    _check_options(settings, verifies=verifies)
     timeout_ms = settings.target()[1].get("transaction.timeout.ms", "")
     if timeout_ms.isdecimal() and int(timeout_ms) < 2 * settings.commit_interval_ms:
         raise SettingsError(
@@ -172,21 +167,27 @@ def load_export_settings(config: Path | None, flags: Mapping[str, Any]) -> Expor
     return settings
 
 
-def _check_cdc(settings: ExportSettings) -> None:
-    if settings.cdc is None:
-        own = {"--skip": settings.skip, "--exclude-table": settings.exclude_tables, "--resync": settings.resync}
-        for flag in (flag for flag, value in own.items() if value):
-            raise SettingsError(f"{flag} needs --cdc", remedy="Leave it out")
-        return
-    given = {
-        "--pattern": settings.pattern is not None,
-        "--group": settings.group is not None,
-        "--where": settings.where is not None,
-        "--federation": settings.federation is not None,
-        "--on-lost skip": settings.on_lost == "skip",
-        f"--start {settings.start}": settings.start not in (None, "earliest", "saved"),
+def _check_options(settings: ExportSettings, *, verifies: bool) -> None:
+    """The Subscriber refuses `home`, and a federation's `group` and `start`, because `--verify` accepts them."""
+    from totalorder.subscriber.option_table import Kind  # `--help` imports this module, and must not load the library
+    from totalorder.subscriber.refusals import check_options
+
+    kind = Kind.EXPORT if settings.federation is None else Kind.FEDERATION_EXPORT
+    flags = {
+        "verify": verifies and "--verify",
+        "pattern": settings.pattern is not None and "--pattern",
+        "standby": settings.standby and "--standby",
+        "skip": settings.skip and "--skip",
+        "exclude": settings.exclude_tables and "--exclude-table",
+        "resync": settings.resync and "--resync",
     }
-    for flag in (flag for flag, is_given in given.items() if is_given):
-        raise SettingsError(
-            f"Not available with --cdc: {flag}", remedy="Leave it out, because it would split transactions"
-        )
+    if settings.cdc is not None:
+        kind = Kind.CDC_EXPORT
+        flags |= {
+            "group_id": settings.group is not None and "--group",
+            "where": settings.where is not None and "--where",
+            "federation": settings.federation is not None and "--federation",
+            "on_lost": settings.on_lost == "skip" and "--on-lost skip",
+            "a point in the order": settings.start not in (None, "earliest", "saved") and f"--start {settings.start}",
+        }
+    check_options(kind, {name: flag for name, flag in flags.items() if flag})

@@ -23,24 +23,11 @@ from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Hold, Wait
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.start import check_start, refuse_published
+from totalorder.subscriber.start import check_start
 from totalorder.subscriber.validation import check_choice
 
 _MAX_DROPPED = 1_000
 """After a filter has dropped this many events in a row, the timeout is checked."""
-_REMEDIES = {
-    "domain": "The federation file names the domain of each site",
-    "bootstrap_servers": "The federation file names the brokers of each site",
-    "kafka": "Put client settings in the federation file, under [sites.NAME.kafka]",
-    "pattern": "List the topics",
-    "kafka_topics": "Leave it out",
-    "group_id": "A consumer group has offsets in only one cluster. Leave it out",
-    "lease_s": "An id of a federation holds nothing at the sequencers, so it needs no lease",
-    "control_key": "An id of a federation sends no requests. Restrict writes to <domain>.positions with ACLs",
-    **dict.fromkeys(
-        ("standby", "max_unconfirmed", "transport", "live_transport", "clock", "wall_clock"), "Leave it out"
-    ),
-}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,8 +53,6 @@ class FederationSource(StreamSource):
     """The merged events of several sites. It filters before it numbers them, so dropped events have no receipts."""
 
     def __init__(self, options: Options) -> None:
-        for name in options.changed(*_REMEDIES):
-            raise SettingsError(f"Not available with federation=: {name}", remedy=_REMEDIES[name])
         check_choice("wait_for", options.wait_for, "own", "all")
         check_choice("live", options.live, False, True)  # type: ignore[arg-type]
         super().__init__(options)
@@ -90,7 +75,6 @@ class FederationSource(StreamSource):
 
     def _check_point(self, name: str, point: object, *words: str) -> None:
         """Raise SettingsError unless the value is one of `words`, a time or a position of this federation."""
-        refuse_published(name, point, "a federation")
         if isinstance(point, FederationPosition):
             point.check_federation(self._federation.name)
         elif isinstance(point, AnyPosition):

@@ -3,14 +3,15 @@
 from datetime import datetime
 from typing import Literal
 
-from totalorder.errors import Error, SettingsError
+from totalorder.errors import Error
 from totalorder.sites.consumer import FederationSource
 from totalorder.sites.core.merge import Delivery, Item, Lane
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.subscriber.api.source import ReadingSource
+from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.start import ms_of, refuse_end
+from totalorder.subscriber.start import ms_of
 
 Until = FederationPosition | datetime | Literal["now"] | None
 
@@ -19,17 +20,14 @@ class FederationReadingSource(FederationSource, ReadingSource):
     """Reads the events of several sites in the federation's order. It has no id and writes nothing."""
 
     def __init__(self, options: Options) -> None:
+        ends_at_position = isinstance(options.until, FederationPosition)
+        options.check(Kind.FEDERATION_READER, **{"until_position": options.until} if ends_at_position else {})
         super().__init__(options)
         chosen, start, until = self._topics_of(options.topics), options.start, options.until
         self._check_point("start", start, "earliest", "now")
-        refuse_end(until, "federation=")
         if until is not None:
             self._check_point("until", until, "now")
         self._last = until.key if isinstance(until, FederationPosition) else None
-        if self._last is not None and (options.live or options.late_limits):
-            raise SettingsError(
-                "Not available with live= or the unreliable service: a position as until", remedy="End at a time"
-            )
         self._is_over = False
         try:
             stream = self.stream

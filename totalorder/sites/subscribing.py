@@ -21,7 +21,9 @@ from totalorder.subscriber.api.dead_letter import DeadLetterWriter, SideReader
 from totalorder.subscriber.api.source import Delivered, SubscriptionSource
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.monitor import Changed, Granted
+from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.options import Options
+from totalorder.subscriber.refusals import check_options
 from totalorder.subscriber.validation import check_name
 
 _STAMP_WAIT_S = 10.0
@@ -36,18 +38,14 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
     """Delivers the events of several sites to a subscriber id, in the federation's order."""
 
     def __init__(self, options: Options, guard: CallGuard) -> None:
+        options.check(Kind.FEDERATION_SUBSCRIBER)
         super().__init__(options)
-        chosen, store, self._guard = self._topics_of(options.topics), options.positions, guard
+        chosen, self._guard = self._topics_of(options.topics), guard
         check_name(options.id, self.name)
         if len(options.id) > _MAX_ID_CHARS:
             raise SettingsError(f"Subscriber id too long: the limit is {_MAX_ID_CHARS} characters with federation=")
         self._check_point("start", options.start, "saved", "now", "earliest")
         self._check_point("initial", options.initial, "now", "earliest")
-        if store is not None and options.late_limits:
-            raise SettingsError(
-                "Not available with positions=: max_wait_ms and max_buffered_events",
-                remedy="A store needs the events in their order. Leave out one of them",
-            )
         self._nonce, self.subscription = options.nonce, Subscription(self.stream, options)
         self._drain_ms: int | None = None
         try:
@@ -200,7 +198,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
     def choose(self, topics: Iterable[str] | None, pattern: str | None) -> Topics:
         """See SubscriptionSource."""
         if pattern is not None:
-            raise SettingsError("Not available with federation=: pattern", remedy="List the topics")
+            check_options(Kind.FEDERATION_SUBSCRIBER, {"pattern": "pattern"})
         if not self.subscription.topics:
             raise SubscriptionEnded("Subscription ended: this process unsubscribed", remedy="Create a new Subscriber")
         return self._topics_of(topics)

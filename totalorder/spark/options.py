@@ -8,15 +8,11 @@ from typing import Any, Self
 from totalorder.errors import SettingsError
 from totalorder.kafka.config import check_settings, server_list
 from totalorder.subscriber import Reader, parse_position
+from totalorder.subscriber.option_table import DATAFRAME_OPTIONS, OWN_OPTIONS, Kind
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.start import PUBLISHED, Published, Start
 from totalorder.subscriber.validation import checked_choice
 
-_COMMON = (
-    *("domain", "subscribe", "subscribePattern", "startingOffsets", "startingTimestamp"),
-    *("includeHeaders", "failOnDataLoss", "minPartitions", "maxOffsetsPerTrigger", "kafkaConsumer.pollTimeoutMs"),
-)
-_OF_BATCHES = ("endingOffsets", "endingTimestamp")
 _PRIVATE_KEYS = ("ssl.keystore.key", "ssl.key.pem")
 """Spark redacts passwords and tokens in its plans, but not these."""
 _MAX_NUMBER, _MAX_PARTITIONS = 10**14, 100_000
@@ -81,7 +77,8 @@ class SourceOptions:
 
 
 def _check_names(given: Mapping[str, str], *, is_stream: bool) -> None:
-    known = _COMMON if is_stream else (*_COMMON, *_OF_BATCHES)
+    known = [name for name, option in DATAFRAME_OPTIONS.items() if option != "until" or not is_stream]
+    known += OWN_OPTIONS[frozenset({Kind.DATAFRAME})]
     for name in given:
         if not name.startswith("kafka.") and name not in map(str.lower, known):
             raise SettingsError(

@@ -3,7 +3,7 @@
 import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import MISSING, dataclass, fields, replace
 from typing import Any
 
 from totalorder.control_keys import keys_in
@@ -13,7 +13,10 @@ from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.names import live_nonce
 from totalorder.sequencer.wire.signing import Signer
 from totalorder.subscriber.event import Event
+from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.positions.store import PositionStore
+from totalorder.subscriber.refusals import check_features, check_options
+from totalorder.subscriber.start import Published
 from totalorder.subscriber.validation import (
     check_callback,
     check_choice,
@@ -126,26 +129,31 @@ class Options:
         """Return those of the named options that differ from their defaults."""
         return [name for name in names if getattr(self, name) != getattr(Options, name)]
 
+    def check(self, kind: Kind, **features: object) -> None:
+        """Raise SettingsError if the table of options refuses one of them, or their combination with more features."""
+        with_default = (field.name for field in fields(self) if field.default is not MISSING)
+        given: dict[str, object] = {name: name for name in self.changed(*with_default)}
+        for name in ("start", "initial", "until"):
+            if isinstance(point := getattr(self, name), Published):
+                given["a time of publication"] = f"{name} = {point}"
+        if self.until == "end":
+            given['"end"'] = 'until="end"'
+        check_options(kind, given)
+
+        if self.id and self.start != "saved":
+            given["start"] = f"start={self.start!s}"
+        if self.late_limits:
+            given["late_limit"] = self.late_limits[0]
+        check_features(given | features)
+
     def check_one_domain(self) -> None:
         """Raise SettingsError unless the options suit a source that reads one domain."""
         if self.domain == "":
             raise SettingsError("Missing argument: domain", remedy="Pass domain=, or federation= for several sites")
-        for name in self.changed("wait_for", "home"):
-            raise SettingsError(f"{name} needs federation=", remedy="Pass a federation file, or leave it out")
         if not isinstance(self.live, bool):
             raise SettingsError(f"Invalid argument: live is {self.live!r}", remedy="Pass True or False")
+        if not isinstance(self.standby, bool):
+            raise SettingsError(f"Invalid standby: {self.standby!r}", remedy="Use True or False")
         if self.max_unconfirmed is not None:
             check_count("max_unconfirmed", self.max_unconfirmed)
-        if self.live and self.transport is not None and self.live_transport is None:
-            raise SettingsError("live=True with transport= needs live_transport= too", remedy="Pass a second transport")
-        if self.kafka_topics is not None and not self.live:
-            raise SettingsError(
-                "kafka_topics needs live=True: without it, the stamps show which Kafka topics to read",
-                remedy="Add live=True (--live), or leave it out",
-            )
-        if self.late_limits and not self.live:
-            raise SettingsError(
-                f"{self.late_limits[0]} needs live=True or federation=: the stamps cannot pass an unavailable "
-                "partition",
-                remedy="Add live=True (--live), or leave it out",
-            )
+        self.check(Kind.SUBSCRIBER if self.id else Kind.READER)

@@ -72,24 +72,6 @@ def check_until(value: object) -> None:
         check_start(value, "now", "end", name="until")
 
 
-def refuse_end(until: object, source: str) -> None:
-    """Raise SettingsError for `until="end"`, which this source cannot provide."""
-    if until == "end":
-        raise SettingsError(
-            f'until="end" is not available with {source}: it needs the end offsets of one Kafka cluster',
-            remedy='Use until="now", which can lack the newest events, or read one domain from Kafka',
-        )
-
-
-def refuse_published(name: str, point: object, source: str) -> None:
-    """Raise SettingsError for a time of publication, which this source cannot find."""
-    if isinstance(point, Published):
-        raise SettingsError(
-            f"{name} = {point} is not available with {source}",
-            remedy="Use a plain time or a position, or read one domain from Kafka",
-        )
-
-
 def check_start_point(start: object, origin: Position, *, now_ms: int, name: str = "start") -> None:
     """Raise SettingsError if `start` is a position in another order than `origin`, or a time in the future."""
     if isinstance(start, AnyPosition):

@@ -16,8 +16,9 @@ from totalorder.relay.core.spans import EventEntry
 from totalorder.subscriber import Event, EventBatch, LivePosition, Lost, Metrics, Position
 from totalorder.subscriber.api.source import ReadingSource
 from totalorder.subscriber.live_position import AnyPosition, compare, confirmed_of
+from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.options import Options
-from totalorder.subscriber.start import Start, check_start, check_until, refuse_end, refuse_published
+from totalorder.subscriber.start import Start, check_start, check_until
 from totalorder.subscriber.validation import checked_topics
 
 Token = str | Callable[[], str | Awaitable[str]] | None
@@ -38,9 +39,7 @@ class RelaySource(ReadingSource):
         self, options: Options, *, relays: Iterable[str], where: str | None, token: Token, tls: ssl.SSLContext | None
     ) -> None:
         check_start(options.start, "earliest", "now")
-        refuse_published("start", options.start, "a relay")
-        refuse_published("until", options.until, "a relay")
-        refuse_end(options.until, "a relay")
+        options.check(Kind.RELAY_READER)
         check_until(options.until)
         addresses = [relays] if isinstance(relays, str) else list(relays)
         if not addresses:

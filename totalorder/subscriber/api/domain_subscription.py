@@ -34,7 +34,7 @@ from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.session import Session
 from totalorder.subscriber.standby.election import Candidate
-from totalorder.subscriber.standby.turn import Turn, check_standby
+from totalorder.subscriber.standby.turn import Turn
 from totalorder.subscriber.start import check_start
 from totalorder.subscriber.sync.call import SyncCall
 from totalorder.subscriber.sync.subscribing import SubscriptionTracker
@@ -78,19 +78,12 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
     def _check(self, options: Options) -> None:
         check_start(options.start, "saved", "now", "earliest")
         check_start(options.initial, "now", "earliest", name="initial")
-        check_standby(options.standby, options.start, has_transport=options.transport is not None)
         check_name(options.id, options.domain)
         check_lease(options.lease_s)
         check_group(options.group_id)
         options.signer()
         if options.live and options.positions is not None:
             check_domain(options.domain)
-            if options.late_limits:
-                raise SettingsError(
-                    "positions= cannot be used with max_wait_ms or max_buffered_events: an event may overtake earlier "
-                    "ones, and its position would skip them",
-                    remedy="Leave out the limits or the store",
-                )
 
     def _start(self, options: Options, choice: TopicFilter) -> None:
         transport = self.transport = self._connect()

@@ -33,20 +33,6 @@ _DEAF_S = 2.0
 """After a longer gap between two polls, this process was suspended or Kafka was unreachable."""
 
 
-def check_standby(standby: object, start: object, *, has_transport: bool) -> None:
-    """Raises SettingsError if a Subscriber's other arguments do not allow `standby`."""
-    if not isinstance(standby, bool):
-        raise SettingsError(f"Invalid standby: {standby!r}", remedy="Use True or False")
-    if standby and start != "saved":
-        raise SettingsError(
-            f"A standby cannot have start={start!s}: every takeover would start there again",
-            remedy="Use initial= (--initial) for a new id. Otherwise apply the start once with a single process, and "
-            "then run the replicas without it",
-        )
-    if standby and has_transport:
-        raise SettingsError("A standby needs a Kafka client of its own", remedy="Omit transport")
-
-
 class Turn:
     """One process's part in the election of an id.
 

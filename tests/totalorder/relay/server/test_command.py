@@ -89,7 +89,7 @@ def test_a_relay_serves_tls(run, start_relay, tmp_path):
         ("relay token --key missing.pem --read orders --ttl soon", "Invalid --ttl"),
         ("relay token --key missing.pem", "The token would allow nothing"),
         ("relay status 127.0.0.1:8470", "Invalid relay address"),
-        ("read --pattern 'o.*' --relay ws://127.0.0.1:8470", "--relay and --pattern exclude each other"),
+        ("read --pattern 'o.*' --relay ws://127.0.0.1:8470", "Not available with a relay: --pattern"),
     ],
 )
 def test_mistakes_in_arguments(run, line, message):

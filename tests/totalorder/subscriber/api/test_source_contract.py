@@ -324,13 +324,13 @@ def test_initial_applies_only_to_a_new_id(system):
 @pytest.mark.parametrize("system", ["federation", "relay"], indirect=True)
 def test_a_time_of_publication_is_refused_without_one_cluster(system):
     for name in ("start", "until"):
-        with pytest.raises(to.SettingsError, match=f"{name} = published:.* is not available with"):
+        with pytest.raises(to.SettingsError, match=f"Not available with .*: {name} = published:"):
             system.reader(**{name: to.Published(datetime.now(UTC))})
 
 
 @pytest.mark.parametrize("system", ["federation", "relay"], indirect=True)
 def test_waiting_for_the_end_is_refused_without_one_cluster(system):
-    with pytest.raises(to.SettingsError, match='until="end" is not available with'):
+    with pytest.raises(to.SettingsError, match=r'Not available with .*: until="end"'):
         system.reader(until="end")
     if isinstance(system, Federation):
         with system.subscriber() as subscriber, pytest.raises(to.SettingsError, match="Not available with federation"):
