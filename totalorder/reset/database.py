@@ -1,11 +1,14 @@
-"""Opens the position store that `--database` names."""
+"""Opens the position store that `--database` or `--position-topic` names."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import Any
 
 from totalorder.errors import EnvironmentProblem, SettingsError
+from totalorder.kafka.producing.state import State
+from totalorder.subscriber.positions.kafka import KafkaPositions
 from totalorder.subscriber.positions.sqlite import SqlitePositions
-from totalorder.subscriber.positions.store import PositionStore
+from totalorder.subscriber.positions.store import Holder, PositionStore
 from totalorder.user_input import user_path
 
 _FORMS = "Give a SQLite file, or a SQLAlchemy URL such as postgresql+psycopg://USER@HOST/DATABASE"
@@ -23,6 +26,24 @@ def open_store(database: str | None) -> Iterator[PositionStore | None]:
     else:
         with _at_url(database) as store:
             yield store
+
+
+class _ServicePositions(KafkaPositions):
+    """Refuses the position topic of an export, because a write would drop the rest of its state."""
+
+    def _checked(self, state: State | None, holder: Holder) -> State | None:
+        row = super()._checked(state, holder)
+        if row != state:
+            raise SettingsError(
+                f"Cannot reset subscriber {holder.id!r}: {self} belongs to an export",
+                remedy="Move it with `totalorder export --reset --start POINT`",
+            )
+        return row
+
+
+def open_topic(topic: str, bootstrap_servers: str, kafka: Mapping[str, Any]) -> KafkaPositions:
+    """Return the store of a service that uses KafkaPositions. The caller closes it."""
+    return _ServicePositions(topic, bootstrap_servers=bootstrap_servers, kafka=kafka)
 
 
 def _in_file(name: str) -> PositionStore:

@@ -12,6 +12,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.topic_set_change import if_all_match
 from totalorder.subscriber.fetch.ahead import unstamped_part
 from totalorder.subscriber.live_position import AnyPosition, confirmed_of, parse_position
+from totalorder.subscriber.positions.kafka import KafkaPositions
 from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.store import Holder, PositionStore, split_note
 from totalorder.subscriber.reading.topic_filter import TopicFilter
@@ -19,6 +20,8 @@ from totalorder.subscriber.witness import Witness
 from totalorder.text import did_you_mean
 
 _START_NOW = 'Start the service once with start="now" (--start now)'
+_CHECK_DATABASE = "Check that --database names the service's database and schema"
+_CHECK_TOPIC = "Check that --position-topic and --position-servers name the service's KafkaPositions"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,11 +117,14 @@ def _check_kind(logs: DomainLogs, saved: SavedPosition) -> None:
     if saved.stored and logs.options.positions is None:
         raise SettingsError(
             f"Position store required: {who} keeps its position in a store",
-            remedy="Give its SQLite file or database URL with --database. A position in KafkaPositions or in an "
-            "ordered topic cannot be reset with this command",
+            remedy="Give its SQLite file or database URL with --database, or the topic of its KafkaPositions with "
+            "--position-topic. An export cannot be reset with this command",
         )
     if not saved.stored and logs.options.positions is not None:
-        raise SettingsError(f"No position store: {who} keeps its position in Kafka", remedy="Leave out --database")
+        raise SettingsError(
+            f"No position store: {who} keeps its position in the domain's topics",
+            remedy="Leave out --database and --position-topic",
+        )
 
 
 def _sets_of(position: Progress, links: Sequence[Link]) -> dict[int, TopicFilter]:
@@ -167,20 +173,24 @@ def read_finished(logs: DomainLogs, subscription: Subscription, *, is_stamped: b
 
 def _in_store(logs: DomainLogs, subscription: Subscription, store: PositionStore) -> Finished:
     saved = subscription.saved
-    marks = Marks(store, Holder(id=saved.id, domain=logs.options.domain, generation=0, nonce=""))
+    holder = Holder(id=saved.id, domain=logs.options.domain, generation=0, nonce="")
+    marks = Marks(store, holder)
     row, done = marks.peek()
+    check = _CHECK_DATABASE
+    if isinstance(store, KafkaPositions):  # it has no tables
+        row, check = store._peek(holder), _CHECK_TOPIC
     if row is None:
         raise StateError(
             f"Stored position is missing: {store} has no row for subscriber {saved.id!r} of domain "
             f"{logs.options.domain!r}",
-            remedy="Check that --database names the service's database and schema",
+            remedy=check,
         )
 
     position = parse_position(row.position)
     if position.log != logs.origin.log:
         raise StateError(
             f"Stored position does not match the domain: {store} has {position}, from another incarnation or cluster",
-            remedy="Check that --database names the service's database",
+            remedy=check,
         )
     if saved.anew:
         return Finished(saved.position.g)

@@ -28,6 +28,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.positions.kafka import KafkaPositions
 from totalorder.subscriber.reading.machine import losses_in
 from totalorder.subscriber.receipts.journal import Flags
 from totalorder.subscriber.start import Published, Start
@@ -219,7 +220,8 @@ def _skip(logs: DomainLogs, subscription: Subscription, finished: Finished, bad:
         return plan
 
     # A process forgets a mark far beyond the reservation, and refuses a row that is older than Kafka's position.
-    can_mark = finished.row is not None and subscription.saved.position.g <= finished.g
+    has_marks = finished.row is not None and not isinstance(logs.options.positions, KafkaPositions)
+    can_mark = has_marks and subscription.saved.position.g <= finished.g
     if not can_mark or plan.g > subscription.reserved_g:
         raise _affects_others(logs, plan, bad)
     (mark,) = stamps.marks(is_bad)

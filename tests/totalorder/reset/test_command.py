@@ -2,11 +2,13 @@
 
 import json
 import re
+import shlex
 import time
 from datetime import UTC, datetime
 
 import pytest
 from harness.thread_sequencer import ThreadSequencer
+from ordered_topics.shop import Shop, values
 
 import totalorder as to
 from totalorder.cli import app
@@ -31,6 +33,8 @@ def reset(capsys):
         ("--to now --skip a:0:1", "either --to or one --skip"),
         ("--skip a:0:1 --skip a:0:2", "either --to or one --skip"),
         ("--to now --where x>1", "--where needs --skip"),
+        ("--to now --database x --position-topic y", "both given"),
+        ("--to now --position-servers x:1", "needs --position-topic"),
         ("--skip 17", "not TOPIC:PARTITION:OFFSET"),
         ("--to now --database password=secret", "neither an existing file"),
         ("--to now --database nosuch://me:secret@/db", "not a URL that SQLAlchemy knows"),
@@ -81,3 +85,49 @@ def test_an_operator_skips_a_bad_event_and_replays_from_a_time(reset, broker, ne
         assert "take effect again" in reset(*back)[1]
         serve()
     assert handled == [1, 3, 4, 4]
+
+
+@pytest.fixture
+def shop(broker, unique_name):
+    with Shop(broker.bootstrap_servers, unique_name("shop")) as running:
+        running.create(f"{running.domain}.out")
+        yield running
+
+
+def copy_events(shop, **settings):
+    """Copy the orders to the topic `out`, through the one with the value "last". Fail at "bad"."""
+
+    def handle(event, transaction):
+        transaction.produce(f"{shop.domain}.out", event.value)
+        if event.value == b"bad":
+            raise ValueError("bad")
+        if event.value == b"last":
+            service.stop()
+
+    settings |= {"domain": shop.domain, "bootstrap_servers": shop.servers, "live": True, "initial": "earliest"}
+    with (
+        to.KafkaPositions(f"{shop.domain}.position", bootstrap_servers=shop.servers) as store,
+        to.Subscriber([shop.orders], id="billing", positions=store, **settings) as service,
+    ):
+        service.run(handle, signals=False)
+
+
+@pytest.mark.slow
+@pytest.mark.broker
+def test_the_printed_skip_works_with_kafka_positions(reset, shop):
+    for value in (b"first", b"bad", b"last"):
+        shop.send(shop.orders, value, partition=0)
+    with pytest.raises(to.HandlerFailed) as failed:
+        copy_events(shop)
+
+    code, output = reset(*shlex.split(failed.value.remedy.split("`")[1])[3:], "-b", shop.servers)
+    assert (code, "skips     1 event" in output) == (0, True), output
+    copy_events(shop)
+    assert values(shop.partitions()[0]) == [b"first", b"last"]
+
+    where = ["billing", "-d", shop.domain, "-b", shop.servers, "--position-topic"]
+    assert "Check that --position-topic" in reset(*where, "no-such-topic", "--to", "earliest")[1]
+    assert "repeats   3 events" in reset(*where, f"{shop.domain}.position", "--to", "earliest")[1]
+    with pytest.raises(to.HandlerFailed):
+        copy_events(shop)
+    assert values(shop.partitions()[0]) == [b"first", b"last", b"first"]

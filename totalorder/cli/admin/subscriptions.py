@@ -4,7 +4,7 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from totalorder.sequencer.wire.control import Ended, Link
     from totalorder.sequencer.wire.names import DomainTopics
     from totalorder.sequencer.wire.signing import Signer
+    from totalorder.subscriber.positions.store import PositionStore
 
 _POLL_S = 0.2
 _MAX_TOPICS = 10
@@ -80,6 +81,15 @@ def reset(
         str | None,
         typer.Option("--database", metavar="FILE|URL", help="The position store: a SQLite file or a SQLAlchemy URL."),
     ] = None,
+    position_topic: Annotated[
+        str | None, typer.Option("--position-topic", metavar="TOPIC", help="The position store: a KafkaPositions.")
+    ] = None,
+    position_servers: Annotated[
+        str | None,
+        typer.Option(
+            "--position-servers", metavar="HOST:PORT", help="The brokers of --position-topic, if not the domain's."
+        ),
+    ] = None,
     force: Annotated[
         bool, typer.Option("--force", help="Reset although the last process has not closed. If it runs, it is fenced.")
     ] = False,
@@ -103,11 +113,15 @@ def reset(
         )
     if where is not None and not skip:
         raise SettingsError("--where needs --skip: a position applies to all events", remedy="Leave out --where")
+    if database is not None and position_topic is not None:
+        raise SettingsError("--database and --position-topic are both given", remedy="Give the service's one store")
+    if position_servers is not None and position_topic is None:
+        raise SettingsError("--position-servers needs --position-topic", remedy="Give the topic of the KafkaPositions")
 
     from totalorder.control_keys import read_keys
     from totalorder.kafka.builtin.transport import BuiltinTransport
     from totalorder.reset import procedure
-    from totalorder.reset.database import open_store
+    from totalorder.reset.database import open_store, open_topic
     from totalorder.reset.plan import Location
     from totalorder.sequencer.wire.names import DomainTopics
     from totalorder.subscriber.options import Options
@@ -118,7 +132,11 @@ def reset(
     connect = partial(BuiltinTransport, bootstrap_servers, settings, prompt=DomainTopics(domain=domain).own())
     run = procedure.check if check else partial(procedure.reset, force=force)
 
-    with open_store(database) as store, notice_if_slow(f"Waiting for the stamps of domain {domain} …"):
+    opened: AbstractContextManager[PositionStore | None] = open_store(database)
+    if position_topic is not None:
+        opened = open_topic(position_topic, position_servers or bootstrap_servers, settings)
+
+    with opened as store, notice_if_slow(f"Waiting for the stamps of domain {domain} …"):
         options = Options(
             topics=None,
             start="saved",
@@ -180,7 +198,7 @@ def _reset_warnings(result: "Result", *, is_applied: bool) -> Iterator[str]:
             'on_lost="skip". --to earliest starts after them.'
         )
     if plan.repeated and plan.subscription.saved.stored:
-        yield "Repeated events take effect again. The reset does not undo their changes to the database."
+        yield "Repeated events take effect again. The reset does not undo their earlier effects."
     if not result.is_stopped and is_applied:
         yield "Its last process had not closed. If it is running, it stops with Fenced."
     elif not result.is_stopped:

@@ -152,7 +152,12 @@ class Attempts:
         command = f"totalorder subscriptions reset {self._host.id} --domain {event.origin.domain} --skip {location}"
         if (where := self._host.source.options.where) is not None:
             command += f" --where {shlex.quote(where)}"
-        database = "" if self._store is None else ", with --database for a SQL store"
+        options, database = self._host.source.options, ""
+        if self._store is not None:
+            if flags := self._store.reset_flags(options.bootstrap_servers):
+                command += f" {shlex.join(flags)}"
+            else:
+                database = ", with --database for a SQL store"
         return f". To skip only this event, stop the service and run `{command}`{database}"
 
     # --- the handler --------------------------------------------------------------------------------------------------

@@ -194,6 +194,7 @@ class KafkaPositions(PositionStore):
         adopt: bool = False,
     ) -> None:
         self._use(StateWriter(topic, bootstrap_servers, kafka or {}), adopt=adopt)
+        self._servers = bootstrap_servers
 
     def _use(self, writer: StateWriter, *, adopt: bool) -> None:
         self._writer, self.adopt = writer, adopt
@@ -304,6 +305,10 @@ class KafkaPositions(PositionStore):
                 remedy="Give each id its own topic",
             )
         return {name: state[name] for name in _FIELDS}
+
+    def _reset_flags(self, domain_servers: str) -> list[str]:
+        servers = [] if self._servers == domain_servers else ["--position-servers", self._servers]
+        return ["--position-topic", self._writer.topic, *servers]
 
     def _prepare(self) -> None:
         """The writer creates the topic."""

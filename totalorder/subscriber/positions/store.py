@@ -172,6 +172,10 @@ class PositionStore(ABC):
             remedy="Leave out concurrency, or keep the position in a database with SqlAlchemyPositions",
         )
 
+    def _reset_flags(self, domain_servers: str) -> list[str]:  # noqa: ARG002
+        """Return the flags that name the store to `subscriptions reset`, or none if they could show a password."""
+        return []
+
     def _flush(self) -> None:  # noqa: B027
         """Send the position of the open transaction, if `write` only buffers it. Raises if it is refused."""
 
@@ -413,7 +417,7 @@ class StoreConnections:
         self.own_connection, self.flush = store._own_connection, store._flush
         self.max_transactions, self.reserved_in_loop = store._max_transactions, store._reserved_in_loop
         self.reconnect, self.is_lost = store._renew_connections, store._is_lost
-        self.is_postgresql = store._is_postgresql
+        self.is_postgresql, self.reset_flags = store._is_postgresql, store._reset_flags
 
     def transaction(self, *, is_async: bool) -> Transaction | Awaitable[Transaction]:
         """Open a connection and a transaction for a handler."""
