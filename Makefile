@@ -7,7 +7,7 @@ VENV := .venv/bin
 unexport PYTHONDONTWRITEBYTECODE
 # Arguments for pytest or the demo: make test ARGS="-k broker"
 ARGS ?=
-# The seed of make torture and make fuzz.
+# The seed of make torture, make fuzz and make simulate-lives.
 SEED ?=
 
 # For the simulate targets: the number of runs, the first seed, and the other options of scripts/simulate.py.
@@ -22,10 +22,10 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-sites simulate-relay simulate-edge torture outage soak wide mutants mutants-guarantees vectors reference api surface docs figures bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
+.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-lives simulate-sites simulate-relay simulate-edge torture outage soak wide mutants mutants-guarantees vectors reference api surface docs figures bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
 
 help:
-	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-sites | simulate-relay | simulate-edge | torture | outage | soak | wide | mutants | mutants-guarantees | vectors | figures | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-lives | simulate-sites | simulate-relay | simulate-edge | torture | outage | soak | wide | mutants | mutants-guarantees | vectors | figures | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
@@ -116,7 +116,12 @@ simulate: setup
 	@$(VENV)/python scripts/simulate.py --from=$(FROM) --seeds=$(SEEDS) --without=$(WITHOUT) \
 		$(if $(STEPS),--steps=$(STEPS)) $(if $(JOBS),--jobs=$(JOBS))
 
-# The same for relays, federations and edge groups.
+# Random lives of a service for SECONDS, starting with the seed FROM. SEED reproduces a failure.
+simulate-lives: setup
+	@$(VENV)/python tests/support/service_life/search.py --from=$(FROM) --seconds=$(SECONDS) --without=$(WITHOUT) \
+		$(if $(SEED),--seed=$(SEED))
+
+# Simulation runs of relays, federations and edge groups.
 simulate-relay: setup
 	@$(VENV)/python tests/support/simulate_relays.py $(SEEDS) $(FROM)
 

@@ -1,0 +1,1 @@
+"""A stateful property test of the life of one service, on the in-memory simulation (docs/internals/testing.md)."""

@@ -1,0 +1,152 @@
+"""The simulated domain of one life, with the service's database and the commands of an operator."""
+
+import io
+import json
+import random
+import shlex
+import sqlite3
+import threading
+import time
+from contextlib import closing, redirect_stderr, redirect_stdout
+from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
+
+import typer
+from consumer_groups.simulated import GROUP, PLACES, GroupSimulation
+from service_life.model import Effect, Model, Published
+from service_life.plan import Service
+from sim.kafka import SimTransport
+from sim.receipts import receipts_of
+
+from totalorder.cli import parked
+from totalorder.cli.admin import subscriptions
+from totalorder.kafka.builtin import live_transport, transport as builtin
+from totalorder.kafka.transport import Partition
+from totalorder.subscriber.standby import turn
+
+DEAD_LETTERS = Partition("parked", 0)
+KEYS = "uvwxyz"
+
+
+class SharedTransport(SimTransport):
+    """A client that any thread may use. The events that it publishes are known to the model."""
+
+    def __init__(self, domain: "LifeDomain") -> None:
+        super().__init__(domain.kafka, domain.rng, domain.tick, most=domain.fetched, fair=True)
+        self.domain = domain
+
+    def poll(self, timeout_s):
+        time.sleep(0)  # a real poll releases the GIL
+        with self.domain.lock:
+            return super().poll(timeout_s)
+
+    def send(self, partition, key, value, **options):
+        with self.domain.lock:
+            if partition[:2] in PLACES:
+                return self.domain.append(partition[:2], key.decode(), json.loads(value)["half"])
+            return super().send(partition, key, value, **options)
+
+
+class LifeDomain(GroupSimulation):
+    """The service "s" reads the topics a and b. `connect` opens the clients that the product creates itself."""
+
+    def __init__(self, monkeypatch, seed: int, service: Service, folder: Path) -> None:
+        super().__init__(monkeypatch)
+        self.rng.seed(seed)
+        self.draws = random.Random(seed)
+        """For the events. Unlike `rng`, it does not depend on how often threads poll."""
+        self.fetched = self.draws.choice([3, 50, 500])
+        self.lock = threading.RLock()
+        self.model, self._has_filter = Model(has_store=service.positions is not None), service.where is not None
+        self.numbers: dict[tuple[str, int, int], int] = {}
+
+        self.kafka.create(DEAD_LETTERS.topic, 1)
+        self.kafka.policies[DEAD_LETTERS.topic] = "compact"
+        self.database = folder / "service.db"
+        with closing(sqlite3.connect(self.database)) as connection:
+            connection.execute("CREATE TABLE effects (number, is_tagged)")
+
+        self.connect = self.transport
+        monkeypatch.setattr(builtin, "BuiltinTransport", lambda *_, **__: self.connect())
+        monkeypatch.setattr(live_transport, "BuiltinLiveTransport", lambda *_, **__: self.connect())
+        monkeypatch.setattr(turn, "time", SimpleNamespace(monotonic=lambda: self.now, sleep=lambda _: None))
+        monkeypatch.setattr(turn, "HEARTBEAT_S", None)
+        monkeypatch.setattr(turn, "is_database", lambda _: False)  # no standby calls sync()
+        monkeypatch.setattr(turn, "start_forwarding", lambda *_: None)
+        self.tick(0.1)
+
+    def transport(self):
+        return SharedTransport(self)
+
+    # --- events -------------------------------------------------------------------------------------------------------
+
+    def publish_one(self, fault: str | None = None, *, is_wanted: bool = False) -> None:
+        half = 0 if fault or is_wanted else self.draws.randrange(2)
+        self.append(self.draws.choice(PLACES), self.draws.choice(KEYS), half, fault)
+
+    def append(self, place: tuple[str, int], key: str, half: int, fault: str | None = None) -> int:
+        number, offset = len(self.numbers), self.kafka.end(Partition(*place))
+        self.numbers[*place, offset] = number
+        self.model.publish(Published(*place, offset, key, is_wanted=not (half and self._has_filter)), fault)
+        self.write(place[0], json.dumps({"half": half}), partition=place[1], time_ms=number + 1, key=key.encode())
+        return offset
+
+    def number_of(self, event) -> int:
+        return self.numbers[event.kafka_topic, event.partition, event.offset]
+
+    def position_before(self, number: int) -> str:
+        with self.reader(live=False, until="now") as reader:
+            return next(str(event.position) for event in reader if self.number_of(event) == number - 1)
+
+    def start_job(self) -> None:
+        self.running = True
+        while self.sequencer.run():
+            pass
+
+    # --- what the service has left ------------------------------------------------------------------------------------
+
+    def take_effects(self) -> list[Effect]:
+        """Remove the committed effects from the database, and return them."""
+        with closing(sqlite3.connect(self.database)) as connection, connection:
+            rows = connection.execute("SELECT number, is_tagged FROM effects ORDER BY rowid").fetchall()
+            connection.execute("DELETE FROM effects")
+        return [Effect(*row) for row in rows]
+
+    def dead_letters(self, since: int = 0) -> list[tuple[int, int | None]]:
+        """Return the event of each record from an offset on, with the record's offset or, for a tombstone, None."""
+        found = []
+        for record in self.kafka.ever(DEAD_LETTERS)[since:]:
+            _, topic, _, partition, offset = record.key.decode().split("/")
+            number = self.numbers[topic, int(partition), int(offset)]
+            found.append((number, None if record.value is None else record.offset))
+        return found
+
+    def parked(self) -> dict[int, int]:
+        """Return the parked events, each with the offset of its dead letter."""
+        return {number: offset for number, offset in dict(self.dead_letters()).items() if offset is not None}
+
+    def group_offsets(self) -> dict[tuple[str, int], int]:
+        return {place: commit.offset for place, commit in self.groups.commits.get(GROUP, {}).items()}
+
+    def receipts(self) -> list[tuple[int, str | None]]:
+        found = receipts_of(self.kafka, "s")
+        return [(self.numbers[one.source.topic, one.source.partition, one.offset], one.outcome) for one in found]
+
+    # --- commands -----------------------------------------------------------------------------------------------------
+
+    def command(self, line: str) -> str:
+        """Run a `totalorder` command, and return its output. Raises its Error."""
+        program, *arguments = shlex.split(line)
+        assert program == "totalorder", line
+        with redirect_stdout(io.StringIO()) as output, redirect_stderr(io.StringIO()):
+            _commands().main(arguments, standalone_mode=False)
+        return output.getvalue()
+
+
+@cache
+def _commands():
+    app = typer.Typer()
+    subscriptions.register(app)
+    parked.register(app)
+    return typer.main.get_command(app)
