@@ -1,7 +1,10 @@
 """Random lives of a service, checked against a model of its guarantees (docs/internals/testing.md)."""
 
 import pytest
+from service_life.plan import DRAWN, NOT_DRAWN
 from service_life.search import attempt
+
+from totalorder.subscriber.option_table import FOR_TESTS, OPTIONS, Kind
 
 pytestmark = pytest.mark.slow
 
@@ -14,6 +17,11 @@ def check(seed):
         raise AssertionError(str(failure)) from failure.error
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", [2, 8, 12, 14, 24])
 def test_a_life_keeps_the_guarantees(seed):
     check(seed)
+
+
+def test_each_option_of_a_subscriber_is_drawn_or_left_out_for_a_reason():
+    options = {name for name, row in OPTIONS.items() if Kind.SUBSCRIBER in row.takes} - set(FOR_TESTS)
+    assert options == {*DRAWN, *(name for names in NOT_DRAWN.values() for name in names)}

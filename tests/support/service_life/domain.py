@@ -14,11 +14,11 @@ from types import SimpleNamespace
 
 import typer
 from consumer_groups.simulated import GROUP, PLACES, GroupSimulation
-from service_life.model import Effect, Model, Published
-from service_life.plan import Service
 from sim.kafka import SimTransport
 from sim.receipts import receipts_of
 
+from service_life.model import Effect, Model, Published
+from service_life.plan import Service
 from totalorder.cli import parked
 from totalorder.cli.admin import subscriptions
 from totalorder.kafka.builtin import live_transport, transport as builtin

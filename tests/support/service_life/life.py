@@ -9,11 +9,11 @@ from tempfile import TemporaryDirectory
 
 import pytest
 from consumer_groups.simulated import PLACES
+
 from service_life.domain import DEAD_LETTERS, LifeDomain
 from service_life.model import Violation, require
 from service_life.plan import Consume, Deploy, Fix, Job, Publish, Replay, Reset, SecondId, Serve, Service, Step
 from service_life.process import BadEvent, Process
-
 from totalorder.errors import Error, HandlerFailed, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Partition
 

@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from typing import Literal
 
 from totalorder.subscriber import Subscriber
+from totalorder.subscriber.refusals import refused_combination
 
 HAS_BATCHES = "batch_size" in inspect.signature(Subscriber.run).parameters
 
@@ -26,6 +27,16 @@ DRAWN = {
     "batch_size": (None, None, 2, 5, 100),
 }
 """The values of each option. Repeated values are more likely."""
+NOT_DRAWN = {
+    "the same in every life": ("topics", "id", "domain", "initial", "signals", "keys", "lease_s"),
+    "set by a reset": ("start",),
+    "for real brokers": ("bootstrap_servers", "kafka", "client", "control_key"),
+    "for faults that no life has": ("on_lost", "start_timeout_s", "outage_timeout_s", "stalled_after_s"),
+    "for other domains": ("kafka_topics", "federation"),
+    "gives up the order": ("max_wait_ms", "max_buffered_events"),
+    "calls the application": ("deserializer", "on_granted", "on_change", "on_stalled"),
+}
+"""The other options of a Subscriber in `option_table`, by reason. A test fails for one that is in neither."""
 OF_RUN = ("retry", "park", "concurrency", "batch_size")
 _DEPLOYED = ("is_async", "live", "save_interval_s", "max_buffered", "concurrency", "batch_size")
 
@@ -56,6 +67,12 @@ class Service(_Printed):
     park: str | None = None
     concurrency: int | None = None
     batch_size: int | None = None
+
+    @property
+    def features(self) -> set[str]:
+        """Its features, under their names in `option_table`."""
+        given = {name for name in DRAWN if getattr(self, name)}
+        return given | {self.positions or "", "blocking" if self.loop == "run" and not self.is_async else ""}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -188,7 +205,7 @@ def draw(seed: int) -> tuple[Service, list[Step]]:
 
 
 def _service(seed: str, kept: dict[str, object]) -> Service:
-    """Draw until the table accepts the combination. Each option has its own generator, so a new one changes no other."""
+    """Draw until the table accepts the combination. Each option has its own generator, so others stay the same."""
     choices = DRAWN | {"is_async": (False, True), "loop": ("run", "run", "run", "run", "poll", "poll_batch")}
     generators = {name: random.Random(f"{seed}/{name}") for name in choices}
     while True:
@@ -198,4 +215,5 @@ def _service(seed: str, kept: dict[str, object]) -> Service:
         service = Service(**drawn)
         if not service.positions:
             service = replace(service, batch_size=None)
-        return service
+        if refused_combination(service.features) is None:
+            return service

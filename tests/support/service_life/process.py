@@ -12,13 +12,13 @@ from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 
 import sqlalchemy
-from service_life.domain import DEAD_LETTERS, LifeDomain, SharedTransport
-from service_life.model import Effect, Observed, Violation, require
-from service_life.plan import DRAWN, HAS_BATCHES, OF_RUN, Serve, Service
 from sim.kafka import SimCrash
 from waiting import BOUND_S
 
 import totalorder as to
+from service_life.domain import DEAD_LETTERS, LifeDomain, SharedTransport
+from service_life.model import Effect, Observed, Violation, require
+from service_life.plan import DRAWN, HAS_BATCHES, OF_RUN, Serve, Service
 from totalorder.errors import BrokerUnavailable, Error
 
 _STALL_S, _REAL_STALL_S = 90.0, 3.0

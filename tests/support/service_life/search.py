@@ -1,4 +1,5 @@
 """Runs the lives of consecutive seeds until the time is up. A failure is shrunk and printed as a command."""
+# ruff: noqa: T201
 
 import argparse
 import logging
@@ -15,7 +16,6 @@ if __name__ == "__main__":
 
 from service_life.life import live
 from service_life.plan import draw
-
 from totalorder.sequencer.wire import invariants
 
 _AUDITS_EVERY = 10
