@@ -112,6 +112,7 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
         signals: bool = True,
         concurrency: int | None = None,
         keys: Callable[[Handed], Iterable[Hashable] | None] | None = None,
+        batch_size: int | None = None,
     ) -> None:
         """Await `handler` for each event and acknowledge the event afterwards. See `Subscriber.run`.
 
@@ -127,10 +128,12 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
             concurrency: How many handlers may run at once, each in a task. With `positions`, more than one needs a
                 store with an AsyncEngine.
             keys: A plain function that returns the keys which an event touches.
+            batch_size: With `positions`, how many waiting events may share a transaction. None gives each its own.
         """
         host = AsyncHost(self)
         with host.running():
-            await run_handlers(host, handler, FailurePolicy(retry=retry, park=park), concurrency, keys, signals=signals)
+            plan = FailurePolicy(retry=retry, park=park)
+            await run_handlers(host, handler, plan, concurrency, keys, batch_size, signals=signals)
 
     async def _leftover(self) -> list[Event | Lost]:
         """Return the events that a cancelled poll has taken."""

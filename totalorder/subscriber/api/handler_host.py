@@ -1,5 +1,6 @@
 """Presents a Subscriber or an AsyncSubscriber to the package `handlers`. See `handlers.host.Host` for the methods."""
 
+import math
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
@@ -7,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Protocol, TypeVar
 
 from totalorder.errors import Error, HandlerFailed
-from totalorder.subscriber.api.event_stream import EventStream
+from totalorder.subscriber.api.event_stream import ITERATE_S, EventStream
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, event_label, with_payload
@@ -59,6 +60,7 @@ class _AsyncOuter(_Outer, Protocol):
     async def _rest(self, timeout_s: float) -> None: ...
     async def _leftover(self) -> list[Item]: ...
     async def __anext__(self) -> Item: ...
+    async def poll_batch(self, max_events: int, timeout_s: float) -> EventBatch[Any]: ...
 
 
 class BlockingHost(Host):
@@ -130,6 +132,21 @@ class BlockingHost(Host):
     def next_event(self) -> Any:
         return next(self._inner, None)
 
+    async def next_events(self, max_events: int) -> list[Item] | None:
+        inner = self._inner
+        if inner.stopped or inner._closed:
+            return None
+        events: list[Item] = list(inner._poll_batch(max_events, ITERATE_S))
+        return None if not events and inner.finished else events
+
+    async def keep_alive(self, timeout_s: float) -> None:
+        def rest() -> None:
+            self._inner._check()
+            with self.guard:
+                self._inner._source.rest(timeout_s)
+
+        await self.call(rest)
+
     def acknowledge(self, event: Item, within: Any = None) -> Any:
         return self._outer.ack(event) if within is None else self._outer.ack(event, within=within)
 
@@ -194,6 +211,11 @@ class AsyncHost(BlockingHost):
 
     def next_event(self) -> Any:
         return anext(self._outer, None)
+
+    async def next_events(self, max_events: int) -> list[Item] | None:
+        if self._outer.stopped or self._outer._closed:
+            return None
+        return list(await self._outer.poll_batch(max_events, math.inf)) or None
 
     async def rest(self, timeout_s: float) -> bool:
         await self._outer._rest(timeout_s)

@@ -379,6 +379,7 @@ class Subscriber(Hostable[Handed]):
         signals: bool = True,
         concurrency: int | None = None,
         keys: Callable[[Handed], Iterable[Hashable] | None] | None = None,
+        batch_size: int | None = None,
     ) -> None:
         """Call `handler` for each event and acknowledge the event when it returns.
 
@@ -411,17 +412,22 @@ class Subscriber(Hostable[Handed]):
                 to run the event alone. It is called before earlier events are handled, so it must depend only on the
                 event. If it raises, the error is logged and the event runs alone. By default the key is `event.key`,
                 and an event without one runs alone. So do a Lost and the callbacks.
+            batch_size: With `positions`, how many waiting events may share a transaction, up to 10,000. None gives each
+                event its own. `run` never waits to fill a batch, and ends one after 0.1 s or 4 MiB of events. The
+                result does not depend on where batches end, but a handler may run again after another event of its
+                batch has failed (docs/guides/exactly-once.md).
 
         Raises:
             HandlerFailed: The handler failed, no retries are left, and the event cannot be parked.
             SettingsError: The `park` topic is unsuitable, the handler does not take or has ended its transaction,
-                `keys` returned a bare string or an unhashable key, or `concurrency` is used with KafkaPositions.
+                `keys` returned a bare string or an unhashable key, `concurrency` is used with KafkaPositions, or
+                `batch_size` is used without `positions`.
             StoreUnavailable: With `positions`, the database is unavailable or conflicts, and no retries are left.
         """
         host = BlockingHost(self)
         with host.running():
             plan = FailurePolicy(retry=retry, park=park)
-            run_blocking(run_handlers(host, handler, plan, concurrency, keys, signals=signals))
+            run_blocking(run_handlers(host, handler, plan, concurrency, keys, batch_size, signals=signals))
 
     def _rest(self, timeout_s: float) -> None:
         """Do the background work of `poll` without delivering events, until the timeout or `stop`."""

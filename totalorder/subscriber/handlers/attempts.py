@@ -8,7 +8,7 @@ import asyncio
 import inspect
 import shlex
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -208,7 +208,9 @@ class Attempts:
             if failure is None:
                 if not is_open() and not store.is_lost(connection):
                     raise _ended_transaction(event)
-                failure = await self._commit(store, connection, event, worker)
+                failure = await self._commit(
+                    store, connection, partial(self._recorder.record, connection, event, worker)
+                )
         finally:
             is_connected = await self._end(store, connection)
 
@@ -216,10 +218,12 @@ class Attempts:
             return failure._replace(kind=Kind.UNAVAILABLE)  # the handler may have hidden the driver's error
         return failure
 
-    async def _commit(self, store: StoreConnections, connection: Any, event: Item, worker: int) -> _Failure | None:
+    async def _commit(
+        self, store: StoreConnections, connection: Any, record: Callable[[], Awaitable[None]]
+    ) -> _Failure | None:
         if store.is_lost(connection):
             raise StoreUnavailable(f"{store} lost the connection, and the handler ignored the error")
-        await self._recorder.record(connection, event, worker)
+        await record()
         try:
             with store.wrapping_errors("commit"):
                 await self._result(connection.commit())

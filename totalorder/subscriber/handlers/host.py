@@ -116,6 +116,12 @@ class Host(Protocol):
     def next_event(self) -> Any:
         """Return the next event, or None at the end. With `is_async`, await the result."""
 
+    async def next_events(self, max_events: int) -> list[Item] | None:
+        """Wait a while for an event, and return those that are waiting. Returns None at the end."""
+
+    async def keep_alive(self, timeout_s: float) -> None:
+        """Do the background work of `poll` once, waiting up to `timeout_s` for input."""
+
     def acknowledge(self, event: Item, within: Any = None) -> Any:
         """Call the subscriber's `ack`. With `is_async`, await the result."""
 

@@ -6,6 +6,8 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 from totalorder.errors import SettingsError
+from totalorder.subscriber.handlers.batching.attempts import MAX_EVENTS
+from totalorder.subscriber.handlers.batching.loop import BatchLoop
 from totalorder.subscriber.handlers.concurrent_loop import ConcurrentLoop
 from totalorder.subscriber.handlers.feeder import WINDOW_EVENTS
 from totalorder.subscriber.handlers.host import Host
@@ -23,13 +25,17 @@ async def run_handlers(
     plan: FailurePolicy,
     concurrency: int | None,
     keys: KeysOf | None,
+    batch_size: int | None,
     *,
     signals: bool,
 ) -> None:
     """See `Subscriber.run`."""
     _check(concurrency, keys)
+    _check_batch_size(batch_size, host)
     loop: SequentialLoop | ConcurrentLoop
-    if concurrency is None:
+    if concurrency is None and batch_size is not None:
+        loop = BatchLoop(host, handler, plan, batch_size)
+    elif concurrency is None:
         loop = SequentialLoop(host, handler, plan)
     else:
         loop = ConcurrentLoop(host, handler, plan, concurrency, keys)
@@ -43,6 +49,20 @@ async def run_handlers(
 
         with HandlerWatch(host, loop.oldest, loop.awaited).running():
             await loop.run()
+
+
+def _check_batch_size(batch_size: int | None, host: Host) -> None:
+    if batch_size is None:
+        return
+    check_count("batch_size", batch_size)
+    if batch_size > MAX_EVENTS:
+        raise SettingsError(f"batch_size = {batch_size} must be at most {MAX_EVENTS}")
+    if host.store is None:
+        raise SettingsError(
+            "batch_size= needs positions=: without a position store, there is no transaction for events to share",
+            remedy="Leave out batch_size. To save the position less often, set save_interval_s. To handle several "
+            "events in one call, use poll_batch()",
+        )
 
 
 def _check(concurrency: int | None, keys: KeysOf | None) -> None:

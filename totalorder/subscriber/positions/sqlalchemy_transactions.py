@@ -31,6 +31,10 @@ class HandlerConnection(Connection):
     """
 
     begins_on_access = _is_committed = False
+    is_driver_used = False
+    """Whether anyone has asked for the driver's connection since this was last cleared."""
+    is_discarded = False
+    """Set this to keep the connection from returning to its pool."""
 
     def open(self) -> Callable[[], bool]:
         """Start the transaction, and return a check that it is still open. Raises SettingsError in autocommit mode."""
@@ -53,14 +57,15 @@ class HandlerConnection(Connection):
 
         After a value that it cannot encode, pg8000 takes each response of the server for that of the next statement.
         """
-        if self.dialect.driver == "pg8000" and not self._is_committed and not self.closed:
+        is_unusable = self.is_discarded or (self.dialect.driver == "pg8000" and not self._is_committed)
+        if is_unusable and not self.closed:
             self.invalidate()
         super().close()
 
     @property
     def connection(self) -> PoolProxiedConnection:
         """See Connection."""
-        pooled = super().connection
+        pooled, self.is_driver_used = super().connection, True
         if self.begins_on_access and self._may_execute() and _is_idle(pooled.driver_connection):
             try:
                 with closing(pooled.cursor()) as cursor:

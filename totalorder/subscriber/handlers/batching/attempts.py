@@ -1,0 +1,190 @@
+"""One attempt at a batch: the handlers of several events, in one transaction.
+
+A batch is speculative. If an event fails in it, the transaction rolls back, the events before that one run again and
+commit, and the event is then attempted alone. Only that attempt counts, because sharing may have caused the failure.
+So retries, parking and errors are exactly those of a `run` without batches, and no event needs a savepoint.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+
+from totalorder.errors import StoreUnavailable
+from totalorder.subscriber.batch import bytes_of
+from totalorder.subscriber.event import Event, describe_error, event_label
+from totalorder.subscriber.handlers.attempts import Attempts, Recorder, _Failure, _History
+from totalorder.subscriber.handlers.batching.boundaries import Boundary, NotShared
+from totalorder.subscriber.handlers.batching.stores import Boundaries
+from totalorder.subscriber.handlers.host import Host, Item
+from totalorder.subscriber.handlers.policy import RULES, FailurePolicy, Kind
+from totalorder.subscriber.monitoring.reporter import LOG
+from totalorder.subscriber.positions.failures import Cause, cause_of
+from totalorder.subscriber.positions.store import StoreConnections
+
+MAX_EVENTS, MAX_BYTES, MAX_S = 10_000, 4 << 20, 0.1
+"""The largest `batch_size`. A batch also ends with the event that reaches this many bytes or seconds."""
+
+
+class BatchRecorder(Recorder, Protocol):
+    """What a loop supplies for batches."""
+
+    async def record_batch(self, connection: Any, events: Sequence[Item], worker: int) -> None:
+        """Record the events in their handlers' transaction."""
+
+    def is_interrupted(self) -> bool:
+        """Return whether a running batch must end before its next event."""
+
+
+class Committed(NamedTuple):
+    """The result of an attempt at a batch."""
+
+    events: int
+    """The length of the prefix that has taken effect."""
+    had_conflict: bool = False
+
+
+@dataclass
+class _Doubt:
+    """A batch whose commit was not confirmed. The store's record of its last event decides for all of them."""
+
+    events: Sequence[Item]
+    is_committed: bool = False
+
+
+@dataclass
+class _Progress:
+    """How far one transaction has come."""
+
+    handled: int = 0
+    is_committing: bool = False
+
+
+class BatchAttempts(Attempts):
+    """Makes the attempts of one call of `run`, at batches and at single events."""
+
+    _recorder: BatchRecorder
+
+    def __init__(
+        self, host: Host, handler: Callable[..., object], plan: FailurePolicy, recorder: BatchRecorder
+    ) -> None:
+        super().__init__(host, handler, plan, recorder)
+        assert host.store is not None, "only a store has transactions"
+        self._connections, self._boundaries = host.store, Boundaries(host.source.clock)
+        self._suspects: set[int] = set()
+        """The events that have failed in a batch, by delivery number."""
+        self._doubts: dict[int, _Doubt] = {}
+
+    def needs_own_transaction(self, event: Item) -> bool:
+        """Return whether the event must be given to `attempt`, and not be part of a batch."""
+        return event.sequence in self._suspects or event.sequence in self._doubts or self._may_be_parked(event)
+
+    async def attempt_batch(self, events: Sequence[Item], worker: int = 0) -> Committed:
+        """Commit a prefix of the events. If it is empty, the first event needs its own transaction now."""
+        had_conflict = False
+        while True:
+            progress = _Progress()
+            try:
+                failure = await self._transact(events, worker, progress)
+            except StoreUnavailable as error:
+                failure = self._judge(error)
+            if failure is None:
+                return Committed(progress.handled, had_conflict)
+
+            had_conflict |= failure.kind is Kind.CONFLICT
+            if not (events := self._after_rollback(failure, events, progress)):
+                return Committed(0, had_conflict)
+
+    def _after_rollback(self, failure: _Failure, events: Sequence[Item], progress: _Progress) -> Sequence[Item]:
+        """Note which events are suspected, and return those to try again at once."""
+        kind, count = failure.kind, progress.handled
+        LOG.debug("a batch from %s failed: %s", event_label(events[0]), describe_error(failure.error))
+        if RULES[kind].reconnects:
+            self._connections.reconnect()
+
+        if RULES[kind].reads_store:
+            doubt = _Doubt(events[:count])
+            self._doubts.update((event.sequence, doubt) for event in doubt.events)
+            return ()
+        if not progress.is_committing:
+            self._suspects.add(events[count].sequence)
+            return events[:count]
+
+        is_outage = kind is Kind.UNAVAILABLE and cause_of(failure.error, self._unrelated) is not Cause.REJECTED
+        if is_outage or count == 1:
+            self._suspects.add(events[0].sequence)
+            return ()
+        return events[: count // 2]  # any of them may be the cause
+
+    # --- the transaction ----------------------------------------------------------------------------------------------
+
+    async def _transact(self, events: Sequence[Item], worker: int, progress: _Progress) -> _Failure | None:
+        store = self._connections
+        with store.wrapping_errors("start a transaction"):
+            connection, is_open = await self._result(store.transaction(is_async=self._is_async))
+        try:
+            with self._boundaries.watching(connection) as boundary:
+                failure = await self._handle(events, connection, is_open, boundary, progress)
+            if failure is not None:
+                return failure
+
+            progress.is_committing = True
+            record = partial(self._recorder.record_batch, connection, events[: progress.handled], worker)
+            return await self._commit(store, connection, record)
+        finally:
+            await self._end(store, connection)
+
+    async def _handle(
+        self,
+        events: Sequence[Item],
+        connection: Any,
+        is_open: Callable[[], bool],
+        boundary: Boundary,
+        progress: _Progress,
+    ) -> _Failure | None:
+        """Call the handlers until one fails or the batch has to end."""
+        journal, clock, is_interrupted = self._journal, self._host.source.clock, self._recorder.is_interrupted
+        last, size, deadline = events[-1], 0, clock() + MAX_S
+        for event in events:
+            if journal is not None:
+                journal.note_start(event.sequence)
+            if (failure := await self._call(1, event, connection)) is not None:
+                return failure
+            if boundary.has_refused or not is_open():
+                return _Failure(Kind.EVENT, NotShared())
+
+            size += bytes_of(event) if isinstance(event, Event) else 0
+            is_last = event is last or size >= MAX_BYTES or clock() >= deadline or is_interrupted()
+            try:
+                is_last = is_last or not await boundary.cross()
+            except self._connections.failures as error:
+                return self._judge(error)
+
+            progress.handled += 1
+            if is_last:
+                break
+        return None
+
+    # --- single events ------------------------------------------------------------------------------------------------
+
+    async def _apply(
+        self, store: StoreConnections, event: Item, attempt: int, worker: int, history: _History | None
+    ) -> _Failure | None:
+        """See Attempts. It first finds out whether a batch with this event has committed."""
+        self._suspects.discard(event.sequence)
+        if (doubt := self._doubts.get(event.sequence)) is not None:
+            if not doubt.is_committed:
+                await self._recorder.call(partial(self._resolve, doubt, event, worker))
+            if doubt.is_committed:
+                del self._doubts[event.sequence]
+                return None
+        return await super()._apply(store, event, attempt, worker, history)
+
+    def _resolve(self, doubt: _Doubt, event: Item, worker: int) -> None:
+        """Read the store in the polling thread, unless another of the batch's events has done so by now."""
+        if doubt.is_committed or self._doubts.get(event.sequence) is not doubt:
+            return
+        doubt.is_committed = self._is_done(self._connections, doubt.events[-1], worker, unparks=False)
+        if not doubt.is_committed:
+            for each in doubt.events:
+                del self._doubts[each.sequence]
