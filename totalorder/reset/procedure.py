@@ -9,6 +9,7 @@ from typing import NamedTuple
 from totalorder.errors import Error, SequencerUnavailable
 from totalorder.kafka.transport import Transport
 from totalorder.reset.facts import Subscription, read_finished, read_subscription
+from totalorder.reset.group import advance_group, group_to_move, require_idle_group
 from totalorder.reset.logs import START_THE_JOB, DomainLogs, started_meanwhile
 from totalorder.reset.plan import Location, Plan, make_plan
 from totalorder.reset.receipts import ReceiptWriter
@@ -60,7 +61,9 @@ def reset(connect: Callable[[], Transport], options: Options, target: Start | Lo
         if isinstance(former.last, Grant):
             logs.probe(former.last)
             former = _read_stopped(logs, force=force)
-        _plan(logs, former, target, is_stamped=True)
+        plan = _plan(logs, former, target, is_stamped=True)
+        if not force:
+            require_idle_group(options, plan)
 
         # 2. Take over the id and the store's row, as a process that ends before it delivers anything.
         nonce = _new_nonce(former.last)
@@ -70,6 +73,7 @@ def reset(connect: Callable[[], Transport], options: Options, target: Start | Lo
 
         # 3. Plan again, now that no earlier process can commit.
         plan = _plan(logs, read_subscription(logs), target, is_stamped=True)
+        group_id = group_to_move(options, plan)
         _require_held(logs, generation)
 
         # 4. Send the receipts first, as a subscriber does. Without them, the audits would report a gap.
@@ -87,10 +91,13 @@ def reset(connect: Callable[[], Transport], options: Options, target: Start | Lo
         if saved.group is not None and saved.position.g <= plan.g < plan.finished.g:
             logs.save(replace(saved, generation=generation, nonce=nonce, group=None))
 
-    # 7. Start at the new position, and close.
+    # 7. Start at the new position, and close. With `group_id`, that moves the group and links it again.
     if plan.restarts:
-        moved = replace(options, start=result.after, lease_s=lease_s, nonce=_new_nonce(former.last))
-        _start_once(_NextSession(connect(), moved, generation), plan)
+        moved = replace(options, start=result.after, lease_s=lease_s, nonce=_new_nonce(former.last), group_id=group_id)
+        session = _NextSession(connect(), moved, generation)
+        _start_once(session, plan)
+        if plan.keeps_group:
+            advance_group(options, session.last_saved())
     return result
 
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
+from consumer_groups.simulated import SimGroups
 from live_delivery.domain import LiveSimulation, drain
 from sim.audits import DuckAuditor, ask_all, rows_of
 from sim.lineage import lineage_of
@@ -488,12 +489,18 @@ def test_mistakes_leave_the_position_alone(shop, tmp_path):
 # --- consumer groups --------------------------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def _groups(shop, monkeypatch):
+    monkeypatch.setattr("totalorder.kafka.groups.GroupClient", lambda *_, **__: SimGroups(shop.kafka))
+
+
 def link_group(shop, handled_in_a):
     link = GroupLink("old", {Source("a", shop.transport().topic_id("a"), 0): handled_in_a})
     DomainLogs(shop.transport(), shop.options(), shop.transport).save(replace(shop.subscription().saved, group=link))
 
 
 @KINDS
+@pytest.mark.usefixtures("_groups")
 def test_events_that_a_group_has_handled_are_neither_counted_nor_repeated(shop):
     shop.stop_after(1, of=2)
     shop.add(6)
@@ -506,6 +513,7 @@ def test_events_that_a_group_has_handled_are_neither_counted_nor_repeated(shop):
     assert shop.given_up() == 1
 
 
+@pytest.mark.usefixtures("_groups")
 def test_a_move_back_among_unstamped_acknowledgements_unlinks_the_group(shop):
     with shop.service() as service:
         service.poll(1)

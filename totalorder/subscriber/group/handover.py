@@ -12,6 +12,7 @@ from totalorder.kafka import groups
 from totalorder.sequencer.wire.position import SavedPosition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.cancellation import is_cancelled
+from totalorder.subscriber.group.committer import commits_of
 from totalorder.subscriber.group.offsets import (
     Author,
     Offsets,
@@ -146,6 +147,19 @@ class Handover:
         offsets = beyond(committed(commits, self._client.sources(topics)), finished(saved))
         self._check_ends(offsets, self._client.logs(offsets))
         return offsets
+
+    def move(self, topics: Collection[str], reached: Offsets) -> None:
+        """Commit the offsets of an explicit start."""
+        offsets = {at: reached.get(at, 0) for at in self._client.sources(topics)}
+        former = committed(self._commits(topics), offsets)
+        if offsets:
+            self._client.commit(self.name, commits_of(self._options.domain, self._options.id, offsets))
+
+        if moved := {at: f"from {offset} to {offsets[at]}" for at, offset in former.items() if offset != offsets[at]}:
+            _LOG.warning(
+                "subscriber %r has moved consumer group %r to its new position: %s",
+                *(self._options.id, self.name, listed(moved)),
+            )
 
     # --- both ---------------------------------------------------------------------------------------------------------
 

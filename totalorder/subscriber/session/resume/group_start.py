@@ -100,18 +100,16 @@ def follow(
 ) -> GroupStart:
     """Continue a saved link, and add what the group's consumers have committed since.
 
-    `chosen` is an explicit start. One before a finished event is a replay, which ends the link. `is_restored` returns
-    whether the store is now before a position that it had. In doubt it returns True, unless its second argument lets it
-    wait for the stamps.
+    `chosen` is an explicit start. `is_restored` returns whether the store is now before a position that it had. In
+    doubt it returns True, unless its second argument lets it wait for the stamps.
     """
-    if saved is None or (link := saved.group) is None or not saved.position.topics:
+    if saved is None:
         return GroupStart()
-    if chosen is not None and chosen.g < saved.position.g:
-        return GroupStart()
-    if chosen is not None and beyond(saved.finished or {}, chosen.sources):
-        return GroupStart(GroupLink("", link.handled))
-    if group is None or group.name != link.name:
+    link = _link_at(saved, chosen)
+    if group is None:
         return GroupStart(link)
+    if link is None or group.name != link.name:
+        return GroupStart(link) if chosen is None else _move(group, chosen, GroupStart(link).handled)
 
     advances, reached = group.advances(topics, saved), finished(saved)
     if link.row and is_restored(link.row, bool(advances)):
@@ -130,3 +128,21 @@ def follow(
             *(saved.id, link.name, listed({at: f"from {reached.get(at, 0)} to {advances[at]}" for at in advances})),
         )
     return GroupStart(link._replace(handled=highest(link.handled, advances)), highest(reached, advances))
+
+
+def _link_at(saved: SavedPosition, chosen: Progress | None) -> GroupLink | None:
+    """Return what remains of the saved link. A start before a finished event is a replay, which ends it."""
+    if (link := saved.group) is None or not saved.position.topics:
+        return None
+    if chosen is not None and chosen.g < saved.position.g:
+        return None
+    if chosen is not None and beyond(saved.finished or {}, chosen.sources):
+        return GroupLink("", link.handled)
+    return link
+
+
+def _move(group: "Handover", chosen: Progress, handled: Offsets) -> GroupStart:
+    """Move the group before the position is saved, so that its first record has the link. A rollback may follow it."""
+    reached = highest(chosen.sources, handled)
+    group.move(set(chosen.topics.values()), reached)
+    return GroupStart(GroupLink(group.name, handled), reached)
