@@ -19,13 +19,16 @@ from sim.receipts import receipts_of
 
 from service_life.model import Effect, Model, Published
 from service_life.plan import Service
+from service_life.state_writer import Committed, SimStateWriter
 from totalorder.cli import parked
 from totalorder.cli.admin import subscriptions
 from totalorder.kafka.builtin import live_transport, transport as builtin
 from totalorder.kafka.transport import Partition
+from totalorder.subscriber.positions import kafka as kafka_positions
 from totalorder.subscriber.standby import turn
 
 DEAD_LETTERS = Partition("parked", 0)
+POSITION_TOPIC = "s.position"
 KEYS = "uvwxyz"
 
 
@@ -35,6 +38,11 @@ class SharedTransport(SimTransport):
     def __init__(self, domain: "LifeDomain") -> None:
         super().__init__(domain.kafka, domain.rng, domain.tick, most=domain.fetched, fair=True)
         self.domain = domain
+
+    def request(self) -> bool:
+        """Count another request of this client's process, and return whether that process is killed."""
+        with self.domain.lock:
+            return self._is_killed()
 
     def poll(self, timeout_s):
         time.sleep(0)  # a real poll releases the GIL
@@ -67,7 +75,9 @@ class LifeDomain(GroupSimulation):
         with closing(sqlite3.connect(self.database)) as connection:
             connection.execute("CREATE TABLE effects (number, is_tagged)")
 
+        self.committed = Committed()
         self.connect = self.transport
+        monkeypatch.setattr(kafka_positions, "StateWriter", self._state_writer)
         monkeypatch.setattr(builtin, "BuiltinTransport", lambda *_, **__: self.connect())
         monkeypatch.setattr(live_transport, "BuiltinLiveTransport", lambda *_, **__: self.connect())
         monkeypatch.setattr(turn, "time", SimpleNamespace(monotonic=lambda: self.now, sleep=lambda _: None))
@@ -78,6 +88,9 @@ class LifeDomain(GroupSimulation):
 
     def transport(self):
         return SharedTransport(self)
+
+    def _state_writer(self, topic, *_):
+        return SimStateWriter(topic, self.committed, self.connect().request)
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -107,10 +120,12 @@ class LifeDomain(GroupSimulation):
     # --- what the service has left ------------------------------------------------------------------------------------
 
     def take_effects(self) -> list[Effect]:
-        """Remove the committed effects from the database, and return them."""
+        """Remove the committed effects from the database and the output topic, and return them."""
         with closing(sqlite3.connect(self.database)) as connection, connection:
             rows = connection.execute("SELECT number, is_tagged FROM effects ORDER BY rowid").fetchall()
             connection.execute("DELETE FROM effects")
+        rows += map(json.loads, self.committed.values)
+        self.committed.values.clear()
         return [Effect(*row) for row in rows]
 
     def dead_letters(self, since: int = 0) -> list[tuple[int, int | None]]:

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from consumer_groups.simulated import PLACES
 
-from service_life.domain import DEAD_LETTERS, LifeDomain
+from service_life.domain import DEAD_LETTERS, POSITION_TOPIC, LifeDomain
 from service_life.model import Violation, require
 from service_life.plan import Consume, Deploy, Fix, Job, Publish, Replay, Reset, SecondId, Serve, Service, Step
 from service_life.process import BadEvent, Process
@@ -153,7 +153,7 @@ class Life:
         number = process.fatal if error is None else error.args[0]
         if number is None:
             return None
-        command = f"totalorder subscriptions reset s --domain d --skip {self._model.events[number].location}"
+        command = self._reset_command(f"--skip {self._model.events[number].location}")
         return number, command + (f" --where {shlex.quote(self._service.where)}" if self._service.where else "")
 
     # --- resets -------------------------------------------------------------------------------------------------------
@@ -186,13 +186,17 @@ class Life:
             first = max(1, round(step.to * count))
             point = self._domain.position_before(first)
 
-        self._run_reset(f"totalorder subscriptions reset s --domain d --to {point}")
+        self._run_reset(self._reset_command(f"--to {point}"))
         self._model.reset(first)
         self._log(f"    continues with {first}")
 
+    def _reset_command(self, target: str) -> str:
+        store = f" --position-topic {POSITION_TOPIC}" if self._service.positions == "KafkaPositions" else ""
+        return f"totalorder subscriptions reset s --domain d {target}{store}"
+
     def _run_reset(self, command: str) -> None:
         self._domain.start_job()
-        if self._service.positions and "--database" not in command:
+        if self._service.positions not in (None, "KafkaPositions"):  # no error prints it, because of passwords
             command += f" --database {self._domain.database}"
         if not self._service.receipts and "--no-receipts" not in command:
             command += " --no-receipts"

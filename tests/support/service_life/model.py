@@ -122,7 +122,7 @@ class Model:
             self.repeatable |= process.parked if process.is_killed else set()
 
     def _observe_parking(self, process: Observed) -> None:
-        good = process.parked - self.faults.keys()
+        good = {number for number in process.parked if self.faults.get(number) not in ("fails", "fails once")}
         require(not good, f"parked although the handler accepts it: {self.names(good)}")
         finished = process.parked - self.pending - self.repeatable
         require(not finished, f"parked although it was finished: {self.names(finished)}")

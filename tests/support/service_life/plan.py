@@ -1,17 +1,13 @@
 """Draws a service and the steps of its life from a seed. A step is plain data, so a life can be printed and shrunk."""
 
-import inspect
 import random
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Literal
 
-from totalorder.subscriber import Subscriber
 from totalorder.subscriber.refusals import refused_combination
 
-HAS_BATCHES = "batch_size" in inspect.signature(Subscriber.run).parameters
-
 DRAWN = {
-    "positions": (None, None, None, "SqlitePositions", "SqlitePositions", "SqlAlchemyPositions"),
+    "positions": (None, None, None, "SqlitePositions", "KafkaPositions", "SqlAlchemyPositions"),
     "live": (True, True, True, False),
     "pattern": (None, None, None, "[ab]"),
     "where": (None, "half = 0"),
@@ -80,7 +76,7 @@ class Publish(_Printed):
     """Publish events while the service is stopped. `bad` is the fault of one of the last ones."""
 
     count: int
-    bad: Literal["fails", "fails once", "kills"] | None = None
+    bad: Literal["fails", "fails once", "locked once", "kills"] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -168,7 +164,9 @@ def draw(seed: int) -> tuple[Service, list[Step]]:
         return Serve(**drawn | given)
 
     def publish() -> Publish:
-        return Publish(count=rng.randint(1, 12), bad=rng.choice([None, None, "fails", "fails", "fails once", "kills"]))
+        return Publish(
+            count=rng.randint(1, 12), bad=rng.choice([None, "locked once", "fails", "fails", "fails once", "kills"])
+        )
 
     def reset() -> Reset:
         return Reset(to=rng.choice(["earliest", "now", *(round(rng.random(), 2) for _ in range(3))]))

@@ -5,6 +5,7 @@ undone when its threads have ended.
 """
 
 import asyncio
+import json
 import sqlite3
 import threading
 import time
@@ -16,12 +17,12 @@ from sim.kafka import SimCrash
 from waiting import BOUND_S
 
 import totalorder as to
-from service_life.domain import DEAD_LETTERS, LifeDomain, SharedTransport
+from service_life.domain import DEAD_LETTERS, POSITION_TOPIC, LifeDomain, SharedTransport
 from service_life.model import Effect, Observed, Violation, require
-from service_life.plan import DRAWN, HAS_BATCHES, OF_RUN, Serve, Service
+from service_life.plan import DRAWN, OF_RUN, Serve, Service
 from totalorder.errors import BrokerUnavailable, Error
 
-_STALL_S, _REAL_STALL_S = 90.0, 3.0
+_STALL_S, _STALL_CPU_S = 90.0, 2.0
 """A process has stalled if it calls no handler for both times. Simulated time passes while a thread awaits the CPU."""
 _INSERT = "INSERT INTO effects VALUES (?, ?)"
 
@@ -72,7 +73,7 @@ class Process:
         self._handled: set[int] = set()
         self._requests, self._load, self._toggles_job = 0, step.load, step.toggles_job
         self._is_stopping = self._is_draining = False
-        self._called_at = domain.now, time.monotonic()
+        self._called_at = domain.now, time.process_time()
         self._first_letter = domain.kafka.end(DEAD_LETTERS)
         self._at_kill = sqlite3.connect(":memory:", check_same_thread=False)
 
@@ -127,12 +128,14 @@ class Process:
             self._engine = sqlalchemy.create_engine(f"sqlite:///{self.domain.database}")
             self._resources.callback(self._engine.dispose)
             return to.SqlAlchemyPositions(self._engine)
+        if self._service.positions == "KafkaPositions":
+            self._positions = self._resources.enter_context(to.KafkaPositions(POSITION_TOPIC))
+            return self._positions
         return self._service.positions and to.SqlitePositions(self.domain.database)
 
     def _run_options(self) -> dict[str, object]:
-        options = {"park": self._service.park, "concurrency": self._service.concurrency, "signals": False}
-        options["retry"] = to.Retry(times=2) if self._service.retry else None
-        return options | ({"batch_size": self._service.batch_size} if HAS_BATCHES else {})
+        options = {name: getattr(self._service, name) for name in OF_RUN}
+        return options | {"retry": to.Retry(times=2) if self._service.retry else None, "signals": False}
 
     def _serve(self) -> None:
         with to.Subscriber(**self._settings()) as subscriber:
@@ -164,7 +167,7 @@ class Process:
                         await subscriber.ack(taken, within=connection)
 
     def _note_start(self, subscriber) -> None:
-        self._called_at = self.domain.now, time.monotonic()
+        self._called_at = self.domain.now, time.process_time()
         self._subscriber, self.has_started = subscriber, True
 
     @contextmanager
@@ -174,6 +177,8 @@ class Process:
             connection = None
             if self._service.positions == "SqlAlchemyPositions":
                 connection = stack.enter_context(self._engine.begin())
+            elif self._service.positions == "KafkaPositions":
+                connection = stack.enter_context(self._positions.transaction())
             elif self._service.positions == "SqlitePositions":
                 connection = stack.enter_context(closing(sqlite3.connect(self.domain.database)))
                 stack.enter_context(connection)
@@ -184,11 +189,13 @@ class Process:
     def _handle(self, event, connection=None) -> None:
         number = self.domain.number_of(event)
         effect, fault = Effect(number, event.tag == "redelivered"), self._model.faults.get(number)
-        if connection is not None:  # before any failure, which must roll it back
+        if hasattr(connection, "produce"):  # before any failure, which must roll it back
+            connection.produce("effects", json.dumps(effect))
+        elif connection is not None:
             getattr(connection, "exec_driver_sql", connection.execute)(_INSERT, tuple(effect))
 
         with self.domain.lock:
-            self._called_at = self.domain.now, time.monotonic()
+            self._called_at = self.domain.now, time.process_time()
             self.calls += 1
             is_first = number not in self._attempted
             self._attempted.add(number)
@@ -199,6 +206,8 @@ class Process:
                 raise SimCrash
             if fault == "fails" or (fault == "fails once" and is_first):
                 raise BadEvent(number)
+            if fault == "locked once" and is_first and self._service.positions and self._service.loop == "run":
+                _raise_locked()
 
             self._effects.append(effect)
             self._handled.add(number)
@@ -254,8 +263,8 @@ class Process:
         return not self._service.live or self._service.max_unconfirmed is not None
 
     def _is_quiet(self, times: int) -> bool:
-        now, real = self._called_at
-        return self.domain.now > now + times * _STALL_S and time.monotonic() > real + times * _REAL_STALL_S
+        now, cpu = self._called_at
+        return self.domain.now > now + times * _STALL_S and time.process_time() > cpu + times * _STALL_CPU_S
 
     def _publish(self) -> None:
         self._load -= 1
@@ -268,3 +277,10 @@ class Process:
         blocking = self._subscriber._started if self._service.is_async else self._subscriber
         if (committer := blocking._source._commits) is not None:
             committer._attempt(commits=True)
+
+
+def _raise_locked() -> None:
+    """Fail as SQLite does. `run` must retry that even without `retry`, and must not park the event."""
+    error = sqlite3.OperationalError("database is locked")
+    error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_BUSY, "SQLITE_BUSY"
+    raise error

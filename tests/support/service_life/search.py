@@ -2,6 +2,7 @@
 # ruff: noqa: T201
 
 import argparse
+import faulthandler
 import logging
 import sys
 import time
@@ -19,7 +20,7 @@ from service_life.plan import draw
 from totalorder.sequencer.wire import invariants
 
 _AUDITS_EVERY = 10
-_SHRINK_S = 20.0
+_SHRINK_S, _HANG_S = 20.0, 600.0
 
 
 class Failure(NamedTuple):
@@ -78,6 +79,9 @@ def _reproduce(seed: int, without: Collection[int]) -> int:
 def _search(first: int, seconds: float) -> int:
     deadline, kinds, failed = time.monotonic() + seconds, set(), 0
     for seed in count(first):
+        faulthandler.dump_traceback_later(_HANG_S, exit=True)
+        if seed % 50 == 0:
+            print(f"Seed {seed} …", flush=True)
         if (failure := attempt(seed)) is not None:
             failed += 1
             is_new = failure.kind not in kinds
