@@ -66,7 +66,8 @@ class Trials:
 
         progress(f"Publishing a backlog of {plan.events:,} events")
         offsets, first = self._ends(), self._published
-        with to.Reader(deployment.topics, domain=deployment.domain, bootstrap_servers=deployment.servers) as reader:
+        where: dict[str, Any] = {"domain": deployment.domain, "bootstrap_servers": deployment.servers}
+        with to.Reader(deployment.topics, start="now", **where) as reader:
             self._publish(plan.events, _BACKLOG_RATE)
             deployment.wait_until_stamped()
             order = np.array([HEAD.unpack_from(event.value or b"")[1] for event in islice(reader, plan.events)])
