@@ -33,8 +33,6 @@ class RelaySource(ReadingSource):
     `where` is not among the options, because the relay applies it. See RelayReader for the arguments.
     """
 
-    has_fast_path = True
-
     def __init__(
         self, options: Options, *, relays: Iterable[str], where: str | None, token: Token, tls: ssl.SSLContext | None
     ) -> None:

@@ -27,6 +27,7 @@ S = TypeVar("S", bound="Subscriber[Any] | Reader[Any]")
 SLICE_S = 0.1
 """The longest that the worker thread waits for events at a time, and so the longest that it delays other calls."""
 _TURN_S = 0.002
+"""How long a task may take ready events before the other tasks get a turn."""
 
 
 def with_arguments_of(
@@ -57,7 +58,7 @@ class AsyncStream(Generic[S, Handed]):
         self._closed = self._stopped = self._held = self._taking = False
         self._slice: asyncio.Future[EventBatch[Handed]] | None = None
         """The poll that the thread is running, or has finished for a cancelled call."""
-        self._yield_at = math.inf
+        self._yield_at = -math.inf
         self._kept: deque[EventBatch[Handed]] = deque()
         """Events that the thread has taken and the application has not received yet."""
 
@@ -163,6 +164,9 @@ class AsyncStream(Generic[S, Handed]):
     async def poll(self, timeout_s: float = 0.0) -> Handed | None:
         """Return the next event, or None on timeout."""
         check_timeout(timeout_s)
+        if self._clock() >= self._yield_at:
+            await asyncio.sleep(0)
+            self._yield_at = self._clock() + _TURN_S
         return self._at_once() or next(iter(await self._take(1, timeout_s)), None)
 
     async def poll_batch(self, max_events: int = 1_000, timeout_s: float = 0.0) -> EventBatch[Handed]:
@@ -189,15 +193,10 @@ class AsyncStream(Generic[S, Handed]):
         return is_open and self._loop is asyncio.get_running_loop()
 
     def _at_once(self) -> Handed | None:
-        """Return a buffered event directly, for up to `_TURN_S` after the thread's last one. Then other tasks run."""
+        """Return the next event of the cursor, if the thread has nothing to do and nothing left for the application."""
         if self._taking or self._kept or self._slice is not None or not self._is_free:
             return None
-        now = self._clock()
-        self._yield_at = min(self._yield_at, now + _TURN_S)
-        item: Handed | None = self._started._poll_at_once() if now < self._yield_at else None
-        if item is None:
-            self._yield_at = math.inf
-        return item
+        return self._started._poll_at_once()  # type: ignore[no-any-return]
 
     async def _take(
         self, max_events: int, timeout_s: float, has_moved: Callable[[], bool] | None = None
@@ -251,7 +250,7 @@ class AsyncStream(Generic[S, Handed]):
             self._slice = self._submit(partial(self._started._poll_batch, max_events, timeout_s, progress=progress))
         if not self._slice.done():
             await asyncio.wait([self._slice])
-        done, self._slice = self._slice, None
+        done, self._slice, self._yield_at = self._slice, None, self._clock() + _TURN_S
         return done.result()
 
     async def metrics(self) -> Metrics:

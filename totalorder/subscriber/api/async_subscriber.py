@@ -32,7 +32,7 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
 
     Only one task may wait for events at a time, because their order across tasks would be undefined; a second task gets
     an Error. Any task of the loop may make other calls, even during that wait. They run in order of arrival, and a
-    waiting poll delays them by at most 0.1 s. Buffered events bypass the thread for up to a millisecond at a time. With
+    waiting poll delays them by at most 0.1 s. Events that are ready bypass the thread. With `live` or
     `save_interval_s`, so do their acknowledgements.
 
     The callbacks `on_granted`, `on_change` and `on_stalled` run in the dedicated thread while the polling task waits.
@@ -66,8 +66,12 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
             super()._begin()
 
     def _after_call(self) -> None:
-        with self._started._guard:
-            self._position, self._acknowledged = self._started._source.position, None
+        self._started._guard.borrow(self._note_position)  # unlike a call, this leaves the cursor open
+
+    def _note_position(self) -> None:
+        source = self._started._source
+        source.record_taken()
+        self._position, self._acknowledged = source.position, None
 
     def stop(self, *, drain: bool = False) -> None:
         """End `async for` after the current event. Safe to call from a signal handler or another thread.

@@ -50,6 +50,8 @@ class CallGuard:
         self.failure: Error | None = None
         self.explain: Callable[[BaseException], Error | None] = lambda _: None
         """Returns the cause of a call's failure, if it finds one, to raise in its place."""
+        self.before_call: Callable[[], None] = lambda: None
+        """The first step of every call but those of `attempt` and `borrow`."""
         self.logged: Error | None = None
         """The last failure that was logged."""
         self._spared: Error | None = None
@@ -88,6 +90,11 @@ class CallGuard:
         except IndexError:
             self._enter_after_loan()
         self._thread = threading.get_ident()
+        try:
+            self.before_call()
+        except BaseException as error:
+            self.__exit__(type(error), error, None)
+            raise
 
     def _enter_after_loan(self) -> None:
         with self._loan:
@@ -98,14 +105,19 @@ class CallGuard:
 
     def borrow(self, step: Callable[[], None]) -> None:
         """Run a short step from any thread, unless a call is in progress. A call that begins meanwhile waits."""
+        if self.is_forked:  # another thread may have held the lock
+            return
         with self._loan:
             try:
                 self._vacancy.pop()
             except IndexError:
                 return
             try:
-                if self.failure is None:
-                    step()
+                step()
+            except BaseException as error:
+                if not isinstance(error, Error):
+                    self._note(error)
+                raise
             finally:
                 self._vacancy.append(None)
 
@@ -124,7 +136,7 @@ class CallGuard:
         return self.failure is None and self._process == _Here.id and self._vacancy != []
 
     def attempt(self, step: Callable[[], T]) -> T | None:
-        """Run a step as `with` would, with fewer calls. Return None instead if `with` would raise, or has."""
+        """Run a step as `with` would, but without `before_call`. Return None instead if `with` would raise, or has."""
         if self.failure is not None or self._process != _Here.id or self._owner:
             return None
         try:

@@ -37,11 +37,11 @@ class DomainReadingSource(DomainSource, ReadingSource):
         self._delivery = self.session = ReaderSession(self.transport, options, self._choice)
         self._reporter = self.session.reporter
         self.news, self.on_tick = self._reporter.news, self._reporter.on_tick
-        self._delivered = self._losses = 0
+        self._losses = 0
         try:
             if (live := self._open_live()) is not None:
                 self._delivery = self.live = live
-            self.has_fast_path = self.selection is None
+            self._use_cursor()
             self._end = ReadingTracker(self.session, options) if options.until == "end" else None
             self.session.start()
             if self._end is not None:
@@ -55,11 +55,9 @@ class DomainReadingSource(DomainSource, ReadingSource):
     def _open_live(self) -> LiveReading | None:
         return LiveReading(self.session, self._connect_live(), self.options) if self.options.live else None
 
-    def take_at_once(self) -> Any:
-        """See StreamSource."""
-        event = self._delivery.at_once()
-        self._delivered += event is not None
-        return event
+    def take_batch_at_once(self, count: int) -> EventBatch[Any] | None:
+        """See StreamSource. A Reader has no periodic writes between two batches, so they can share a block."""
+        return self._cursor.take_batch(count, len(self.session.ready)) if self.selection is None else None
 
     def _is_ready(self) -> bool:
         if self.live is not None:
@@ -69,14 +67,12 @@ class DomainReadingSource(DomainSource, ReadingSource):
     def take(self) -> Event | Lost | None:
         """See StreamSource."""
         item = super().take()
-        self._delivered += item is not None
         self._losses += isinstance(item, Lost)
         return item
 
     def take_batch(self, max_events: int) -> EventBatch[Any] | None:
         """See StreamSource."""
         if batch := super().take_batch(max_events):
-            self._delivered += len(batch) + len(batch.lost)
             self._losses += len(batch.lost)
         return batch
 
@@ -107,10 +103,7 @@ class DomainReadingSource(DomainSource, ReadingSource):
     @property
     def frontier(self) -> Position:
         """See Reader."""
-        g = self.session.frontier_g
-        if self.live is not None:  # the session's frontier does not cover the prepared events that were just taken
-            g = max(g, self._delivery.delivered_g)
-        return self.session.origin.at(g)
+        return self.session.origin.at(self.session.frontier_g)
 
     @property
     def live_frontier(self) -> LivePosition | None:
@@ -149,7 +142,7 @@ class DomainReadingSource(DomainSource, ReadingSource):
         time_ms = ready.front.timestamp_ms if ready and isinstance(ready.front, Event) else -1
         age_s = self.options.wall_clock() - time_ms / 1000 if time_ms >= 0 else 0.0
         return Metrics(
-            delivered=self._delivered,
+            delivered=self._delivery.last_delivered - self.filtered,
             losses=self._losses,
             filtered=self.filtered,
             compacted=self.compacted,

@@ -1,7 +1,9 @@
 """What the sources of one domain share: their Kafka clients, and filtered delivery from a session."""
 
+import math
 from abc import abstractmethod
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from totalorder.errors import Error
@@ -13,6 +15,7 @@ from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.api.source import StreamSource
 from totalorder.subscriber.batch import EventBatch, sequences_of
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.fetch.cursor import Block, Cursor
 from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.stamped import StampedSession
@@ -27,10 +30,16 @@ class DomainSource(StreamSource):
     def __init__(self, options: Options) -> None:
         options.check_one_domain()
         super().__init__(options)
+        self._cursor = Cursor(self, self.clock)
         self._limits = {"outage_timeout_s": options.outage_timeout_s, "max_poll_records": options.max_buffered}
         self._topic_list = (
             None if options.transport else DomainTopicList(self.name, options.bootstrap_servers, options.kafka or {})
         )
+
+    def _use_cursor(self) -> None:
+        """Serve `take_at_once` from the cursor. Call it once the filter is known."""
+        take = self._cursor.take
+        self.take_at_once = take if self.selection is None else partial(self._next_passing, self.selection, take)  # type: ignore[method-assign, assignment]
 
     def _connect(self) -> Transport:
         from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
@@ -50,10 +59,6 @@ class DomainSource(StreamSource):
     def _is_ready(self) -> bool:
         """Do the work that is due, and return whether an item may be taken."""
 
-    def _next_number(self) -> int:
-        """Return the number of the next delivery, if the journal needs it."""
-        return 0
-
     def _after_filter(self) -> None:
         """Handle the events that the filter may have dropped."""
 
@@ -61,38 +66,44 @@ class DomainSource(StreamSource):
         """See StreamSource."""
         return self.session.explain(error)
 
+    # --- checked deliveries -------------------------------------------------------------------------------------------
+
     def take(self) -> Event | Lost | None:
         """See StreamSource."""
         if not self._is_ready():
             return None
-        first = self._next_number()
+        first, deliver = self._delivery.last_delivered + 1, self._delivery.deliver_next
         try:
-            deliver = self._delivery.deliver_next
-            return deliver() if self.selection is None else self._next_passing(self.selection, deliver)
+            item = deliver() if self.selection is None else self._next_passing(self.selection, deliver)
         finally:
-            self._note_taken(first)
+            self.note_time(first)
+            self._after_filter()
+        if item is not None:
+            self._open_cursor()
+        return item
 
     def _next_passing(self, selection: Selection, deliver: Callable[[], Event | Lost | None]) -> Event | Lost | None:
-        try:
-            for _ in range(self._delivery.available):
-                if (event := deliver()) is None:
-                    break
-                if selection.passes(event):
-                    if self.journal is not None:
-                        self.journal.note_passed(event.sequence)
-                    return event
-            return None
-        finally:
-            self._after_filter()
+        for _ in range(self._delivery.available):
+            if (event := deliver()) is None:
+                break
+            if selection.passes(event):
+                if self.journal is not None:
+                    self.journal.note_passed(event.sequence)
+                return event
+        return None
 
     def take_batch(self, max_events: int) -> EventBatch[Any] | None:
         """See StreamSource."""
         if not self._is_ready():
             return None
-        if self.selection is None:
-            return self._deliver_batch(max_events)
+        batch = self._deliver_batch(max_events) if self.selection is None else self._select(self.selection, max_events)
+        if batch:
+            self._open_cursor()
+        return batch
+
+    def _select(self, selection: Selection, max_events: int) -> EventBatch[Any]:
         while True:
-            selected = self.selection.of_batch(batch := self._deliver_batch(max_events))
+            selected = selection.of_batch(batch := self._deliver_batch(max_events))
             if self.journal is not None:
                 for number in sequences_of(selected):
                     self.journal.note_passed(number)
@@ -101,12 +112,36 @@ class DomainSource(StreamSource):
                 return selected
 
     def _deliver_batch(self, max_events: int) -> EventBatch[Any]:
-        first = self._next_number()
+        first = self._delivery.last_delivered + 1
         try:
             return self._delivery.deliver_batch(max_events)
         finally:
-            self._note_taken(first)
+            self.note_time(first)
 
-    def _note_taken(self, first: int) -> None:
+    # --- the cursor ---------------------------------------------------------------------------------------------------
+
+    def _open_cursor(self) -> None:
+        due_at = -math.inf if self.is_draining or self.news else self._delivery.due_at
+        self._cursor.open(self._delivery.last_delivered, self.session.ready.origin, due_at)
+
+    def next_block(self, max_events: int) -> Block | None:
+        """See Blocks."""
+        if self._cursor.last != self._delivery.last_delivered:  # compacted events have taken some numbers
+            return None
+        return self._delivery.next_block(max_events)
+
+    def note_time(self, first: int) -> None:
+        """See Blocks."""
         if self.journal is not None:
             self.journal.note_taken(first)
+
+    def note_recorded(self, acknowledged: int) -> None:
+        """See Blocks."""
+
+    def record_taken(self) -> None:
+        """See StreamSource."""
+        self._cursor.record()
+
+    def close_cursor(self) -> None:
+        """See StreamSource."""
+        self._cursor.close()

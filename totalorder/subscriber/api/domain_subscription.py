@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from totalorder.errors import (
@@ -64,7 +63,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         choice, self._guard = self.choose(options.topics, options.pattern), guard
         self._checked_topics: set[str] = set()
         self._acknowledged = 0
-        """With a filter, the number of the last delivery that the application has acknowledged."""
+        """The number of the last delivery that the application has acknowledged."""
         if options.standby:
             me = Candidate.of(options.nonce, choice.topics, options.pattern)
             self._turn = Turn(self._connect(), me, options, is_working=lambda: not guard.failure)
@@ -101,7 +100,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
             self.session.start(choice)
             if handled := self.session.group.handled:
                 self.selection = Selection(options.where, handled)
-            self._open_fast_path()
+            self._use_cursor()
             if options.group_id is not None:
                 self._start_commits()
             self._warn_of_unseen()
@@ -113,14 +112,11 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
             self._close_sessions(save=False, failure=None)
             raise
 
-    def _open_fast_path(self) -> None:
-        at_once: Callable[[], Any] = self._delivery.at_once
-        if self.selection is not None:
-            at_once = partial(self._next_passing, self.selection, at_once)
-        elif self._live is not None and self.options.positions is None:
-            self.acknowledge_at_once = self._live.acknowledge_newest
-        self.has_fast_path = True
-        self.take_at_once = at_once  # type: ignore[method-assign]
+    def _use_cursor(self) -> None:
+        super()._use_cursor()
+        options = self.options
+        if options.positions is None and (options.live or options.save_interval_s):  # otherwise it is a write
+            self.acknowledge_at_once = self._cursor.acknowledge
 
     def _start_commits(self) -> None:
         from totalorder.subscriber.group.committer import GroupCommitter  # the library must not import a client
@@ -176,14 +172,20 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         except BrokerUnavailable:  # retried later; poll enforces the outage timeout
             return False
 
-    def _next_number(self) -> int:
-        return self._delivery.last_delivered + 1
+    def note_recorded(self, acknowledged: int) -> None:
+        """See Blocks."""
+        if acknowledged:
+            self._acknowledge(acknowledged)
+        else:
+            self._after_filter()
 
     def _after_filter(self) -> None:
         """Advance the position past filtered events, unless a returned event before them is unacknowledged."""
+        if self.selection is None:
+            return
         if self.journal is not None:
             self.journal.note_filtered(self._delivery.last_delivered)
-        if self.selection and self.session.stored is None and self._acknowledged >= self.selection.returned:
+        if self.session.stored is None and self._acknowledged >= self.selection.returned:
             self._delivery.acknowledge_filtered()
 
     def _skip_in_store(self, selection: Selection) -> None:
@@ -221,11 +223,12 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def pause(self, *, is_paused: bool) -> None:
         """See SubscriptionSource."""
-        self.is_paused = self._delivery.held = is_paused
+        self.is_paused = self._delivery.held = self._cursor.is_held = is_paused
 
     def drain(self) -> None:
         """See SubscriptionSource."""
         super().drain()
+        self._cursor.expire()
         if self._live is not None:
             self._live.gate.is_draining = True
 
@@ -233,6 +236,10 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def has_delivered(self, item: Delivered) -> bool:
         """See SubscriptionSource."""
+        if self._cursor.has_delivered(item):
+            return True
+
+        self._guard.borrow(self.record_taken)
         origin = self.session.ready.origin
         if item.origin is not origin and item.origin != origin and not is_rebuilt(item):
             return False
@@ -246,10 +253,12 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def acknowledge(self, item: Delivered) -> None:
         """See SubscriptionSource."""
-        self._delivery.acknowledge(item.sequence)
-        if self.selection is not None:
-            self._acknowledged = max(self._acknowledged, item.sequence)
-            self._after_filter()
+        self._acknowledge(item.sequence)
+
+    def _acknowledge(self, sequence: int) -> None:
+        self._delivery.acknowledge(sequence)
+        self._acknowledged = max(self._acknowledged, sequence)
+        self._after_filter()
 
     def write_position(self, connection: Any, item: Delivered) -> None:
         """See SubscriptionSource."""
@@ -264,8 +273,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def set_concurrent(self, *, is_concurrent: bool) -> None:
         """See SubscriptionSource."""
-        session = self.session if self._live is None else self._live.stamped
-        session.set_concurrent(is_concurrent=is_concurrent)
+        self.session.set_concurrent(is_concurrent=is_concurrent)
 
     @property
     def tracker(self) -> SubscriptionTracker:

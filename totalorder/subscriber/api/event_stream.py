@@ -50,13 +50,22 @@ class EventStream(ABC, Generic[Handed]):
         self._callbacks = {Granted: options.on_granted, Changed: options.on_change, Stalled: options.on_stalled}
         with self._guard.reporting_defects():
             self._source = self._new_source(options)
-        self._guard.explain = self._source.explain
+        self._guard.explain, self._guard.before_call = self._source.explain, self._source.close_cursor
 
     @abstractmethod
     def _new_source(self, options: Options) -> StreamSource:
         """Connect to the source that the options select."""
 
-    _session = property(lambda self: self._source.session, doc="A domain's session, for tests.")
+    def _record_taken(self) -> None:
+        """Bring the source's state up to date, from any thread. A call that is in progress has already done so."""
+        self._guard.borrow(self._source.record_taken)
+
+    @property
+    def _session(self) -> Any:
+        """A domain's session, for tests."""
+        self._guard.borrow(self._source.close_cursor)
+        return self._source.session  # type: ignore[attr-defined]
+
     _transport = property(lambda self: self._source.transport, doc="A domain's Kafka client, for tests.")
 
     def __repr__(self) -> str:
@@ -66,6 +75,7 @@ class EventStream(ABC, Generic[Handed]):
         """Format the repr. Safe to call at any time. It omits the settings, which may contain secrets."""
         if not hasattr(self, "_source"):
             return f"<{kind}: not started>"
+        self._record_taken()
         source, failure = self._source, self._guard.failure
         states = {
             "paused": getattr(source, "is_paused", False),
@@ -114,9 +124,8 @@ class EventStream(ABC, Generic[Handed]):
     def _poll_at_once(self) -> Any:
         """Return the next item if that needs no I/O and no callback."""
         source = self._source
-        item: Any = self._guard.attempt(source.take_at_once) if source.has_fast_path and not self._closed else None
-        if item is None:
-            self._check()
+        if self._closed or source.marked_filter or (item := self._guard.attempt(source.take_at_once)) is None:
+            return self._check()
         return item if self._deserializer is None else with_payload(item, self._deserializer)
 
     def _poll_batch(self, max_events: int, timeout_s: float, *, progress: bool = False) -> EventBatch[Handed]:
@@ -125,7 +134,9 @@ class EventStream(ABC, Generic[Handed]):
         source = self._source
         source.watch_progress(is_watched=progress)
         take = partial((source.marked_filter or source).take_batch, max_events)
-        found = self._await(take, timeout_s, (lambda: source.progress) if progress else None) or source.empty_batch()
+        found = None if self._closed else self._guard.attempt(partial(source.take_batch_at_once, max_events))
+        found = found or self._await(take, timeout_s, (lambda: source.progress) if progress else None)
+        found = found or source.empty_batch()
         return found if self._deserializer is None else found.with_deserializer(self._deserializer)
 
     def _await(
@@ -179,6 +190,7 @@ class EventStream(ABC, Generic[Handed]):
 
     def metrics(self) -> Metrics:
         """Return a snapshot of the metrics. For a Reader, those of acknowledgements and the subscription are 0."""
+        self._record_taken()
         return self._source.metrics()
 
     @property
@@ -189,6 +201,7 @@ class EventStream(ABC, Generic[Handed]):
     @property
     def finished(self) -> bool:
         """Whether every event up to the end of the subscription, or up to `until`, has been delivered."""
+        self._record_taken()
         return self._source.finished
 
     @property

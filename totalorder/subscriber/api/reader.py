@@ -153,6 +153,7 @@ class Reader(EventStream[Handed]):
 
         With `live`, it is after the last delivered event whose stamp has arrived.
         """
+        self._record_taken()
         return self._source.position  # type: ignore[no-any-return]
 
     @property
@@ -161,6 +162,7 @@ class Reader(EventStream[Handed]):
 
         Unlike `position`, it also advances while the topics are idle. A Reader that starts here misses nothing.
         """
+        self._record_taken()
         return self._source.frontier  # type: ignore[no-any-return]
 
     @property
@@ -170,6 +172,7 @@ class Reader(EventStream[Handed]):
         While the topics are idle it may lag by a second, unless you poll with `progress`. It is None without `live`, in
         a federation, and with `max_wait_ms` or `max_buffered_events`.
         """
+        self._guard.borrow(self._source.close_cursor)  # the next events' positions must follow this one
         return self._source.live_frontier
 
     @property

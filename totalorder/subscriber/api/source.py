@@ -29,8 +29,6 @@ Delivered = Event | Lost | EventBatch[Any]
 class StreamSource(ABC):
     """Supplies events in their order. After an error, only `close` may be called."""
 
-    has_fast_path = False
-    """Whether `take_at_once` can return an event."""
     marked_filter: Any = None
     """While this is a MarkedEventFilter, call its `take`, `take_batch` and `write_position` instead of the source's."""
     journal: "DeliveryJournal | None" = None
@@ -57,8 +55,18 @@ class StreamSource(ABC):
                 listener()
 
     def take_at_once(self) -> Event | None:
-        """Return the next event if that needs no I/O, callback or filter. None does not mean that there is none."""
+        """Return the next event if that needs no I/O and no callback. None does not mean that there is none."""
         return None
+
+    def take_batch_at_once(self, count: int) -> EventBatch[Any] | None:  # noqa: ARG002
+        """Likewise return exactly `count` events."""
+        return None
+
+    def record_taken(self) -> None:  # noqa: B027
+        """Record what was taken and acknowledged at once. Call it before reading any state."""
+
+    def close_cursor(self) -> None:  # noqa: B027
+        """Do the same before any other call, after which nothing is taken at once until the next `take`."""
 
     @abstractmethod
     def take(self) -> Event | Lost | None:
@@ -172,7 +180,7 @@ class SubscriptionSource(StreamSource):
 
     def drain(self) -> None:
         """Stop once the events that exist by now are delivered. Safe in any thread."""
-        self.is_draining, self.has_fast_path = True, False
+        self.is_draining = True
 
     @abstractmethod
     def rest(self, timeout_s: float) -> None:

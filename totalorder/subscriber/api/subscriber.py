@@ -278,7 +278,7 @@ class Subscriber(Hostable[Handed]):
 
     def metrics(self) -> Metrics:
         """Return a snapshot of the metrics."""
-        found, marked = self._source.metrics(), self._source.marked
+        found, marked = super().metrics(), self._source.marked
         counts = {"delivered": found.delivered - marked, "already_done": found.already_done + marked}
         return replace(found, **counts | self._window_metrics())
 
@@ -324,14 +324,8 @@ class Subscriber(Hostable[Handed]):
             Error: The argument is not an event.
         """
         at_once = self._source.acknowledge_at_once
-        if (
-            at_once
-            and within is None
-            and event is not None
-            and not self._closed
-            and self._guard.is_free()
-            and at_once(event)
-        ):
+        is_usual = within is None and self._window is None and not self._closed
+        if at_once and is_usual and self._guard.is_free() and at_once(event):
             return
         self._check()
         if not isinstance(event, _ACKNOWLEDGED):

@@ -51,6 +51,10 @@ class Deliveries:
         """The events without their stamps."""
         return EventColumns(self.records, self.rows.source, self.sources, self.rows.topic, self.names)
 
+    def count_through(self, g: int) -> int:
+        """Return the number of events up to this g."""
+        return len(self) if self.rows.g.item(-1) <= g else int(self.rows.g.searchsorted(g, side="right"))
+
     def __getstate__(self) -> tuple[None, dict[str, Any]]:
         """A pickled EventBatch holds a Record for each event, and no bytes of other events."""
         _, topic, topic_id, *others = self.columns.fields()

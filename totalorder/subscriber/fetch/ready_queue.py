@@ -32,7 +32,7 @@ class ReadyQueue:
         self._block: Deliveries | None = None
         """The last result of `block`, until an event is taken. Its caller usually takes the same events next."""
         self._events: Iterator[Event] = iter(())
-        self.made: Event | Lost | None = None
+        self._made: Event | Lost | None = None
         """The first item, once it has been built. `_events` yields the rest of its block."""
 
     def __len__(self) -> int:
@@ -70,19 +70,19 @@ class ReadyQueue:
         self._items.clear()
         self._block = None
         self._count = self._bytes = self._at = 0
-        self.made, self._events = None, iter(())
+        self._made, self._events = None, iter(())
 
     @property
     def front(self) -> Event | Lost:
         """The first item, which stays in the queue."""
-        if self.made is None:
+        if self._made is None:
             item = self._items[0]
             if isinstance(item, DeliverLost):
-                self.made, self._events = Lost.of(item, self.origin), iter(())
+                self._made, self._events = Lost.of(item, self.origin), iter(())
             else:
                 self._events = events_of(item.part(self._at, len(item)), self.origin)
-                self.made = next(self._events)
-        return self.made
+                self._made = next(self._events)
+        return self._made
 
     @property
     def first_g(self) -> int:
@@ -144,10 +144,10 @@ class ReadyQueue:
 
     def pop(self) -> tuple[Event | Lost, Deliveries | DeliverLost, int]:
         """Remove the first item. Returns it with its loss or block, and its index in that block."""
-        event, item, at = self.made or self.front, self._items[0], self._at
+        event, item, at = self._made or self.front, self._items[0], self._at
         self._count -= 1
         self._block = None
-        self.made = following = next(self._events, None)
+        self._made = following = next(self._events, None)
         if following is None:
             self._bytes -= _bytes(self._items.popleft())
             self._at = 0
@@ -162,10 +162,8 @@ class ReadyQueue:
         item = self._items[0]
         if isinstance(item, DeliverLost):
             return None if events_only or item.g > through or self._blocks(item) else self.pop()[1]
-        end = self._end(item, max_events)
-        if item.rows.g.item(end - 1) > through:
-            end = self._at + int(item.rows.g[self._at : end].searchsorted(through, side="right"))
-        return None if end == self._at else self.take_block(end - self._at)
+        count = self._part(item, self._end(item, max_events)).count_through(through)
+        return self.take_block(count) if count else None
 
     def take_block(self, count: int) -> Deliveries:
         """Remove and return the first `count` events of those that `block` returns."""
@@ -173,7 +171,7 @@ class ReadyQueue:
         assert isinstance(item, Deliveries), "a loss is taken as events"
         taken, self._block = self._part(item, end), None
         self._count -= len(taken)
-        self._at, self.made = end, None
+        self._at, self._made = end, None
         if end == len(item):
             self._bytes -= _bytes(self._items.popleft())
             self._at = 0

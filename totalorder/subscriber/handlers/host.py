@@ -38,7 +38,6 @@ class Source(Protocol):
     marks: Marks | None
     marked: int
     marked_filter: Any
-    has_fast_path: bool
     is_paused: bool
     options: Options
     is_stopped: bool

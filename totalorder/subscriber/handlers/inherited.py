@@ -35,7 +35,6 @@ class MarkedEventFilter:
         """How many events were compared with marks, and the delivery numbers of the last one and the last returned."""
         self._skipped: Event | Lost | None = None
         self._settle_at = 0.0
-        self._had_fast_path, source.has_fast_path = source.has_fast_path, False
 
     def take(self) -> Event | Lost | None:
         """See StreamSource."""
@@ -93,4 +92,3 @@ class MarkedEventFilter:
         self._settle_at = source.clock() + _SETTLE_S
         if not self._unseen and committed >= self._through and self._marks.forget_inherited():
             source.marked_filter = None
-            source.has_fast_path = self._had_fast_path and not source.is_draining

@@ -159,6 +159,10 @@ class LivePart(NamedTuple):
         rest = repeat(None), repeat(None), positions, tags, count(self.first + rows.start), repeat(self.origin)
         return map(tuple.__new__, repeat(LiveEvent), zip(*fields, *rest, strict=False))
 
+    def batch(self, rows: range) -> "LiveBatch[Any]":
+        """Return some of the events, at least one, as a batch."""
+        return LiveBatch((), LazyEvents([(self, rows)]), self.origin)
+
     def texts(self, rows: range) -> list[str]:
         """Return `position_text` of some of the events."""
         positions, some = self.positions, slice(rows.start, rows.stop)

@@ -11,10 +11,10 @@ from totalorder.errors import LimitExceeded
 from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.ack_tracker import MAX_UNACKNOWLEDGED
-from totalorder.subscriber.delivery.columns import EventColumns, EventPlaces
+from totalorder.subscriber.delivery.columns import EventPlaces
 from totalorder.subscriber.delivery.effects import Deliveries, Tag
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.live.unconfirmed import Unconfirmed
+from totalorder.subscriber.live.unconfirmed import Rows, Unconfirmed
 
 if TYPE_CHECKING:  # A Reader would load the encoder of receipts.
     from totalorder.subscriber.receipts.log import ReceiptLog
@@ -94,11 +94,12 @@ class Ledger:
         self.delivered_live += 1
         return self.last_delivered
 
-    def deliver_run(self, events: EventColumns) -> tuple[int, Ints]:
-        """Do the same for at most `room` events. Returns the first one's number, and the checksum after each."""
-        first = self._next_numbers(len(events))[0]
-        self.delivered_live += len(events)
-        return first, self.unconfirmed.extend(first, events)
+    def deliver_run(self, rows: Rows) -> int:
+        """Do the same for at most `room` events, and return the first one's number."""
+        first = self._next_numbers(len(rows))[0]
+        self.delivered_live += len(rows)
+        self.unconfirmed.extend(first, rows)
+        return first
 
     def note_tag(self, first: int, tag: Tag | None) -> None:
         """Record the tag of the live deliveries from this one on."""

@@ -4,6 +4,8 @@ from collections.abc import Iterable, Sequence
 from itertools import repeat
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.subscriber.delivery.columns import EventColumns
@@ -106,14 +108,12 @@ class LivePositions(NamedTuple):
 
     def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[PositionParts]:
         """See StampedPositions."""
-        records = zip(*located, strict=True)
-        g, scope, prefix = self.g, self.scope, self.prefix
-        columns = (column[rows].tolist() for column in (self.keys, self.last_g, self.checksums))
-        each = zip(records, *columns, strict=True)
-        return [
-            PositionParts(g, "e", tuple(key), record, (max(events, last_g - g), events, scope, checksum, prefix))
-            for events, (record, key, last_g, checksum) in enumerate(each, self.earlier + rows.start + 1)
-        ]
+        g, last_g = self.g, self.last_g[rows]
+        counts = np.arange(first := self.earlier + rows.start + 1, first + len(last_g))
+        spans, checksums = np.maximum(counts, last_g - g).tolist(), self.checksums[rows].tolist()
+        windows = zip(spans, counts.tolist(), repeat(self.scope), checksums, repeat(self.prefix))
+        keys, records = zip(*self.keys[rows].T.tolist(), strict=True), zip(*located, strict=True)
+        return map(tuple.__new__, repeat(PositionParts), zip(repeat(g), repeat("e"), keys, records, windows))
 
 
 class PositionIssuer:
@@ -149,11 +149,10 @@ class PositionIssuer:
         self.last = PositionParts(self._g, "e", key, record, self._window(last_g))
         return self.last
 
-    def live_run(self, events: EventColumns, keys: Ints, last_g: Ints, checksums: Ints) -> LivePositions:
-        """Do the same for the ledger's newest run."""
-        prefix, earlier = self._unconfirmed.prefix, len(self._unconfirmed) - len(events)
-        self.live(_last_record(events), tuple(keys[-1].tolist()), last_g.item(-1))
-        return LivePositions(self._g, self.scope, prefix, earlier, checksums, last_g, keys)
+    def of_run(self, keys: Ints, last_g: Ints, checksums: Ints) -> LivePositions:
+        """Return the positions that the next live deliveries will have. It issues none of them."""
+        queue = self._unconfirmed
+        return LivePositions(self._g, self.scope, queue.prefix, queue.count, checksums, last_g, keys)
 
     def stamped(self, g: int, record: Located, key: Key) -> PositionParts:
         """Return the position of an event that its stamp delivered. `key` may be only the slice time, or empty."""
@@ -162,7 +161,7 @@ class PositionIssuer:
 
     def stamped_block(self, events: EventColumns, positions: StampedPositions) -> None:
         """Note that the positions of a block were issued."""
-        (last,) = positions.of(slice(len(events) - 1, None), list(zip(_last_record(events))))
+        (last,) = positions.of(slice(len(events) - 1, None), list(zip(last_record(events))))
         self.last = expanded(last)
 
     def progress(self, time_ms: int | None, unstamped: tuple[str, int, int] | None, last_g: int) -> PositionParts:
@@ -188,6 +187,7 @@ class PositionIssuer:
         return max(queue.count, last_g - self._g), queue.count, self.scope, queue.checksum, queue.prefix
 
 
-def _last_record(events: EventColumns) -> Located:
+def last_record(events: EventColumns) -> Located:
+    """Return where the last event's record is."""
     source = events.sources[events.source.item(-1)]
     return source.topic_id, source.partition, events.records.offsets.item(-1)

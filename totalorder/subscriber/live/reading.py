@@ -2,14 +2,12 @@
 
 from contextlib import suppress
 from itertools import takewhile
-from typing import Any
 
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition, Transport, headers_of
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
-from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.live.ledger import record_of
 from totalorder.subscriber.live.output.gate import Gate
 from totalorder.subscriber.live.session import LiveSession
@@ -68,13 +66,6 @@ class LiveReading(LiveSession[ReaderSession]):
             batches = [assembler.add(record.value, headers_of(record), offset=record.offset) for record in records]
             return sorted(filter(None, batches), key=lambda batch: batch.batch)
         return []
-
-    def deliver_batch(self, max_events: int) -> EventBatch[Any]:
-        """See Deliverer. A Reader has no periodic writes between two batches, so they can share one prepared block."""
-        if (batch := self._prepared.take_batch(max_events)) is None and len(self.stamped.ready) > 2 * max_events:
-            self._prepared.prepare()
-            batch = self._prepared.take_batch(max_events)
-        return super().deliver_batch(max_events) if batch is None else batch
 
     def _new_gate(self, stamped: ReaderSession) -> Gate:  # noqa: ARG002
         return Gate(self.machine, self._live_feed, self.ledger, has_end=self._options.until is not None)

@@ -19,6 +19,7 @@ from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.event_partition import record_label
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.fetch.cursor import Block
 from totalorder.subscriber.fetch.tails import LogTails
 from totalorder.subscriber.live.feed import LiveFeed
 from totalorder.subscriber.live.late_limit import LateLimit
@@ -29,7 +30,6 @@ from totalorder.subscriber.live.ordering.machine import LiveMachine
 from totalorder.subscriber.live.ordering.obstacles import Obstacle
 from totalorder.subscriber.live.output.deliverer import Deliverer
 from totalorder.subscriber.live.output.gate import Gate
-from totalorder.subscriber.live.output.prepared import PreparedEvents
 from totalorder.subscriber.live.places import PositionParts
 from totalorder.subscriber.live.replay import replay
 from totalorder.subscriber.live.schedule import CONFIRM_S, IDLE_CONFIRM_S, QUIET_CONFIRM_S, StampSchedule
@@ -42,10 +42,6 @@ LOG = logging.getLogger("totalorder.subscriber")
 _STAMPS_WAIT_S = 0.05
 """The longest wait for stamps before the log is read again."""
 _MAX_POLLS = 50
-_AT_ONCE_S = 0.02
-"""For this long after a delivery, the next ones need no check for periodic work."""
-_TIMED_S = 0.001
-"""The resolution of the times in receipts."""
 _REACH = 8_192
 """How many records back the log is searched for the stamps' place. Otherwise the next batch shows that place."""
 _STALLED_S = 2.0
@@ -66,6 +62,8 @@ class LiveSession(Observer, ABC, Generic[S]):
     """
 
     reach: int | None = _REACH
+    due_at = math.inf
+    """See StampedSession. No periodic work of live delivery is urgent enough to end a cursor early."""
     gives_positions = True
     is_watched = False
     """Whether a caller waits for delivery to advance, even without events. The log is then read without a rest."""
@@ -73,7 +71,7 @@ class LiveSession(Observer, ABC, Generic[S]):
     """Whether the stamped session must notice new topics soon, to subscribe to them."""
 
     def __init__(self, stamped: S, transport: Transport, options: Options) -> None:
-        self._options, self._clock = options, options.clock
+        self.stamped, self._options, self._clock = stamped, options, options.clock
         self.machine = LiveMachine(
             domain=options.domain,
             subscriber_id=options.id or None,
@@ -85,51 +83,34 @@ class LiveSession(Observer, ABC, Generic[S]):
         self.ledger = Ledger(
             has_acks=bool(options.id), max_unconfirmed=options.max_unconfirmed, receipts=stamped.receipts
         )
-        """It lacks the prepared events that were just taken. `_deliverer.ledger` has them."""
         self._checkpoints = CheckpointQueue()
         self._live_feed = LiveFeed(transport, options, self.machine)
         self._state = SessionState(self._clock)
         self._late_limit = LateLimit(self.machine, options) if options.late_limits else None
         self.gate = self._new_gate(stamped)
         self.monitor = LiveMonitor(self.machine, self.ledger, options)
-        self._prepared = PreparedEvents(
-            Deliverer(
-                stamped,
-                options,
-                machine=self.machine,
-                feed=self._live_feed,
-                ledger=self.ledger,
-                checkpoints=self._checkpoints,
-                gate=self.gate,
-                state=self._state,
-                confirm=self._confirm,
-                reach=self.reach,
-                has_positions=self.gives_positions and options.live and self._late_limit is None,
-            )
+        self._deliverer = Deliverer(
+            stamped,
+            options,
+            machine=self.machine,
+            feed=self._live_feed,
+            ledger=self.ledger,
+            checkpoints=self._checkpoints,
+            gate=self.gate,
+            state=self._state,
+            confirm=self._confirm,
+            reach=self.reach,
+            has_positions=self.gives_positions and options.live and self._late_limit is None,
         )
         self._tails = LogTails(transport, options)
         stamped.attach(self, self._live_feed.fetched, self._tails)
         self.held = False
         """Whether delivery is paused."""
         self._schedule = StampSchedule(self.machine)
-        self._at_once_until = self._timed_until = -math.inf
-        """Until when `at_once` may deliver events, and until when it may do so without noting the time."""
-        self._journal = None if stamped.receipts is None else stamped.receipts.journal
         self._is_replaying = False
         self._frontier_g, self._stalled_at = -1, math.inf
         self._searched_g = -1
         """The g of the last landmarks for which the whole log was searched."""
-        self._newest: Event | None = None
-        """The last event that `at_once` has returned."""
-
-    @property
-    def _deliverer(self) -> Deliverer:
-        return self._prepared.deliverer
-
-    @property
-    def stamped(self) -> S:
-        """The stamped session, which knows of every event that the application has taken from it."""
-        return self._prepared.deliverer.stamped  # type: ignore[return-value]
 
     # --- implemented for a Subscriber and for a Reader ----------------------------------------------------------------
 
@@ -199,17 +180,17 @@ class LiveSession(Observer, ABC, Generic[S]):
     @property
     def last_delivered(self) -> int:
         """The number of the last delivery to the application."""
-        return self.ledger.last_delivered + self._prepared.taken
+        return self.ledger.last_delivered
 
     @property
     def delivered_g(self) -> int:
         """The greatest g that is known to be delivered."""
-        return self._prepared.delivered_g
+        return self.stamped.delivered_g
 
     @property
     def available(self) -> int:
         """See Deliverer."""
-        return self._prepared.available
+        return self._deliverer.available
 
     @property
     def frontier(self) -> PositionParts | None:
@@ -219,13 +200,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         """
         if not self._deliverer.has_positions:
             return None
-        positions = self._deliverer.positions
         time_ms, unstamped, bound = self.machine.queue.progress if self._follows_log() else (None, None, 0)
-        before = positions.last
-        found = positions.progress(time_ms, unstamped, bound + self._checkpoints.leases)
-        if found.key != before.key:
-            self._prepared.discard()  # their positions start from the earlier key
-        return found
+        return self._deliverer.positions.progress(time_ms, unstamped, bound + self._checkpoints.leases)
 
     @property
     def passed(self) -> dict[Source, int]:
@@ -244,7 +220,6 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Process new records, waiting up to `timeout_s` if there are none. Returns their number."""
         self._check_named()
         now = self._clock()
-        self._at_once_until = self._timed_until = -math.inf
         if not self._live_feed.is_open:
             self._confirm()
             self._open()
@@ -388,36 +363,11 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def deliver_next(self) -> Event | Lost | None:
         """Return the next item, or None if there is none, Kafka is unreachable or a callback must run first."""
-        if (event := self._prepared.take()) is not None:
-            return event
-        deliverer, ready = self._deliverer, self.stamped.ready
-        if not ready and deliverer.available and not self.gate.reserve():
-            return None
-        self._at_once_until = self._clock() + _AT_ONCE_S
-        if ready:
-            self._prepared.prepare()
-            return self._prepared.take() or deliverer.deliver_stamped()
-        return deliverer.deliver_live() if deliverer.available else None
+        return self._deliverer.deliver_next()
 
-    def at_once(self) -> Event | None:
-        """Fast path: return the next event if that needs no I/O and no periodic work. See Session.at_once."""
-        if self.held or (self._clock() >= self._timed_until and not self._note_time()):
-            return None
-        if (event := self._prepared.take()) is None:
-            deliverer = self._prepared.deliverer
-            if not deliverer.stamped.ready and deliverer.available and self.gate.is_next_free():
-                event = deliverer.deliver_live()
-        self._newest = event
-        return event
-
-    def _note_time(self) -> bool:
-        """Note the time of the next deliveries. Returns False instead if periodic work must come first."""
-        if (now := self._clock()) >= self._at_once_until:
-            return False
-        self._timed_until = min(now + _TIMED_S, self._at_once_until)
-        if self._journal is not None:
-            self._journal.note_taken(self.last_delivered + 1)
-        return True
+    def next_block(self, max_events: int) -> Block | None:
+        """See Blocks."""
+        return self._deliverer.next_block(max_events)
 
     def deliver_batch(self, max_events: int) -> EventBatch[Any]:
         """See Deliverer."""

@@ -211,21 +211,13 @@ class LiveSubscription(LiveSession[Session]):
         """Acknowledge everything up to delivery number `sequence`. The position follows its stamps."""
         self.ledger.acknowledge(sequence)
 
-    def acknowledge_newest(self, item: Event) -> bool:
-        """Acknowledge the last event of `at_once`, which needs no checks. Return False for anything else."""
-        if item is not self._newest:
-            return False
-        if (sequence := item.sequence) > self.ledger.acknowledged:
-            self.ledger.acknowledged = sequence
-        return True
-
     def acknowledge_filtered(self) -> None:
         """Acknowledge everything delivered so far."""
         self.ledger.acknowledge(self.last_delivered)
 
     def pass_acknowledgements(self) -> None:
         """Pass the acknowledgements of confirmed deliveries to the stamped session, which saves them when due."""
-        if self.stamped.stored is None and (sequence := self._deliverer.ledger.take_acknowledged()):
+        if self.stamped.stored is None and (sequence := self.ledger.take_acknowledged()):
             self.stamped.acknowledge_soon(sequence)
 
     def acknowledged_ahead(self) -> Ahead | None:
@@ -242,7 +234,7 @@ class LiveSubscription(LiveSession[Session]):
 
     def _confirm_committed(self, sequence: int) -> tuple[int, int | None]:
         """See StoreSync.confirm."""
-        ledger = self._deliverer.ledger
+        ledger = self.ledger
         ledger.acknowledge(sequence)
         is_confirmed = not ledger.unconfirmed or ledger.unconfirmed.head.sequence > sequence
         return ledger.take_acknowledged(), ledger.acknowledged_g if is_confirmed else None
@@ -314,7 +306,7 @@ class LiveSubscription(LiveSession[Session]):
 
     def stamped_copy(self, event: Event) -> Event:
         """Return an unacknowledged event with its `g` and `n`, which are 0 unless the job gives them promptly."""
-        ledger = self._deliverer.ledger
+        ledger = self.ledger
 
         def is_decided() -> bool:
             return ledger.stamp_of(event.sequence) is not None or self._is_settled()
@@ -338,7 +330,7 @@ class LiveSubscription(LiveSession[Session]):
             delivered=self.last_delivered - metrics.filtered,
             unacknowledged=self.last_delivered - ledger.acknowledged,
             ready=self.available,
-            lag_events=max(self.available, metrics.lag_events - unconfirmed - self._prepared.taken),
+            lag_events=max(self.available, metrics.lag_events - unconfirmed),
             lag_s=self.machine.buffers.age_s(now_s) if unconfirmed else metrics.lag_s,
             live=ledger.delivered_live,
             live_share=self.monitor.share,

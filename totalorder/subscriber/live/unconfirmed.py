@@ -5,8 +5,9 @@ from collections import deque
 from typing import NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
-from totalorder.kafka.block import CRC, OFFSET, Ints
+from totalorder.kafka.block import CRC, OFFSET
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns, EventPlaces
@@ -18,6 +19,7 @@ _FEW = 24
 """For up to this many events, a loop is faster than NumPy."""
 _ROW = np.dtype([("source", "<u4"), ("offset", "<i8"), ("crc", "<u4"), ("checksum", "<u4")])
 _PACKED = struct.Struct("<IqII")
+Rows = npt.NDArray[np.void]
 
 
 class Head(NamedTuple):
@@ -74,26 +76,30 @@ class Unconfirmed:
         self._rows += _PACKED.pack(number, offset, crc, self.checksum)
         self._count(sequence, 1)
 
-    def extend(self, sequence: int, events: EventColumns) -> Ints:
-        """Add a run that is numbered from `sequence`. Returns the checksum after each event."""
+    def rows_of(self, events: EventColumns) -> Rows:
+        """Return what `extend` needs to add these events next. Its column "checksum" has the `fold` after each."""
         if len(events) <= _FEW:
-            return self._extend_few(sequence, events)
+            return self._rows_of_few(events)
         numbers = [self._numbers.get(source) or self._number(source) for source in events.sources]
         number, term = np.array((numbers, [self._terms[each] for each in numbers])).take(events.source, axis=1)
         rows, records = np.empty(len(events), _ROW), events.records
-        rows["checksum"] = checksums = fold_all(self.checksum, term, records.offsets, records.crcs)
+        rows["checksum"] = fold_all(self.checksum, term, records.offsets, records.crcs)
         rows["source"], rows["offset"], rows["crc"] = number, records.offsets, records.crcs
-        self._rows += rows.tobytes()
-        self.checksum = checksums.item(-1)
-        self._count(sequence, len(events))
-        return checksums
+        return rows
 
-    def _extend_few(self, sequence: int, events: EventColumns) -> Ints:
-        checksums: list[int] = []
+    def _rows_of_few(self, events: EventColumns) -> Rows:
+        packed, checksum = bytearray(), self.checksum
         for source, row in zip(events.each_source(), events.records.table.tolist(), strict=True):
-            self.append(sequence + len(checksums), source, row[OFFSET], row[CRC])
-            checksums.append(self.checksum)
-        return np.array(checksums)
+            number = self._numbers.get(source) or self._number(source)
+            checksum = fold(checksum, self._terms[number], 0, row[OFFSET], row[CRC])
+            packed += _PACKED.pack(number, row[OFFSET], row[CRC], checksum)
+        return np.frombuffer(packed, _ROW)
+
+    def extend(self, sequence: int, rows: Rows) -> None:
+        """Add the next of those rows, which are numbered from `sequence`."""
+        self._rows += rows.tobytes()
+        self.checksum = rows.item(-1)[-1]
+        self._count(sequence, len(rows))
 
     def _number(self, source: Source) -> int:
         self._sources.append(source)

@@ -370,20 +370,14 @@ class ReaderSession(StampedSession[ReaderMachine]):
     def confirm_next(self) -> Event | Lost:
         """Take the next ready item without any check. On its own, this is for an event that was delivered live."""
         event, _, _ = self.ready.pop()
-        self.delivered_g = event.g
+        self.delivered_g, self.last_delivered = event.g, self.last_delivered + 1
         return event
 
     def _note_delivered(self, item: Deliveries | DeliverLost) -> int:
         """Record an item that has left the ready queue, and return its number of deliveries."""
         self.delivered_g, size = (item.g, 1) if isinstance(item, DeliverLost) else (int(item.rows.g[-1]), len(item))
+        self.last_delivered += size
         return size
-
-    def at_once(self) -> Event | None:
-        """Return the next event if it is already built. None does not mean that the queue is empty."""
-        if not isinstance(event := self.ready.made, Event):
-            return None
-        self.confirm_next()
-        return event
 
     def deliver_batch(self, max_events: int) -> EventBatch[Any]:
         """Return up to `max_events` ready events. Raises EventsLost like `deliver_next`."""

@@ -4,7 +4,6 @@ The session moves records between a Transport and the machine and keeps the time
 delivered. Nothing runs in the background: the caller that waits for events calls `pump`.
 """
 
-import math
 from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -32,6 +31,7 @@ from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.stamp_gap import Hole
 from totalorder.subscriber.delivery.waits import Wait
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.fetch.cursor import Block
 from totalorder.subscriber.fetch.losses import SKIP_REMEDY, without_order
 from totalorder.subscriber.fetch.ready_queue import lag_s
 from totalorder.subscriber.fetch.topic_names import topics_of
@@ -65,8 +65,6 @@ _MAX_READY = 4
 """The ready queue holds up to this many times `max_buffered` events."""
 _BACKLOG = 16
 """With this many events ready, an `ack` saves its receipt in the position record, and receipts are sent in batches."""
-_AT_ONCE_S = 0.001
-"""For this long, events are delivered without checking for periodic work. Receipts have millisecond resolution."""
 _NEWS_S = 1.0
 """Grants are read and receipts sent at least this often, however many events are ready."""
 
@@ -93,8 +91,6 @@ class Session(StampedSession[DeliveryMachine]):
         """The number of events skipped because compaction had removed them. They count towards `last_delivered`."""
         self._compacted: deque[DeliverCompacted] = deque()
         """The compacted events that come after a ready event."""
-        self.last_delivered = 0
-        """The number of the last delivery to the application."""
         self.held = False
         """Whether delivery is paused. Event partitions are not read, and buffered events are kept."""
         self._machine = DeliveryMachine(**process)
@@ -115,9 +111,7 @@ class Session(StampedSession[DeliveryMachine]):
         )
         """Set only until this process has its own delivery machine."""
         self._save_at = self._pump_at = 0.0
-        self._is_concurrent = False
-        self._at_once_until = -math.inf
-        """`at_once` may deliver events until this time."""
+        self._is_concurrent = self._has_unsaved = False
         self._ownership = OwnershipCheck(transport, options, self.pump, self._fetcher.given)
         self._pace = ReservationSizer(is_live=options.live)
         self.slow_saves = SlowSaves()
@@ -233,7 +227,6 @@ class Session(StampedSession[DeliveryMachine]):
 
         `waits` lists what the caller is waiting for besides events. Returns the number of records read.
         """
-        self._at_once_until = -math.inf
         self._ownership.note()
         self._keep()
         started = self._clock()
@@ -278,7 +271,6 @@ class Session(StampedSession[DeliveryMachine]):
 
         Polling detects a takeover. If no event is ready, the caller is about to call `pump` anyway.
         """
-        self._at_once_until = -math.inf
         if self._gap_recovery is not None and self._machine.is_halted and not self.ready:
             self._skip_gap(self._gap_recovery)
         self.follow()
@@ -324,27 +316,20 @@ class Session(StampedSession[DeliveryMachine]):
         next_g = self.ready.first_g if self.ready and self._machine.follows_order else None
         return self._draining.is_over(last_delivered=self.last_delivered, ready=len(self.ready), next_g=next_g)
 
-    def at_once(self) -> Event | None:
-        """Fast path: return the next event if `tick` and `deliver_next` would have nothing else to do.
+    @property
+    def due_at(self) -> float:
+        """See StampedSession."""
+        return min(self._pump_at, self._save_at, self.subscription.renew_at)
 
-        That is the case if they ran within the last millisecond and nothing they check has changed. None does not mean
-        that the queue is empty.
-        """
-        event = self.ready.made
-        if event is None and self.ready and self._clock() < self._at_once_until:
-            event = self.ready.front
-        if not isinstance(event, Event) or event.g > self._reservations.allowed_g:
-            return None
-        if self._clock() >= self._at_once_until or self.held or self._receipt_log.full:
-            return None
-        _, item, at = self.ready.pop()
-        self.last_delivered = event.sequence
-        if event.g > self.delivered_g:
-            self.delivered_g = event.g
-        self._receipt_log.note(item, at, at + 1, self.subscription.generation)
-        if self._compacted:
-            self._skip_compacted()
-        return event
+    def next_block(self, max_events: int) -> Block | None:
+        """See Blocks."""
+        return None if self._receipt_log.full else self._block_through(max_events, self.free_g)
+
+    @property
+    def free_g(self) -> int:
+        """The g up to which ready events need neither a reservation nor a callback."""
+        change_g = self.reporter.through
+        return self._reservations.allowed_g if change_g is None else min(self._reservations.allowed_g, change_g)
 
     def deliver_next(self) -> Event | Lost | None:
         """Return the next ready event, or None if Kafka is unreachable or a callback must run first.
@@ -362,10 +347,8 @@ class Session(StampedSession[DeliveryMachine]):
         """Take the next ready item without any check. On its own, this is for an event that was delivered live."""
         event, item, at = self.ready.pop()
         self.last_delivered, self.delivered_g = event.sequence, max(self.delivered_g, event.g)
-        now = self._clock()
         self._receipt_log.note(item, at, at + 1, self.subscription.generation)
         self._skip_compacted()
-        self._allow_fast_path(now)
         return event
 
     def _note_delivered(self, item: Deliveries | DeliverLost) -> int:
@@ -379,10 +362,6 @@ class Session(StampedSession[DeliveryMachine]):
         self._skip_compacted()
         return size
 
-    def _allow_fast_path(self, now: float) -> None:
-        if not self.reporter.news and self.reporter.through is None:
-            self._at_once_until = min(now + _AT_ONCE_S, self._pump_at, self._save_at, self.subscription.renew_at)
-
     def deliver_batch(self, max_events: int) -> EventBatch[Any]:
         """Return up to `max_events` ready events, or none if Kafka is unreachable or a callback must run first."""
         if self.reporter.through is not None and self.reporter.holds_back(self.ready.first_g):
@@ -390,11 +369,7 @@ class Session(StampedSession[DeliveryMachine]):
         self.ready.check_next()
         if self.ready.first_g > self._reservations.allowed_g and not self._reserve_ready(max_events):
             return EventBatch((), ())
-        change_g = self.reporter.through
-        through = self._reservations.allowed_g if change_g is None else min(self._reservations.allowed_g, change_g)
-        batch = self._take_batch(max_events, through)
-        self._allow_fast_path(self._clock())
-        return batch
+        return self._take_batch(max_events, self.free_g)
 
     def _skip_compacted(self) -> None:
         """Skip the compacted events that come next. They need no reservation, because they cannot be redelivered."""
@@ -481,10 +456,9 @@ class Session(StampedSession[DeliveryMachine]):
         self._reservations.reserve(through)
 
     def acknowledge_soon(self, sequence: int) -> None:
-        """Acknowledge like `acknowledge`, but leave the write to `save_if_due`."""
+        """Acknowledge like `acknowledge`, but leave the write to the next `save_if_due` or periodic save."""
         self._machine.acknowledge(sequence)
-        if self._options.save_interval_s == 0:
-            self._save_at = -math.inf
+        self._has_unsaved = True
 
     def save_within(self, seconds: float) -> None:
         """Make a save due in this time at the latest, unless the application has chosen an interval."""
@@ -492,7 +466,10 @@ class Session(StampedSession[DeliveryMachine]):
             self._save_at = min(self._save_at, self._clock() + seconds)
 
     def save_if_due(self) -> None:
-        """Run the periodic writes without polling."""
+        """Run the periodic writes without polling, and save what `acknowledge_soon` has left."""
+        if self._has_unsaved:
+            self._has_unsaved = False
+            self.save_within(0.0)
         self._keep()
 
     # --- deleted stamps -----------------------------------------------------------------------------------------------

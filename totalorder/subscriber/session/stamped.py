@@ -1,5 +1,6 @@
 """The base class of Session and ReaderSession."""
 
+import math
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -9,6 +10,7 @@ from totalorder.errors import Contradiction, Error, EventsLost, HistoryLost, Rej
 from totalorder.kafka.compacted import unread_yet
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.damage import Damage
+from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.batch import EventBatch
@@ -17,6 +19,7 @@ from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effe
 from totalorder.subscriber.delivery.event_partition import MissingEvent
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.fetch.cursor import Block
 from totalorder.subscriber.fetch.fetcher import DomainFetcher, FetchListener
 from totalorder.subscriber.fetch.history import HistoryCheck, without_positions
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
@@ -64,6 +67,8 @@ class StampedSession(FetchListener, Generic[M]):
         )
         self.delivered_g = 0
         """The greatest g delivered to the application. A Reader's starts at its start position."""
+        self.last_delivered = 0
+        """The number of the last delivery to the application."""
         self.witnesses = Witnesses()
         self._last_batch = self._incarnation = 0
 
@@ -77,8 +82,6 @@ class StampedSession(FetchListener, Generic[M]):
     def confirm_next(self) -> Event | Lost: ...
     @abstractmethod
     def _note_delivered(self, item: Deliveries | DeliverLost) -> int: ...
-    @abstractmethod
-    def at_once(self) -> Event | None: ...
     @abstractmethod
     def _apply(self, effects: Iterable[Effect]) -> None: ...
 
@@ -97,6 +100,25 @@ class StampedSession(FetchListener, Generic[M]):
         """The g through which every event has been taken from the ready queue."""
         g = self._machine.frontier
         return min(g, self.ready.first_g - 1) if self.ready else g
+
+    @property
+    def due_at(self) -> float:
+        """When the next delivery must be a checked one, because periodic work is due."""
+        return math.inf
+
+    def next_block(self, max_events: int) -> Block | None:
+        """See Blocks."""
+        return self._block_through(max_events, MAX_COUNT)
+
+    def _block_through(self, max_events: int, through: int) -> Block | None:
+        """Return up to `max_events` ready events, with no g above `through`."""
+        if (found := self.ready.block(max_events)) is None or not (size := found.count_through(through)):
+            return None
+
+        def batch(rows: range) -> EventBatch[Any]:
+            return EventBatch((), [found.part(rows.start, rows.stop)], self.ready.origin)
+
+        return Block(size, batch, lambda rows: self.confirm_block(len(rows)))
 
     def confirm_block(self, count: int) -> None:
         """Like `confirm_next`, for the first events of the next block."""

@@ -27,10 +27,13 @@ class _Source(Protocol):
 
     @property
     def tracker(self) -> SubscriptionTracker: ...
+    def record_taken(self) -> None: ...
 
 
 class _Guard(Protocol):
     """The part of a CallGuard that a call uses."""
+
+    failure: Error | None
 
     @property
     def is_handling(self) -> bool: ...
@@ -97,10 +100,15 @@ class SyncCall:
         if not request.is_done:
             self._note_unfinished()
             # The application may not poll again soon. Only its own thread may use its store.
-            self._guard.borrow(lambda: self._tracker.observe(reads_store=may_block and self._guard.is_last_thread))
+            self._guard.borrow(lambda: self._observe(reads_store=may_block and self._guard.is_last_thread))
         if request.is_done:
             self._tracker.note_caught_up()
         return request.is_done
+
+    def _observe(self, *, reads_store: bool) -> None:
+        if self._guard.failure is None:
+            self._source.record_taken()
+            self._tracker.observe(reads_store=reads_store)
 
     def _note_unfinished(self) -> None:
         if (event := self._source.oldest_unfinished()) is not self._unfinished:

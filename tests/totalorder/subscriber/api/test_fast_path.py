@@ -1,4 +1,4 @@
-"""The fast path, which delivers without checking for periodic work, has no observable effect."""
+"""The cursor, which delivers without checking for periodic work, has no observable effect."""
 
 import json
 import random
@@ -66,7 +66,7 @@ def life(seed: int, m: int) -> tuple[list[Any], list[Receipt], list[Any], list[i
 @pytest.mark.parametrize("seed", range(10))
 def test_fast_path_matches_the_slow_path(seed: int, m: int, monkeypatch: pytest.MonkeyPatch) -> None:
     seen, receipts, saved, times_ms = life(seed, m=m)
-    monkeypatch.setattr(Session, "at_once", lambda _: None)
+    monkeypatch.setattr(Session, "next_block", lambda *_: None)
     *reference, reference_times_ms = life(seed, m=m)
     assert [seen, receipts, saved] == reference
     assert {slow_ms - fast_ms for fast_ms, slow_ms in zip(times_ms, reference_times_ms, strict=True)} <= {0, 1}
@@ -76,7 +76,7 @@ def test_fast_path_matches_the_slow_path(seed: int, m: int, monkeypatch: pytest.
 @pytest.mark.parametrize(("where", "topics"), [(None, "abc"), ("_topic <> 'b'", "ac")])
 def test_most_events_take_the_fast_path(where: str | None, topics: str, monkeypatch: pytest.MonkeyPatch) -> None:
     sim = Simulation()
-    subscriber = sim.subscriber("abc", where=where)
+    subscriber = sim.subscriber("abc", where=where, save_interval_s=1)
     for at in range(30):
         sim.publish("abc"[at % 3])
     await_ready(subscriber, 30)

@@ -81,7 +81,8 @@ class History:
     def pieces(self):
         run = self.run()
         while run.left:
-            yield run.take(self.rng.randint(1, run.left))[0]
+            yield run.peek(count := self.rng.randint(1, run.left))[0]
+            run.drop(count)
 
     def latest(self, source, begin, end):
         return max((one.timestamp_ms for one in self.logs[source] if begin <= one.offset < end), default=UNKNOWN)
@@ -98,7 +99,8 @@ def test_a_run_has_the_order_and_keys_of_its_slices(monkeypatch, kernel, seed):
             fields, _, _, _, key = run.take_row()
             found.append((fields[6], key))
         else:
-            events, keys = run.take(min(run.left, 5))
+            events, keys = run.peek(count := min(run.left, 5))
+            run.drop(count)
             found += zip(events.records.values(), map(tuple, keys.tolist()), strict=True)
     assert found == [(record.value, key) for record, key in history.expected]
 
@@ -162,7 +164,7 @@ def test_confirmation_stops_at_the_first_difference(field, at):
         if number == at:
             row[field] = row[field]._replace(topic_id="other") if field == "source" else row[field] + 1
         ledger.append(number, **row)
-    assert ledger.count_equal(history.run().take(30)[0]) == at
+    assert ledger.count_equal(history.run().peek(30)[0]) == at
 
 
 def write_slices(sim, count):

@@ -208,10 +208,10 @@ class LiveMachine:
             self._advance()
         return row
 
-    def take_run(self, max_events: int, g_limit: int) -> tuple[EventColumns, Ints, Ints]:
-        """Remove up to `max_events` events that are not late. Only the first slice's `g_bound` may exceed `g_limit`.
+    def next_run(self, max_events: int, g_limit: int) -> tuple[EventColumns, Ints, Ints]:
+        """Return up to `max_events` events that are not late. Only the first slice's `g_bound` may exceed `g_limit`.
 
-        Returns the events, their keys and the `g_bound` of each.
+        Returns the events, their keys and the `g_bound` of each. They stay in the machine until `drop_run`.
         """
         run, bound = self._ordered, self.queue.passed_g
         max_events = run.count_reaching(budget.BATCH_BYTES, max_events)
@@ -223,11 +223,15 @@ class LiveMachine:
                 break
             times.append(queued.time_ms)
             bounds.append(bound)
-        events, keys = run.take(min(max_events, run.count_through(times[-1])))
-        self._advance()
+        events, keys = run.peek(min(max_events, run.count_through(times[-1])))
         if len(bounds) == 1:
             return events, keys, np.array(bounds).repeat(len(keys))
         return events, keys, np.array(bounds)[np.array(times).searchsorted(keys[:, TIME])]
+
+    def drop_run(self, count: int) -> None:
+        """Remove the first of those events."""
+        self._ordered.drop(count)
+        self._advance()
 
     @property
     def is_following(self) -> bool:
@@ -301,7 +305,7 @@ class LiveMachine:
         self.late.given_up.clear()
         self.frontier_ms = max(self.frontier_ms, queued.time_ms)
         if self._ordered.left and self._ordered.time_ms() <= queued.time_ms:
-            self._ordered.take(self._ordered.count_through(queued.time_ms))
+            self._ordered.drop(self._ordered.count_through(queued.time_ms))
         self.builder.awaited, self.builder.large = {}, None
         self._is_stale = True
 

@@ -9,7 +9,6 @@ import numpy.typing as npt
 from totalorder.kafka.block import EMPTY, Ints, RecordBlock
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventColumns
-from totalorder.subscriber.event import AT_ONCE
 from totalorder.subscriber.fetch.topic_names import topics_of
 from totalorder.subscriber.live.ordering import run_kernel
 from totalorder.subscriber.live.ordering.keys import OFFSET, TAU, TIME, UNKNOWN, unknown_keys
@@ -20,6 +19,8 @@ Blocks = Mapping[Source, list[RecordBlock]]
 """Records of several partitions, each in log order."""
 Row = tuple[tuple[Any, ...], Source, int, int, Key]
 """An event's fields from `topic` to `timestamp_ms`, its partition and offset, the crc32 of its value, and its key."""
+_ROWS = 8
+"""How many rows are built at a time. The events after the first are usually taken as a block."""
 _NO_EVENTS, _NO_KEYS = EventColumns(EMPTY, EMPTY.offsets, (), EMPTY.offsets, ()), unknown_keys(0)
 
 
@@ -48,22 +49,21 @@ class Run:
             return min(self.left, max_events)
         return self._events.records[-self.left :][:max_events].count_reaching(size)
 
-    def _next(self, count: int) -> tuple[EventColumns, Ints]:
+    def peek(self, count: int) -> tuple[EventColumns, Ints]:
+        """Return the next events and their keys."""
         if count >= self.left == len(self._keys):
             return self._events, self._keys
         rows = slice(start := len(self._keys) - self.left, start + count)
         return self._events[rows], self._keys[rows]
 
-    def take(self, count: int) -> tuple[EventColumns, Ints]:
-        """Remove and return the next events and their keys."""
-        found = self._next(count)
+    def drop(self, count: int) -> None:
+        """Remove the next events."""
         self.left, self._rows = self.left - count, iter(())
-        return found
 
     def take_row(self) -> Row:
         """Remove and return the next event."""
         if (row := next(self._rows, None)) is None:
-            events, keys = self._next(AT_ONCE)
+            events, keys = self.peek(_ROWS)
             fields = zip(*events.fields(), strict=True)
             offsets, crcs = events.records.offsets.tolist(), events.records.crcs.tolist()
             self._rows = zip(fields, events.each_source(), offsets, crcs, map(tuple, keys.tolist()), strict=True)
@@ -75,7 +75,7 @@ class Run:
         """Return the run without the events that lie below their partition's floor."""
         if not self.left:
             return self
-        events, keys = self._next(self.left)
+        events, keys = self.peek(self.left)
         is_below = events.are_below({source: floor_of(source) for source in events.sources})
         return Run(events[~is_below], keys[~is_below]) if is_below.any() else self
 

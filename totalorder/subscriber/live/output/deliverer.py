@@ -1,7 +1,8 @@
 """`Deliverer`: takes the next events from whichever side has them, numbers them and gives them positions."""
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.limits import MAX_COUNT
@@ -11,6 +12,7 @@ from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.effects import Deliveries, Tag
 from totalorder.subscriber.event import Event, Lost, event_label
+from totalorder.subscriber.fetch.cursor import Block
 from totalorder.subscriber.live.confirmation import Confirmation
 from totalorder.subscriber.live.events import LateLost, LiveEvent, LivePart, live_batch
 from totalorder.subscriber.live.feed import LiveFeed
@@ -21,10 +23,21 @@ from totalorder.subscriber.live.ordering.machine import LiveMachine
 from totalorder.subscriber.live.ordering.obstacles import Obstacle
 from totalorder.subscriber.live.output.gate import Gate
 from totalorder.subscriber.live.output.key_finder import KeyFinder
-from totalorder.subscriber.live.places import PositionIssuer, PositionParts, StampedPositions
+from totalorder.subscriber.live.places import PositionIssuer, PositionParts, StampedPositions, last_record
 from totalorder.subscriber.live.states import SessionState, Signal
+from totalorder.subscriber.live.unconfirmed import Rows
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.stamped import StampedSession
+
+
+class _LiveRun(NamedTuple):
+    """Events of the machine, with what it takes to record them. `last_g` bounds the g of each."""
+
+    part: LivePart
+    keys: Ints
+    last_g: Ints
+    rows: Rows
+    tag: Tag | None
 
 
 class Deliverer:
@@ -77,6 +90,14 @@ class Deliverer:
         return bool(self._reached) and bool(block.columns.are_below(self._reached).any())
 
     # --- single items -------------------------------------------------------------------------------------------------
+
+    def deliver_next(self) -> Event | Lost | None:
+        """Return the next item, or None if there is none, Kafka is unreachable or a callback must run first."""
+        if not self._ready and self.available and not self._gate.reserve():
+            return None
+        if self._ready:
+            return self.deliver_stamped()
+        return self.deliver_live() if self.available else None
 
     def deliver_live(self) -> LiveEvent:
         """Deliver the machine's next event, which the gate must allow."""
@@ -157,6 +178,7 @@ class Deliverer:
     def deliver_batch(self, max_events: int) -> EventBatch[Any]:
         """Return up to `max_events` items. As in any batch, losses come first."""
         lost: list[Lost] = []
+        is_single = max_events == 1  # columns cost more than one event
         pieces: list[LivePart | Event] = []
         ready, room = self._ready, budget.BATCH_BYTES
         while max_events > 0 and room > 0 and self.available:
@@ -166,7 +188,8 @@ class Deliverer:
             # Anything that polls could raise, or bring a callback or a loss, and the items taken so far would be lost.
             if (lost or pieces) and not self._is_next_free():
                 break
-            if (item := self._deliver_some(min(max_events, self.ledger.room))) is None:
+            item = self.deliver_next() if is_single else self._deliver_some(min(max_events, self.ledger.room))
+            if item is None:
                 break
             if isinstance(item, Lost):
                 lost.append(item)
@@ -195,19 +218,38 @@ class Deliverer:
 
     def deliver_run(self, max_events: int) -> tuple[LivePart, Ints]:
         """Deliver the machine's next events, and return them with their keys."""
-        max_events = min(max_events, self.ledger.unconfirmed.limit - self.ledger.pending)
-        return self._take_run(max_events, self._gate.g_limit())
+        return self._take_run(min(max_events, self._unconfirmed_room), self._gate.g_limit())
+
+    @property
+    def _unconfirmed_room(self) -> int:
+        return self.ledger.unconfirmed.limit - self.ledger.pending
 
     def _take_run(self, max_events: int, g_limit: int) -> tuple[LivePart, Ints]:
-        tag, leases = self._gate.tag(), self._checkpoints.leases
-        events, keys, last_g = self._machine.take_run(max_events, g_limit - leases)
-        first, checksums = self.ledger.deliver_run(events)
-        self._note_tag(first, tag)
+        run = self._next_run(max_events, g_limit)
+        self._record_run(run, range(len(run.keys)))
+        return run.part, run.keys
+
+    def _next_run(self, max_events: int, g_limit: int) -> _LiveRun:
+        """Return the machine's next events, which stay in it."""
+        tag, leases, ledger = self._gate.tag(), self._checkpoints.leases, self.ledger
+        events, keys, last_g = self._machine.next_run(max_events, g_limit - leases)
+        rows, last_g = ledger.unconfirmed.rows_of(events), last_g + leases
+        positions = self.positions.of_run(keys, last_g, rows["checksum"]) if self.has_positions else None
+        part = LivePart(events, ledger.last_delivered + 1, len(events) if tag else 0, positions, self._ready.origin)
+        return _LiveRun(part, keys, last_g, rows, tag)
+
+    def _record_run(self, run: _LiveRun, rows: range) -> None:
+        """Record the next events of a run as delivered."""
+        some = slice(rows.start, rows.stop)
+        events = run.part.events if len(rows) == len(run.keys) else run.part.events[some]
+        self._machine.drop_run(len(rows))
+        self._note_tag(self.ledger.deliver_run(run.rows[some]), run.tag)
+
         self._reached.update(ends := events.ends())
         self._newly_reached.update(ends)
         self._state.signal(Signal.LIVE_DELIVERY)
-        positions = self.positions.live_run(events, keys, last_g + leases, checksums) if self.has_positions else None
-        return LivePart(events, first, len(events) if tag else 0, positions, self._ready.origin), keys
+        if self.has_positions:
+            self.positions.live(last_record(events), tuple(run.keys[rows[-1]].tolist()), run.last_g.item(rows[-1]))
 
     def deliver_block(self, block: Deliveries) -> LivePart | Event | Lost | None:
         """Do `deliver_stamped` for the next events at once, up to the first that it would refuse or keep waiting."""
@@ -224,7 +266,7 @@ class Deliverer:
             self._confirm()
         return part
 
-    def part_of(self, block: Deliveries, first: int) -> LivePart:
+    def _part_of(self, block: Deliveries, first: int) -> LivePart:
         """Return the next stamped events, whose keys have been found, with delivery numbers from `first`."""
         g, keys = block.rows.g, self._finder.keys(block.first, len(block))
         positions = StampedPositions(self.positions.last.key, g, keys, self._finder.are_ascending)
@@ -233,7 +275,7 @@ class Deliverer:
         return LivePart(block.columns, first, redelivered, positions if self.has_positions else None, origin)
 
     def _record_block(self, block: Deliveries) -> LivePart:
-        part = self.part_of(block, self.ledger.deliver_block(block))
+        part = self._part_of(block, self.ledger.deliver_block(block))
         if isinstance(part.positions, StampedPositions):
             self.positions.stamped_block(part.events, part.positions)
         self.confirmation.pass_block(block)
@@ -254,26 +296,37 @@ class Deliverer:
         self._confirm()
         return block.columns
 
-    # --- for PreparedEvents -------------------------------------------------------------------------------------------
+    # --- blocks for the cursor ----------------------------------------------------------------------------------------
 
-    def next_plain_block(self) -> Deliveries | None:
-        """Return the next stamped events if they need no check each. The last ready event always does."""
-        if not self.has_positions or self.ledger.pending or len(self._ready) == 1 or self._lacks_slice():
+    def next_block(self, max_events: int) -> Block | None:
+        """See Blocks."""
+        max_events = min(max_events, self.ledger.room)
+        if max_events <= 0 or not self.available or not self._gate.is_next_free():
             return None
-        return self._ready.block(len(self._ready) - 1)
+        return self._stamped_block(max_events) if self._ready else self._live_block(max_events)
 
-    def with_keys(self, block: Deliveries) -> Deliveries:
-        """Return the start of that block, as far as its keys can be found now."""
-        self._finder.find()
-        return block.part(0, min(len(block), self._finder.keyed.stop - block.first))
+    def _live_block(self, max_events: int) -> Block | None:
+        if self._machine.is_next_late:
+            return None
+        run = self._next_run(min(max_events, self._unconfirmed_room), self._gate.g_limit())
+        return Block(len(run.keys), run.part.batch, partial(self._record_run, run))
 
-    def count_free(self, block: Deliveries) -> int:
-        """Return how many of its events need no reservation, callback or acknowledgement first."""
-        return min(int(block.rows.g.searchsorted(self._gate.stamped_g_limit(), side="right")), self.ledger.room)
+    def _stamped_block(self, max_events: int) -> Block | None:
+        """The last ready event is left out, because the stamps must be confirmed after it, which may need I/O."""
+        if not self._options.live or self.ledger.pending or self._machine.late or len(self._ready) == 1:
+            return None
+        if (block := self._ready.block(min(max_events, len(self._ready) - 1))) is None or self.is_overtaken(block):
+            return None
 
-    def record_taken(self, count: int) -> None:
-        """Record that the application has taken the first events of that block."""
-        block = self._ready.block(count)
-        assert block is not None, "prepared events have left the ready queue"
-        self.stamped.confirm_block(count)
-        self._record_block(block)
+        size = block.count_through(self._gate.stamped_g_limit())
+        if self.has_positions:
+            if self._finder.lacks_slice():
+                return None
+            self._finder.find()
+            size = min(size, self._finder.keyed.stop - block.first)
+
+        def record(rows: range) -> None:
+            self.stamped.confirm_block(len(rows))
+            self._record_block(block.part(rows.start, rows.stop))
+
+        return Block(size, self._part_of(block.part(0, size), self.ledger.last_delivered + 1).batch, record)

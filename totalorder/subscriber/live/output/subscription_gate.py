@@ -105,8 +105,7 @@ class SubscriptionGate(Gate):
 
     def stamped_g_limit(self) -> int:
         """See Gate."""
-        through = self._stamped.reporter.through
-        return min(self._stamped.allowed_g, MAX_COUNT if through is None else through)
+        return self._stamped.free_g
 
     def g_limit(self) -> int:
         """See Gate."""
