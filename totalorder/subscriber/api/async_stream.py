@@ -189,14 +189,14 @@ class AsyncStream(Generic[S, Handed]):
     @property
     def _is_free(self) -> bool:
         """Whether a non-blocking call may bypass the thread. A round trip to it costs as much as 20 events."""
-        is_open = self._owner is not None and not self._closed and self._owner.is_idle
+        is_open = self._owner is not None and not self._closed and not self._owner.busy
         return is_open and self._loop is asyncio.get_running_loop()
 
     def _at_once(self) -> Handed | None:
         """Return the next event of the cursor, if the thread has nothing to do and nothing left for the application."""
         if self._taking or self._kept or self._slice is not None or not self._is_free:
             return None
-        return self._started._poll_at_once()  # type: ignore[no-any-return]
+        return self._started._poll_at_once() if self._clock() < self._yield_at else None
 
     async def _take(
         self, max_events: int, timeout_s: float, has_moved: Callable[[], bool] | None = None

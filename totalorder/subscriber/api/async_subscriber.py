@@ -100,12 +100,17 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
                     await within.run_sync(lambda connection: self._started.ack(event, within=connection))
                 else:
                     self._started.ack(event, within=within)
-        elif isinstance(event, Event) and not (self._saves_each and event.is_stamped) and self._is_free:
-            self._started.ack(event)
-            if self._acknowledged is None or event.sequence > self._acknowledged.sequence:
-                self._acknowledged = event
-        else:
+        elif not self._acknowledge_at_once(event):
             await self._do(lambda: self._started.ack(event))
+
+    def _acknowledge_at_once(self, event: object) -> bool:
+        """Acknowledge without the thread, unless that needs a write or the thread is busy."""
+        if not isinstance(event, Event) or (self._saves_each and event.is_stamped) or not self._is_free:
+            return False
+        self._started.ack(event)
+        if self._acknowledged is None or event.sequence > self._acknowledged.sequence:
+            self._acknowledged = event
+        return True
 
     async def run(
         self,

@@ -56,6 +56,8 @@ class _AsyncOuter(_Outer, Protocol):
     @property
     def _started(self) -> Hostable[Any]: ...
     def _polling(self) -> AbstractContextManager[None]: ...
+    def _at_once(self) -> Item | None: ...
+    def _acknowledge_at_once(self, event: object) -> bool: ...
     async def _do(self, work: Callable[[], T]) -> T: ...
     async def _rest(self, timeout_s: float) -> None: ...
     async def _leftover(self) -> list[Item]: ...
@@ -129,8 +131,15 @@ class BlockingHost(Host):
     async def call(self, work: Callable[[], T]) -> T:
         return work()
 
+    def take_at_once(self) -> Item | None:
+        return None if self.source.is_stopped else self._inner._poll_at_once()
+
     def next_event(self) -> Any:
         return next(self._inner, None)
+
+    def acknowledge_at_once(self, event: Item) -> bool:
+        self._inner.ack(event)
+        return True
 
     async def next_events(self, max_events: int) -> list[Item] | None:
         inner = self._inner
@@ -209,8 +218,14 @@ class AsyncHost(BlockingHost):
     async def call(self, work: Callable[[], T]) -> T:
         return await self._outer._do(work)
 
+    def take_at_once(self) -> Item | None:
+        return None if self._outer._stopped or self.source.is_stopped else self._outer._at_once()
+
     def next_event(self) -> Any:
         return anext(self._outer, None)
+
+    def acknowledge_at_once(self, event: Item) -> bool:
+        return self._outer._acknowledge_at_once(event)
 
     async def next_events(self, max_events: int) -> list[Item] | None:
         if self._outer.stopped or self._outer._closed:

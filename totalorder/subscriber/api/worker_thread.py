@@ -6,44 +6,54 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import TypeVar
 
 T = TypeVar("T")
 
 
 class WorkerThread:
-    """A daemon thread that runs submitted calls in order until `finish`."""
+    """A daemon thread that runs submitted calls in order until `finish`. Only the event loop's thread calls it.
+
+    Attributes:
+        busy: The number of unfinished calls and `paused` blocks. While it is 0, the loop may use the worker's objects.
+    """
 
     def __init__(self, name: str) -> None:
-        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._last: asyncio.Future[Any] | None = None
+        self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self.busy = 0
+        self._pause: threading.Event | None = None
+        """The end of a `paused` block that the thread does not know of, because no call has followed."""
         threading.Thread(target=self._run, name=name, daemon=True).start()
 
     def _run(self) -> None:
         while (job := self._jobs.get()) is not None:
             job()
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether all submitted calls are done. Until the next one, the loop's thread may use the worker's objects."""
-        return self._last is None or (self._last.done() and not self._last.cancelled())
-
     @asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
         """Wait for the calls submitted so far, and hold back later ones, so that the block may use their objects."""
-        resume = threading.Event()
-        reached = None if self.is_idle else self.submit(lambda: None)
-        self.submit(resume.wait)
+        reached = self.submit(lambda: None) if self.busy else None
+        self._pause = resume = threading.Event()
+        self.busy += 1
         try:
             if reached is not None:
                 await asyncio.shield(reached)
             yield
         finally:
+            self.busy -= 1
+            if self._pause is resume:
+                self._pause = None
             resume.set()
+
+    def _put(self, job: Callable[[], object] | None) -> None:
+        if self._pause is not None:
+            self._jobs.put(self._pause.wait)
+            self._pause = None
+        self._jobs.put(job)
 
     def finish(self) -> None:
         """End the thread after the calls submitted so far."""
-        self._jobs.put(None)
+        self._put(None)
 
     def submit(self, work: Callable[[], T]) -> "asyncio.Future[T]":
         """Queue `work`, and return a future of the running loop for its result or error.
@@ -59,11 +69,15 @@ class WorkerThread:
             except BaseException as error:
                 settle = partial(_fail, future, error)
             with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
-                loop.call_soon_threadsafe(settle)
+                loop.call_soon_threadsafe(self._settle, settle)
 
-        self._last = future
-        self._jobs.put(job)
+        self.busy += 1
+        self._put(job)
         return future
+
+    def _settle(self, settle: Callable[[], None]) -> None:
+        self.busy -= 1
+        settle()
 
 
 def _fail(future: "asyncio.Future[T]", error: BaseException) -> None:

@@ -166,7 +166,7 @@ class Attempts:
         if attempt > 1 and self._journal is not None:
             self._journal.note_retry(event.sequence, attempt)
         try:
-            if self._is_async or TRACING_MODULE in sys.modules:
+            if TRACING_MODULE in sys.modules:
                 with handler_span(event, id=self._host.id, attempt=attempt):
                     given = self._handler(event, *connection)
                     if self._is_async and inspect.isawaitable(given):
@@ -174,6 +174,9 @@ class Attempts:
                         return None
             else:  # even an empty span is a large part of the cost of a quick handler
                 given = self._handler(event, *connection)
+                if self._is_async and inspect.isawaitable(given):
+                    await given
+                    return None
         except Exception as error:
             return self._judge(error, in_handler=True)
         except asyncio.CancelledError as cancelled:

@@ -112,6 +112,12 @@ class Host(Protocol):
     async def call(self, work: Callable[[], T]) -> T:
         """Call a function in the polling thread."""
 
+    def take_at_once(self) -> Item | None:
+        """Return the next event if that needs no waiting. None does not mean that there is none."""
+
+    def acknowledge_at_once(self, event: Item) -> bool:
+        """Acknowledge an event without a store. Returns False instead if `acknowledge` must be awaited."""
+
     def next_event(self) -> Any:
         """Return the next event, or None at the end. With `is_async`, await the result."""
 

@@ -22,7 +22,7 @@ class SequentialLoop:
         """Handle events until the subscriber stops. Ending with an unacknowledged event makes it unusable."""
         host = self._host
         try:
-            while event := await host.next_event() if host.is_async else host.next_event():
+            while event := host.take_at_once() or (await host.next_event() if host.is_async else host.next_event()):
                 self._current = event
                 attempt = 1
                 while (wait_s := await self._attempts.attempt(event, attempt)) is not None:
@@ -31,9 +31,8 @@ class SequentialLoop:
                     attempt += 1
 
                 if host.store is None:
-                    acknowledging = host.acknowledge(event)
-                    if host.is_async:
-                        await acknowledging
+                    if not host.acknowledge_at_once(event):
+                        await host.acknowledge(event)
                 elif host.source.journal is not None:
                     host.source.journal.handled = event.sequence
                 self._current = None
