@@ -12,8 +12,8 @@ from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from kafka.errors import GroupAuthorizationFailedError, TopicAuthorizationFailedError
-from kafka.protocol.consumer import OffsetCommitRequest
+from kafka.errors import GroupAuthorizationFailedError, TopicAuthorizationFailedError, UnstableOffsetCommitError
+from kafka.protocol.consumer import OffsetCommitRequest, OffsetFetchRequest
 
 from totalorder.errors import BrokerUnavailable, Error
 from totalorder.kafka.connection.metadata import MetadataClient
@@ -32,6 +32,7 @@ _WITH_TYPES = 5
 _DENIED = (GroupAuthorizationFailedError.errno, TopicAuthorizationFailedError.errno)
 _Topic = OffsetCommitRequest.OffsetCommitRequestTopic
 _Partition = _Topic.OffsetCommitRequestPartition
+_FetchTopic = OffsetFetchRequest.OffsetFetchRequestTopic
 _POLL_S = 0.1
 _FIRST_WINDOW, _GROWTH = 4, 16
 _PROBE_BYTES = {"max.partition.fetch.bytes": "65536"}
@@ -84,6 +85,28 @@ class GroupClient:
             }
 
         return self._at_coordinator(group, attempt)
+
+    def pending(self, group: str, sources: Collection[Source]) -> list[Source]:
+        """Returns the partitions for which an open transaction commits an offset.
+
+        The request names them, because Kafka otherwise omits a partition whose first commit is pending.
+        """
+        numbers = defaultdict[str, list[int]](list)
+        for source in sources:
+            numbers[source.topic].append(source.partition)
+        topics = [_FetchTopic(name=name, partition_indexes=some) for name, some in numbers.items()]
+
+        def attempt(at: Address) -> list[Source]:
+            response = self._brokers.request(at, OFFSET_FETCH, group_id=group, topics=topics, require_stable=True)
+            codes = {
+                (topic.name, one.partition_index): one.error_code
+                for topic in response.topics
+                for one in topic.partitions
+            }
+            check(response.error_code, *(code for code in codes.values() if code != UnstableOffsetCommitError.errno))
+            return [source for source in sources if codes.get((source.topic, source.partition))]
+
+        return self._at_coordinator(group, attempt) if topics else []
 
     def commit(self, group: str, commits: Commits) -> None:
         """Commits offsets. Kafka refuses that while the group has members."""

@@ -31,6 +31,9 @@ class SimGroups:
     def offsets(self, group):
         return dict(self.commits.get(group, {}))
 
+    def pending(self, _group, _sources):
+        return []
+
     def commit(self, group, commits):
         if self.failure is not None:
             raise self.failure

@@ -54,9 +54,12 @@ class Handover:
         self.ends: dict[Source, int] = {}
         """The ends of the logs when this process began to wait. For `initial`, that moment is "now"."""
 
-    def await_free(self, topics: Collection[str]) -> groups.Commits:
-        """Return the group's commits once it has no members. Raises SettingsError if another id commits the topics."""
+    def await_free(self, topics: Collection[str]) -> None:
+        """Wait until the group has no members. Raises SettingsError if another id commits the topics."""
         self._await_empty(topics)
+        self._checked_commits(topics)
+
+    def _checked_commits(self, topics: Collection[str]) -> groups.Commits:
         options, commits = self._options, self._client.offsets(self.name)
         if others := of_other_ids(commits, topics, Author(options.domain, options.id)):
             raise in_use(self.name, options.bootstrap_servers, others)
@@ -84,7 +87,25 @@ class Handover:
             self.ends = {source: log.stop for source, log in logs.items()} | self.ends
 
     def _commits(self, topics: Collection[str]) -> groups.Commits:
-        return self.await_free(topics)  # the consumers may have returned while the request waited
+        """Return the group's final commits. Its consumers may have returned while the request waited."""
+        self._await_empty(topics)
+        self._await_transactions(self._client.sources(topics))
+        return self._checked_commits(topics)
+
+    def _await_transactions(self, sources: Collection[Source]) -> None:
+        """Wait until no offset is pending. Kafka aborts a transaction at its timeout, which bounds the wait."""
+        warn_at = 0.0
+        while pending := self._client.pending(self.name, sources):
+            if is_cancelled():
+                raise SubscriptionEnded(f"Stopped while consumer group {self.name!r} still had an open transaction")
+            if time.monotonic() >= warn_at:
+                warn_at = time.monotonic() + _WARN_S
+                _LOG.warning(
+                    "subscriber %r waits for an open transaction that commits offsets of consumer group %r: %s. Kafka "
+                    "aborts it after its producer's transaction.timeout.ms",
+                    *(self._options.id, self.name, listed(dict.fromkeys(pending, ""))),
+                )
+            time.sleep(_POLL_S)
 
     # --- an id without a position -------------------------------------------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -9,7 +10,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from ordered_topics.shop import BOUND_S, Shop, values
 from waiting import wait_until
 
-from totalorder import BrokerUnavailable, Error
+from totalorder import Error, Subscriber
 from totalorder.export.verify import Verdict
 from totalorder.kafka.groups import Committed, GroupClient
 
@@ -63,18 +64,33 @@ def test_members_of_each_protocol_are_seen_and_prevent_commits(broker, client, n
     assert group in client.groups()
 
 
-def test_offsets_that_a_transaction_is_committing_are_awaited(broker, client, new_topic):
-    group = topic = new_topic("orders")
-    client.commit(group, {(topic, 0): Committed(1, "")})
-    producer = transactional(broker.bootstrap_servers, group)
+def commit_in_transaction(servers, group, topic, offset):
+    """Return a producer whose open transaction commits an offset of partition 0."""
+    producer = transactional(servers, group)
     producer.begin_transaction()
-    with closing(Consumer({"bootstrap.servers": broker.bootstrap_servers, "group.id": group})) as consumer:
-        producer.send_offsets_to_transaction([TopicPartition(topic, 0, 5)], consumer.consumer_group_metadata(), BOUND_S)
+    with closing(Consumer({"bootstrap.servers": servers, "group.id": group})) as consumer:
+        metadata = consumer.consumer_group_metadata()
+        producer.send_offsets_to_transaction([TopicPartition(topic, 0, offset)], metadata, BOUND_S)
+    return producer
 
-    with closing(GroupClient(broker.bootstrap_servers, {}, timeout_s=1)) as hasty, pytest.raises(BrokerUnavailable):
-        hasty.offsets(group)
-    producer.commit_transaction(BOUND_S)
-    assert client.offsets(group)[topic, 0].offset == 5
+
+@pytest.mark.parametrize("former", [None], ids=["first"])
+def test_a_start_waits_for_an_offset_that_a_transaction_is_committing(shop, client, caplog, former):
+    shop.publish(16)
+    if former:
+        commit(client, shop, *former)
+    producer = commit_in_transaction(shop.servers, shop.domain, shop.orders, 3)
+
+    where = {"domain": shop.domain, "bootstrap_servers": shop.servers, "group_id": shop.domain}
+    with ThreadPoolExecutor() as pool:
+        start = pool.submit(lambda: Subscriber(shop.topics, id="s", initial="earliest", **where).close())
+        try:
+            wait_until(lambda: start.done() or "open transaction" in caplog.text, "it waits", bound_s=BOUND_S)
+            assert not start.done()
+        finally:
+            producer.commit_transaction(BOUND_S)
+        start.result(BOUND_S)
+    assert offsets(client, shop) == [3, 0, 0, 0]
 
 
 def test_subscribe_starts_at_the_group_and_commits_past_markers(shop, client):
