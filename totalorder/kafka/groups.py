@@ -1,6 +1,6 @@
 """Reads and commits a consumer group's offsets without joining the group.
 
-kafka-python's admin client cannot wait for offsets that a transaction is still committing, and it reports a group of
+kafka-python's admin client cannot find offsets that a transaction is still committing, and it reports a group of
 the consumer protocol (KIP-848) as dead. This client therefore sends the requests itself.
 """
 
@@ -72,10 +72,10 @@ class GroupClient:
     # --- groups -------------------------------------------------------------------------------------------------------
 
     def offsets(self, group: str) -> dict[tuple[str, int], Committed]:
-        """Returns the group's offsets, once no transaction has any pending. An unknown group has none."""
+        """Returns the group's offsets, without those that are `pending`. An unknown group has none."""
 
         def attempt(at: Address) -> dict[tuple[str, int], Committed]:
-            response = self._brokers.request(at, OFFSET_FETCH, group_id=group, topics=None, require_stable=True)
+            response = self._brokers.request(at, OFFSET_FETCH, group_id=group, topics=None, require_stable=False)
             found = {(topic.name, one.partition_index): one for topic in response.topics for one in topic.partitions}
             check(response.error_code, *(one.error_code for one in found.values()))
             return {

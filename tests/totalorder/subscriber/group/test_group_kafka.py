@@ -74,7 +74,7 @@ def commit_in_transaction(servers, group, topic, offset):
     return producer
 
 
-@pytest.mark.parametrize("former", [None], ids=["first"])
+@pytest.mark.parametrize("former", [None, (1, 0, 0, 0)], ids=["first", "later"])
 def test_a_start_waits_for_an_offset_that_a_transaction_is_committing(shop, client, caplog, former):
     shop.publish(16)
     if former:
@@ -91,6 +91,14 @@ def test_a_start_waits_for_an_offset_that_a_transaction_is_committing(shop, clie
             producer.commit_transaction(BOUND_S)
         start.result(BOUND_S)
     assert offsets(client, shop) == [3, 0, 0, 0]
+
+
+def test_reading_offsets_does_not_wait_for_a_transaction(broker, client, new_topic):
+    group = topic = new_topic("orders")
+    client.commit(group, {(topic, 0): Committed(1, "")})
+    producer = commit_in_transaction(broker.bootstrap_servers, group, topic, 5)
+    assert client.offsets(group)[topic, 0].offset == 1
+    producer.abort_transaction(BOUND_S)
 
 
 def test_subscribe_starts_at_the_group_and_commits_past_markers(shop, client):
