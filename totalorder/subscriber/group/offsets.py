@@ -5,10 +5,12 @@ group's consumers or one of Kafka's tools has made it. A commit of another id sa
 start refuses it.
 """
 
+import base64
 import re
 import shlex
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from totalorder.errors import SettingsError
@@ -32,13 +34,19 @@ class Author(NamedTuple):
 
 
 def metadata_of(domain: str, id: str, offset: int) -> str:  # noqa: A002
-    """Return the metadata of an id's commit. It has the offset, because some clients commit the text that they find."""
-    return f"totalorder:{domain}:{id}:{offset}"
+    """Return the metadata of an id's commit. It has the offset, because some clients commit the text that they find.
+
+    Kafka Streams 2.4 to 3.1 fails on metadata that is not Base64. It ignores an unknown first byte, such as this "t".
+    """
+    return base64.b64encode(f"totalorder:{domain}:{id}:{offset}".encode()).decode()
 
 
 def author_of(commit: "Committed") -> Author | None:
     """Return the subscriber that has made a commit, or None if another client has."""
-    found = _METADATA.fullmatch(commit.metadata)
+    text = commit.metadata
+    with suppress(ValueError):  # 0.8.0 wrote the text without Base64
+        text = base64.b64decode(text, validate=True).decode()
+    found = _METADATA.fullmatch(text)
     return Author(found[1], found[2]) if found and found[3] == str(commit.offset) else None
 
 

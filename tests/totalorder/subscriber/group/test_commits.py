@@ -1,5 +1,6 @@
 """Commits follow the saved position, report what they overwrite, and never stop delivery."""
 
+import base64
 import logging
 import threading
 from itertools import repeat
@@ -10,6 +11,8 @@ from live_delivery.domain import drain
 from waiting import wait_until
 
 from totalorder import BrokerUnavailable, Fenced
+from totalorder.kafka.groups import Committed
+from totalorder.subscriber.group.offsets import author_of
 
 
 @pytest.fixture
@@ -43,6 +46,27 @@ def test_every_partition_has_an_offset_before_the_first_delivery(sim):
     sim.commit(a0=3)
     sim.service()
     assert sim.offsets() == {"a0": 3, "a1": 10, "b0": 10, "b1": 10}
+
+
+def test_kafka_streams_can_decode_the_metadata_and_finds_no_version_of_its_own(sim, service):
+    decoded = base64.b64decode(sim.groups.offsets("billing")["a", 0].metadata, validate=True)
+    assert decoded == b"totalorder:d:s:10"
+
+
+@pytest.mark.parametrize(
+    ("metadata", "author"),
+    [
+        ("dG90YWxvcmRlcjpkOnM6MTA=", ("d", "s")),
+        ("totalorder:d:s:10", ("d", "s")),
+        ("totalorder:d:s:1:10", ("d", "s:1")),
+        ("totalorder:d:s:9", None),
+        ("AQAAAYvP5Wj/", None),  # Kafka Streams
+        ("\u00e9", None),
+        ("", None),
+    ],
+)
+def test_both_forms_of_the_metadata_name_the_author(metadata, author):
+    assert author_of(Committed(10, metadata)) == author
 
 
 def test_expired_offsets_return(sim, service):
