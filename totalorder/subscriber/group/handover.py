@@ -163,7 +163,14 @@ class Handover:
 
     def advances(self, topics: Collection[str], saved: SavedPosition) -> dict[Source, int]:
         """Return the offsets that others have committed beyond the saved position."""
-        if not (commits := foreign(self._commits(topics), self._options.domain, saved.id)):
+        commits = self._commits(topics)
+        if not any(topic in topics for topic, _ in commits):
+            _LOG.warning(
+                "consumer group %r has no offsets in the topics of subscriber %r, so they may have expired. It "
+                "continues from its own position, and repeats any events that the group has handled since it stopped",
+                *(self.name, saved.id),
+            )
+        if not (commits := foreign(commits, self._options.domain, saved.id)):
             return {}
         offsets = beyond(committed(commits, self._client.sources(topics)), finished(saved))
         self._check_ends(offsets, self._client.logs(offsets))

@@ -159,6 +159,18 @@ def test_what_the_group_has_handled_stays_skipped_without_the_argument(sim):
     assert received(sim, group_id=None) == ["a0@8", "a0@9"]
 
 
+def test_offsets_that_expired_while_it_was_stopped_are_reported(sim, caplog):
+    received(sim)
+    sim.fill(1)
+    received(sim)
+    assert "may have expired" not in caplog.text
+
+    sim.fill(1)
+    sim.groups.commits.clear()
+    assert len(received(sim)) == 4
+    assert "may have expired" in caplog.text
+
+
 def test_a_replay_gets_the_events_that_the_group_has_committed(sim):
     sim.commit(a0=8, a1=10, b0=10, b1=10)
     received(sim)
