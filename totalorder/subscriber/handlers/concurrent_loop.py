@@ -6,7 +6,7 @@ continues until the running handlers have finished, so that the lease is renewed
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -17,7 +17,8 @@ from totalorder.subscriber.handlers.feeder import Feeder
 from totalorder.subscriber.handlers.host import Host, Item
 from totalorder.subscriber.handlers.keys import KeyReader, KeysOf
 from totalorder.subscriber.handlers.policy import FailurePolicy
-from totalorder.subscriber.handlers.workers import Status, Tasks, Threads, Workers
+from totalorder.subscriber.handlers.scheduler import Scheduler
+from totalorder.subscriber.handlers.workers import Attempt, Status, Tasks, Threads, Workers
 from totalorder.subscriber.monitoring.reporter import LOG
 
 T = TypeVar("T")
@@ -40,11 +41,16 @@ class ConcurrentLoop:
         self._count = _worker_count(host, concurrency)
         self._keys = KeyReader(keys)
         self._feeder = Feeder(host, plan.retry)
-        attempts = Attempts(host, handler, plan, self)
-        self._workers: Workers = (Tasks if host.is_async else Threads)(host, attempts.attempt, self._count)
+        scheduler, attempt = self._new_work(handler, plan)
+        self._workers: Workers = (Tasks if host.is_async else Threads)(host, scheduler, attempt, self._count)
         self._has_one_writer = host.store is not None and self._count == 1
         """Whether the worker must pause so that the position can be written."""
         self._step_at = 0.0
+
+    def _new_work(self, handler: Callable[..., object], plan: FailurePolicy) -> tuple[Scheduler[Item], Attempt]:
+        """Return the scheduler, and the function with which a worker attempts one of its jobs."""
+        attempt = Attempts(self._host, handler, plan, self).attempt
+        return Scheduler(), lambda job, worker: attempt(job.item, job.attempts, worker)
 
     async def run(self) -> None:
         """Handle events until the subscriber stops. Ending with an unacknowledged event makes it unusable."""
@@ -195,10 +201,13 @@ class ConcurrentLoop:
 
     def record_blocking(self, connection: Any, event: Item, worker: int) -> None:
         """See Recorder. Safe in any thread."""
+        self._mark(connection, (event,), worker)
+
+    def _mark(self, connection: Any, events: Sequence[Item], worker: int) -> None:
         marks = self._host.source.marks
         assert marks is not None, "only a store records events"
         try:
-            marks.write(connection, event, worker)
+            marks.write_all(connection, events, worker)
         except Fenced as error:
             self._host.guard.failure = error
             raise

@@ -7,6 +7,7 @@ from functools import partial
 
 from totalorder.errors import SettingsError
 from totalorder.subscriber.handlers.batching.attempts import MAX_EVENTS
+from totalorder.subscriber.handlers.batching.concurrent_loop import ConcurrentBatchLoop
 from totalorder.subscriber.handlers.batching.loop import BatchLoop
 from totalorder.subscriber.handlers.concurrent_loop import ConcurrentLoop
 from totalorder.subscriber.handlers.feeder import WINDOW_EVENTS
@@ -37,6 +38,8 @@ async def run_handlers(
         loop = BatchLoop(host, handler, plan, batch_size)
     elif concurrency is None:
         loop = SequentialLoop(host, handler, plan)
+    elif batch_size is not None:
+        loop = ConcurrentBatchLoop(host, handler, plan, concurrency, keys, batch_size=batch_size)
     else:
         loop = ConcurrentLoop(host, handler, plan, concurrency, keys)
 

@@ -78,8 +78,8 @@ class Scheduler(Generic[T]):
         if not job.waits:
             heappush(self.ready, (job.index, job))
 
-    def take(self) -> Job[T]:
-        """Start an attempt of the oldest ready job. There must be one."""
+    def take(self, before: float = math.inf) -> Job[T]:  # noqa: ARG002
+        """Start an attempt of the oldest ready job. There must be one, and its index must be below `before`."""
         job = heappop(self.ready)[1]
         job.attempts += 1
         self.running += 1

@@ -20,7 +20,7 @@ from totalorder.subscriber.handlers.host import Host, Item, run_blocking
 from totalorder.subscriber.handlers.scheduler import Job, Keys, Scheduler
 
 T = TypeVar("T")
-Attempt = Callable[[Item, int, int], Awaitable[float | None]]
+Attempt = Callable[[Job[Item], int], Awaitable[float | None]]
 _BACK_OFF_S = 0.000_05
 _GAP_S = 10.0
 _TURN_S = 0.002
@@ -43,15 +43,15 @@ class Status(NamedTuple):
 class Workers(ABC):
     """Up to `count` workers of a Subscriber or AsyncSubscriber.
 
-    `attempt` takes an event, the attempt's number and the worker's, and returns the delay before a retry, or None.
+    `attempt` takes a job and the worker's number, and returns the delay before a retry, or None.
     """
 
     _max_waking = math.inf
 
-    def __init__(self, host: Host, attempt: Attempt, count: int) -> None:
+    def __init__(self, host: Host, scheduler: Scheduler[Item], attempt: Attempt, count: int) -> None:
         self._host, self._guard, self._source = host, host.guard, host.source
         self._attempt, self._count, self._journal = attempt, count, host.source.journal
-        self.scheduler = Scheduler[Item]()
+        self.scheduler = scheduler
         self.error: BaseException | None = None
         """The first error. No handler starts after it."""
         self._lock = threading.Lock()
@@ -71,12 +71,16 @@ class Workers(ABC):
             return False
         return not self.is_halted() or self._closes_gap()
 
-    def _closes_gap(self) -> bool:
-        """Return whether the next job starts after `stop`, because a later one has started.
+    def fills_gaps(self) -> bool:
+        """Return whether the jobs before the newest started one are still handled after `stop`.
 
         A consumer group's offsets cannot record a gap, so its consumers would repeat the events after one.
         """
-        if self._source.options.group_id is None or self.error is not None or self._guard.failure is not None:
+        return self._source.options.group_id is not None and self.error is None and self._guard.failure is None
+
+    def _closes_gap(self) -> bool:
+        """Return whether the next job starts after `stop`, because a later one has started."""
+        if not self.fills_gaps():
             return False
         if self._gap is None:
             newest = max((job.index for job in self.scheduler.window if job.attempts), default=0)
@@ -124,7 +128,7 @@ class Workers(ABC):
         if not self._may_start():
             return None
 
-        job = scheduler.take()
+        job = scheduler.take() if self._gap is None else scheduler.take(self._gap[0])
         if job.attempts == 1 and self._journal is not None:
             self._journal.note_start(job.item.sequence)
         if scheduler.ready and self._waking < self._max_waking and scheduler.running + self._waking < self._count:
@@ -154,8 +158,8 @@ class Threads(Workers):
     _max_waking = 4
     """Threads wake each other, this many at a time. Waking all of them is wasted if one can keep up."""
 
-    def __init__(self, host: Host, attempt: Attempt, count: int) -> None:
-        super().__init__(host, attempt, count)
+    def __init__(self, host: Host, scheduler: Scheduler[Item], attempt: Attempt, count: int) -> None:
+        super().__init__(host, scheduler, attempt, count)
         self._threads: list[threading.Thread] = []
         self._asleep: list[threading.Lock] = []
         self._attention = threading.Event()
@@ -204,7 +208,7 @@ class Threads(Workers):
                 continue
 
             try:
-                wait_s = await self._attempt(job.item, job.attempts, worker)
+                wait_s = await self._attempt(job, worker)
             except BaseException as error:
                 wait_s = self._note_error(error)
 
@@ -249,8 +253,8 @@ class Threads(Workers):
 class Tasks(Workers):
     """The workers of an AsyncSubscriber. A task ends when it finds no job, because starting one is cheap."""
 
-    def __init__(self, host: Host, attempt: Attempt, count: int) -> None:
-        super().__init__(host, attempt, count)
+    def __init__(self, host: Host, scheduler: Scheduler[Item], attempt: Attempt, count: int) -> None:
+        super().__init__(host, scheduler, attempt, count)
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._free = list(range(self._count))
         self._attention = asyncio.Event()
@@ -267,7 +271,7 @@ class Tasks(Workers):
         try:
             while (job := self._exchange(job, wait_s)) is not None:
                 try:
-                    wait_s = await self._attempt(job.item, job.attempts, worker)
+                    wait_s = await self._attempt(job, worker)
                 except BaseException as error:
                     wait_s = self._note_error(error)
                 if time.monotonic() >= yield_at:

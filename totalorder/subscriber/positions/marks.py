@@ -8,7 +8,7 @@ for the transactions that are committing and makes all later ones fail, so the m
 """
 
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -42,7 +42,8 @@ CREATE TABLE totalorder_marks (
     PRIMARY KEY (domain, subscriber, mark)
 )
 """
-_INSERT = "INSERT INTO totalorder_marks (domain, subscriber, mark, nonce) VALUES (:domain, :id, :mark, :nonce)"
+_INSERT_ROWS = "INSERT INTO totalorder_marks (domain, subscriber, mark, nonce) VALUES"
+_INSERT = f"{_INSERT_ROWS} (:domain, :id, :mark, :nonce)"
 _READ = f"SELECT mark FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
 _READ_NOTES = f"SELECT mark, nonce FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
 _DELETE = f"DELETE FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
@@ -54,13 +55,17 @@ WITH worker AS (
     ON CONFLICT (domain, subscriber, mark) DO UPDATE SET nonce = found.nonce RETURNING domain, subscriber, nonce
 )
 INSERT INTO totalorder_marks (domain, subscriber, mark, nonce)
-SELECT domain, subscriber, :mark, :noted FROM worker WHERE nonce = :nonce RETURNING 1
+SELECT domain, subscriber, new.mark, new.noted
+FROM worker, unnest(string_to_array(:marks, chr(10)), string_to_array(:notes, chr(10))) AS new (mark, noted)
+WHERE nonce = :nonce
 """
 """Both steps in one round trip, for PostgreSQL. Under SERIALIZABLE, an UPDATE would count as a read of the pages into
-which the other workers insert, but an upsert does not. If the worker's row is missing, the transaction rolls back."""
+which the other workers insert, but an upsert does not. If the worker's row is missing, the transaction rolls back.
+The lists are lines of text, because each driver passes arrays in its own way."""
+_DELETE_LINES = f"{_DELETE} AND mark = ANY (string_to_array(:marks, chr(10)))"
 _LOCK = f"UPDATE totalorder_positions SET nonce = nonce WHERE {_OWN} AND {HAS_NONCE}"  # noqa: S608
 _AT_ONCE = 100
-"""The number of marks that one statement deletes."""
+"""The number of marks that one statement inserts or deletes, except on PostgreSQL."""
 _NOT_CLAIMED = "Create a new Subscriber when the database is available; nothing is lost"
 _NOT_MARKED = "Try again with a login that may create the table totalorder_marks and write to totalorder_schema"
 _NOT_READY = (
@@ -169,26 +174,40 @@ class Marks:
                     execute(_INSERT, {**self._values, "mark": f"{_WORKER}{worker}"})
 
     def write(self, connection: Any, event: Event | Lost, worker: int) -> None:
-        """Mark an event in a transaction, which must roll back if this raises. Safe in any thread.
+        """Mark one event. See `write_all`."""
+        self.write_all(connection, (event,), worker)
 
-        Raises Fenced if another process has taken over, and AlreadyDone if the mark is committed.
+    def write_all(self, connection: Any, events: Sequence[Event | Lost], worker: int) -> None:
+        """Mark events in a transaction, which must roll back if this raises. Safe in any thread.
+
+        Raises Fenced if another process has taken over, and AlreadyDone if a mark is committed.
         """
         store, unrelated = self._store, sys.exception()
-        noted = with_note(self._holder.nonce, _witness_of(event))
-        values = {**self._values, "mark": DONE + name_of(event), "worker": f"{_WORKER}{worker}", "noted": noted}
+        marks = [DONE + name_of(event) for event in events]
+        notes = [with_note(self._holder.nonce, _witness_of(event)) for event in events]
+        values = {**self._values, "worker": f"{_WORKER}{worker}"}
         try:
             with store._wrapping_errors("mark an event"):
                 execute = store._within(connection)
                 if store._is_postgresql:
-                    is_held = bool(execute(_TOUCH_AND_INSERT, values)[1])
+                    lines = {"marks": "\n".join(marks), "notes": "\n".join(notes)}
+                    is_held = execute(_TOUCH_AND_INSERT, values | lines)[0] == len(marks)
                 elif is_held := execute(_TOUCH, values)[0] == 1:
-                    execute(_INSERT, {**values, "nonce": noted})
+                    self._insert(execute, marks, notes)
         except StoreUnavailable as error:
             if cause_of(error, unrelated) is Cause.DUPLICATE:
-                raise AlreadyDone(f"Event already processed: {store} has a mark for {event_label(event)}") from None
+                which = event_label(events[0]) + " or a later event of its batch" * (len(events) > 1)
+                raise AlreadyDone(f"Event already processed: {store} has a mark for {which}") from None
             raise
         if not is_held:
             raise self._fenced()
+
+    def _insert(self, execute: Execute, marks: list[str], notes: list[str]) -> None:
+        for start in range(0, len(marks), _AT_ONCE):
+            numbers = range(min(_AT_ONCE, len(marks) - start))
+            rows = ", ".join(f"(:domain, :id, :m{at}, :n{at})" for at in numbers)
+            values = {f"m{at}": marks[start + at] for at in numbers} | {f"n{at}": notes[start + at] for at in numbers}
+            execute(f"{_INSERT_ROWS} {rows}", self._values | values)
 
     def add(self, mark: str) -> None:
         """Commit a mark without a handler, so that the next process skips its event. The id's row must be claimed."""
@@ -236,6 +255,9 @@ class Marks:
 
     def _delete(self, execute: Execute, marks: Collection[str]) -> None:
         listed = list(marks)
+        if listed and self._store._is_postgresql:
+            execute(_DELETE_LINES, {**self._values, "marks": "\n".join(listed)})
+            return
         for start in range(0, len(listed), _AT_ONCE):
             some = {f"m{at}": mark for at, mark in enumerate(listed[start : start + _AT_ONCE])}
             execute(f"{_DELETE} AND mark IN (:{', :'.join(some)})", self._values | some)

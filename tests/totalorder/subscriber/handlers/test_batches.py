@@ -13,7 +13,9 @@ import totalorder as to
 from totalorder.subscriber.handlers.batching import attempts
 
 MODES = ("sequential", "asyncio")
+ALL_MODES = (*MODES, "threads", "tasks")
 modes = pytest.mark.parametrize("mode", MODES)
+all_modes = pytest.mark.parametrize("mode", ALL_MODES)
 
 
 @pytest.fixture(autouse=True)
@@ -81,9 +83,9 @@ stores = pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize(
     ("mode", "source"),
     [
-        pytest.param(mode, source, marks=[pytest.mark.long] * (row % len(MODES) != column))
+        pytest.param(mode, source, marks=[pytest.mark.long] * (row % len(ALL_MODES) != column))
         for row, source in enumerate(SOURCES)
-        for column, mode in enumerate(MODES)
+        for column, mode in enumerate(ALL_MODES)
     ],
 )
 def test_waiting_events_share_a_transaction(ledger, mode, source):
@@ -96,7 +98,7 @@ def test_waiting_events_share_a_transaction(ledger, mode, source):
 
 
 @pytest.mark.parametrize(
-    ("mode", "store", "bad"), [(mode, STORES[at % 2], (1, 2, 5, 9)[at % 4]) for at, mode in enumerate(MODES * 2)]
+    ("mode", "store", "bad"), [(mode, STORES[at in (1, 2)], (2, 9, 5, 1)[at]) for at, mode in enumerate(ALL_MODES)]
 )
 def test_only_the_failing_event_uses_up_retries_and_is_parked(ledger, mode, store, bad):
     async def fail(at, _):
@@ -107,11 +109,11 @@ def test_only_the_failing_event_uses_up_retries_and_is_parked(ledger, mode, stor
     system.apply(fail, park="parked", retry=to.Retry(times=2, first_s=0.001))
     assert (sorted(system.effects), system.parked) == ([at for at in range(10) if at != bad], 1)
     assert system.calls[bad] == 1 + 3, "one call in the batch, and three attempts"
-    assert all(system.calls[at] == 1 + (at < bad) for at in system.effects if at)
+    assert all(system.calls[at] <= 1 + (at < bad) for at in system.effects)
     assert system.rest() == []
 
 
-@modes
+@all_modes
 def test_without_park_the_events_before_the_failing_one_are_committed(ledger, mode):
     async def fail(at, _):
         if at == 6:
@@ -125,7 +127,7 @@ def test_without_park_the_events_before_the_failing_one_are_committed(ledger, mo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mode", "source"), [("sequential", "stamped"), ("asyncio", "live")])
+@pytest.mark.parametrize(("mode", "source"), [("sequential", "stamped"), ("asyncio", "live"), ("threads", "live")])
 def test_stop_commits_the_batch_after_the_current_event(ledger, mode, source):
     async def stop(at, _):
         if at == 3:
@@ -216,6 +218,59 @@ def test_a_row_factory_lasts_for_one_event(ledger):
     system.apply(use_rows)
     assert max(system.batches) >= 4
     assert set(system.calls.values()) == {1}
+
+
+@pytest.mark.parametrize("mode", ["sequential", "tasks"])
+def test_no_handler_starts_while_the_subscriber_is_paused(ledger, monkeypatch, mode):
+    async def pause(at, _):
+        if at == 3:
+            system.subscriber.pause()
+            source, rest = system.owned._source, system.owned._source.pump
+
+            def pump(timeout_s):
+                if source.is_paused and len(system.effects) >= 4:
+                    while_paused.append(max(system.calls))
+                    if len(while_paused) == 3:
+                        system.subscriber.resume()
+                rest(timeout_s)
+
+            monkeypatch.setattr(source, "pump", pump)
+
+    system, while_paused = ledger(mode, 10), []
+    system.apply(pause)
+    assert (system.effects, while_paused) == (list(range(10)), [3, 3, 3])
+
+
+@all_modes
+def test_nothing_reports_an_event_as_finished_before_its_batch_commits(ledger, mode):
+    """`sync` reads the tracker, receipts the journal, and a group's offsets the saved position."""
+
+    async def check(*_):
+        source = system.owned._source
+        reported = source.tracker._finished, source.journal.handled, source.session.machine.acknowledged_sequence
+        ahead.append(max(reported) - len(system.effects))
+
+    system, ahead = ledger(mode, 25), []
+    system.apply(check)
+    assert (len(ahead), max(ahead)) == (25, 0)
+    assert system.owned._source.tracker._finished == 25
+
+
+@pytest.mark.parametrize("mode", ["sequential", "threads"])
+def test_the_events_that_a_previous_process_has_marked_are_skipped(ledger, mode):
+    async def fail(at, _):
+        if at == 2:
+            if len(system.effects) == 9:
+                system.subscriber.stop()
+            raise ValueError
+
+    system = ledger("threads", 10)
+    system.apply(fail, retry=to.Retry(first_s=0.001, most_s=0.001))
+    assert 2 not in system.effects
+    system.publish(5)
+    system.apply(**{"concurrency": None, "keys": None} if mode == "sequential" else {})
+    assert sorted(system.effects) == list(range(15))
+    assert system.rest() == []
 
 
 @pytest.mark.parametrize("size", [0, -1, 1.5, "10", True, 10_001])

@@ -20,7 +20,8 @@ class Effect(Enum):
 
 
 _WORD = re.compile(r"\w+")
-_START = re.compile(r"(?:\A|;)(?:\s|\(|--[^\n]*+|/\*.*?\*/)*+(\w+)(\s+(?:to\s+)?(?:savepoint\s+)?sa_savepoint_)?", re.S)
+_QUOTED = re.compile(r"""'[^']*+'|"[^"]*+"|(\$\w*\$).*?\1|--[^\n]*+|/\*.*?\*/""", re.DOTALL)
+_START = re.compile(r"(?:\A|;)[\s(]*+(\w+)(\s+(?:to\s+)?(?:savepoint\s+)?sa_savepoint_)?")
 _PLAIN = frozenset(("select", "insert", "update", "delete", "merge", "replace", "with", "values", "table", "show"))
 _HARMLESS = _PLAIN | {"notify", "lock"}
 _HIDDEN_STATE = re.compile(r"\bset_config\b|\binto\s+(?:local\s+|global\s+)?temp(?:orary)?\b|\bpg_temp\b")
@@ -35,7 +36,9 @@ def effect_of(statement: str, stateful: frozenset[str]) -> Effect:
 
 def _classify(statement: str, stateful: frozenset[str]) -> Effect:
     text = statement.lower()
-    starts = _START.findall(text)  # a semicolon in a literal adds a false start
+    starts = _START.findall(_QUOTED.sub(" ", text))
+    if "\\'" in text:  # it depends on the database whether that ends a literal
+        starts += _START.findall(text)
     if any(verb in ("commit", "end") for verb, _ in starts):
         return Effect.COMMIT
     if _HIDDEN_STATE.search(text) or (stateful and not stateful.isdisjoint(_WORD.findall(text))):

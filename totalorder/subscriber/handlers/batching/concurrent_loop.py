@@ -1,0 +1,57 @@
+"""The loop that implements `run` with `batch_size` and `concurrency`. Each transaction marks all of its events."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from totalorder.subscriber.handlers.batching.attempts import BatchAttempts
+from totalorder.subscriber.handlers.batching.scheduler import Batch, BatchScheduler
+from totalorder.subscriber.handlers.concurrent_loop import ConcurrentLoop
+from totalorder.subscriber.handlers.host import Host, Item
+from totalorder.subscriber.handlers.keys import KeysOf
+from totalorder.subscriber.handlers.policy import FailurePolicy
+from totalorder.subscriber.handlers.scheduler import Job, Scheduler
+from totalorder.subscriber.handlers.workers import Attempt
+
+
+class ConcurrentBatchLoop(ConcurrentLoop):
+    """One call of `run`."""
+
+    def __init__(
+        self,
+        host: Host,
+        handler: Callable[..., object],
+        plan: FailurePolicy,
+        concurrency: int,
+        keys: KeysOf | None,
+        *,
+        batch_size: int,
+    ) -> None:
+        self._batch_size, self._batches = batch_size, BatchAttempts(host, handler, plan, self)
+        super().__init__(host, handler, plan, concurrency, keys)
+
+    def _new_work(self, handler: Callable[..., object], plan: FailurePolicy) -> tuple[Scheduler[Item], Attempt]:  # noqa: ARG002
+        return BatchScheduler(self._batch_size, self._count, self._batches.needs_own_transaction), self._attempt
+
+    async def _attempt(self, job: Job[Item], worker: int) -> float | None:
+        if not isinstance(job, Batch):
+            return await self._batches.attempt(job.item, job.attempts, worker)
+        job.done, job.had_conflict = await self._batches.attempt_batch([each.item for each in job.members], worker)
+        return None
+
+    def awaited(self) -> str:
+        """See ConcurrentLoop."""
+        running = self._workers.scheduler.running
+        return f"the running batches ({running}) have ended" if running else ""
+
+    # --- BatchRecorder ------------------------------------------------------------------------------------------------
+
+    async def record_batch(self, connection: Any, events: Sequence[Item], worker: int) -> None:
+        """See BatchRecorder."""
+        if hasattr(connection, "run_sync"):
+            await connection.run_sync(self._mark, events, worker)
+        else:
+            self._mark(connection, events, worker)
+
+    def is_interrupted(self) -> bool:
+        """See BatchRecorder."""
+        return self._host.source.is_paused or (self._workers.is_halted() and not self._workers.fills_gaps())
