@@ -35,6 +35,7 @@ import totalorder as to
 DATABASE_URL = os.environ.get("DATABASE_URL", "sqlite+aiosqlite:///bank.db")
 KAFKA_SERVERS = os.environ.get("KAFKA_SERVERS", "localhost:9092")
 SUBSCRIBER_ID = os.environ.get("SUBSCRIBER_ID", "ledger")
+BATCH_SIZE = int(os.environ.get("BATCH_SIZE", "100"))  # how many waiting payments may share a transaction
 TIMEOUT_S = 20  # long enough for another worker to take over
 
 logging.basicConfig(format="%(levelname)s [%(process)d] %(message)s")
@@ -133,8 +134,15 @@ async def apply_events(app: FastAPI) -> None:
             async with engine.begin() as connection:
                 await connection.run_sync(Base.metadata.create_all)
             async with app.state.subscriber as subscriber:  # a standby waits here, and its sync() already works
-                retry = to.Retry(times=5, exclude=to.PayloadError)
-                await subscriber.run(apply, concurrency=8, keys=rows, retry=retry, park="bank.parked", signals=False)
+                await subscriber.run(
+                    apply,
+                    batch_size=BATCH_SIZE,
+                    concurrency=8,
+                    keys=rows,
+                    retry=to.Retry(times=5, exclude=to.PayloadError),
+                    park="bank.parked",
+                    signals=False,
+                )
         except Exception as error:
             if not app.state.subscriber.stopped:
                 log.error("Cannot apply events, retrying in 2 s: %s", error)

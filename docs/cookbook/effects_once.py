@@ -35,7 +35,7 @@ def main(path: str, servers: str) -> None:
         live=True,
         positions=to.SqlitePositions(path),
     ) as subscriber:
-        subscriber.run(pay)
+        subscriber.run(pay, batch_size=100)
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ def follow(name: str, path: str, servers: str, initial: to.Position | to.LivePos
         live=True,
         positions=to.SqlitePositions(path),
     ) as subscriber:
-        subscriber.run(apply)
+        subscriber.run(apply, batch_size=100)
 
 
 if __name__ == "__main__":

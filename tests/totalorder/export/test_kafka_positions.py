@@ -186,3 +186,26 @@ def test_run_parks_only_while_kafka_accepts_its_position(shop):
     # The successor first deletes any record that its predecessor may have left.
     assert values(shop.partitions(parked)[0]) == [None, *values(shop.order(1))]
     successors[0].close()
+
+
+def test_a_batch_commits_each_record_once_although_some_events_fail(shop, out):
+    """One handler raises, and one tries to commit. Both succeed when they are called again."""
+    calls, transactions = [], []
+
+    def copy(event, transaction):
+        calls.append(event.sequence)
+        transactions.append(transaction)
+        transaction.produce(out, event.value, key=event.key)
+        if event.sequence == 10 and calls.count(10) == 1:
+            raise ValueError
+        if event.sequence == 20 and calls.count(20) == 1 and transactions[-2] is transaction:
+            transaction.commit()
+        if event.sequence == 30:
+            subscriber.stop()
+
+    with subscriber_of(shop, store_of(shop), live=False) as subscriber:
+        shop.publish(30)
+        expected = shop.order(30)
+        subscriber.run(copy, batch_size=100, retry=to.Retry(times=1))
+    assert values(shop.partitions()[0]) == values(expected)
+    assert len(set(transactions)) < 20

@@ -6,4 +6,6 @@ and applies the pure `policy` to a failure.
 With `concurrency`, the `feeder` takes events in the polling thread and acknowledges the finished prefix. The pure
 `scheduler` decides which events may start, and `workers` run them in threads or tasks. With a position store, each
 transaction leaves a mark (`positions.marks`), and `inherited` makes a later process skip the marked events.
+
+With `batch_size`, the package `batching` extends both loops, so that waiting events share a transaction.
 """
