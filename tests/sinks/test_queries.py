@@ -201,6 +201,12 @@ def test_a_count_imports_neither_spark_nor_arrow(root: Path) -> None:
     assert {"duckdb", "pyspark", "pyarrow", "pandas"}.intersection(modules) == {"duckdb"}
 
 
+def test_parameters_that_differ_only_in_case_have_their_own_values(run: Run) -> None:
+    query = "SELECT count(*) AS found FROM events WHERE topic IN (:a, :A, :_a)"
+    ran = run("sql", query, "--json", "--param", "a=a", "--param", "A=b", "--param", "_a=c")
+    assert ran.objects == [{"found": 6}], ran.err
+
+
 # --- reports ----------------------------------------------------------------------------------------------------------
 
 

@@ -22,7 +22,7 @@ from totalorder.sinks.audit.definitions import audits, words_used
 from totalorder.sinks.audit.query.engine import Engine, Row, StepReporter
 from totalorder.sinks.audit.query.root import READ_ORDER
 from totalorder.sinks.audit.query.sql_text import Value, in_utc, parameters_of
-from totalorder.sinks.audit.query.translation import duckdb_type, translated
+from totalorder.sinks.audit.query.translation import duckdb_type, parameter_name, translated
 from totalorder.sinks.audit.window import BASELINE_TYPES, WHOLE, Window
 from totalorder.sinks.delta_files import DataFiles, data_files
 from totalorder.sinks.schema import TABLES
@@ -191,7 +191,7 @@ def _crc32(value: bytes) -> int:
 
 def _parameters(sql: str, values: Mapping[str, Value]) -> dict[str, object]:
     """Returns the values that a query uses. DuckDB refuses others."""
-    used = {name: values[name] for name in (parameters_of(sql) if values else ()) if name in values}
+    used = {parameter_name(name): values[name] for name in (parameters_of(sql) if values else ()) if name in values}
     return {name: in_utc(value) if isinstance(value, datetime) else value for name, value in used.items()}
 
 

@@ -1,5 +1,6 @@
 """Translates Spark SQL for DuckDB with sqlglot. Not every translation is faithful, so each query needs a test."""
 
+import re
 from functools import lru_cache
 
 import sqlglot
@@ -8,12 +9,23 @@ from sqlglot import exp
 
 @lru_cache(maxsize=256)
 def translated(sql: str) -> str:
-    """Returns a query in DuckDB's dialect, with `$name` for `:name`. Raises SqlglotError."""
+    """Returns a query in DuckDB's dialect, with the names from `parameter_name`. Raises SqlglotError."""
     tree = sqlglot.parse_one(sql, read="spark")
-    for rewrite in (_entries_exploded, _fields_named, _counted_from_one, _percentiles_exact):
+    for rewrite in (_entries_exploded, _fields_named, _counted_from_one, _percentiles_exact, _parameters_renamed):
         tree = tree.transform(rewrite, copy=False)
     # Quote all names, because `at` and `offset` are keywords in DuckDB.
     return tree.sql("duckdb", identify=True, copy=False, unsupported_level=sqlglot.ErrorLevel.RAISE)
+
+
+def parameter_name(name: str) -> str:
+    """Returns a parameter's name in a translated query. DuckDB ignores case, so `:A` becomes `$_a`."""
+    return re.sub("[A-Z_]", lambda letter: f"_{letter[0].lower()}", name)
+
+
+def _parameters_renamed(node: exp.Expr) -> exp.Expr:
+    if isinstance(node, exp.Placeholder) and node.this:
+        node.set("this", parameter_name(node.name))
+    return node
 
 
 def _entries_exploded(node: exp.Expr) -> exp.Expr:
