@@ -20,6 +20,7 @@ from totalorder.sinks.audit import retention
 from totalorder.sinks.audit.auditor import FEW_ROWS, audits
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.query import catalog
+from totalorder.sinks.audit.window import Window, baseline_of
 
 VIEWS = [audit for audit in audits() if catalog.obstacle(audit) is None]
 
@@ -101,6 +102,34 @@ def test_spark_sql_finds_a_planted_violation_through_the_views(
     lines = [line.split("\t") for line in spark_sql(tmp_path, script)]
     assert [line for line in lines if line[0] in ("gap", "duplicates")] == [["gap", "r", "10"], ["duplicates", "0"]]
     assert set(map(catalog.view_name, VIEWS)) <= {word for line in lines for word in line}
+
+
+def wide_window(partitions: int) -> Window:
+    source = {"kafka_topic": "it's ü", "topic_id": "0" * 36}
+    kinds = ("record", "batch end", "cut end")
+    rows = [{"kind": kind, **source, "partition": at, "offset": 10**9} for kind in kinds for at in range(partitions)]
+    return Window(facts=baseline_of(rows))
+
+
+@pytest.mark.parametrize("partitions", [0, 80, 1_000])
+def test_no_view_exceeds_what_derby_stores(partitions: int) -> None:
+    script = catalog.script("/tables", "shop", wide_window(partitions), first_batch=0, has_proofs=True)
+    assert max(map(len, script.split(";\n"))) <= 32_700
+    assert script.count("1000000000") == 3 * partitions
+
+
+@pytest.mark.long
+@pytest.mark.spark
+@pytest.mark.timeout(900)
+def test_spark_sql_stores_the_baseline_of_a_wide_domain(
+    tables: DeltaTables, world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(catalog, "audits", list)
+    monkeypatch.setattr(catalog, "TABLES", ["batches"])
+    tables.grow(world)
+    script = catalog.script(str(tables.root), "shop", wide_window(200), first_batch=1, has_proofs=False)
+    script += "USE default; SELECT 'rows', count(*), count(DISTINCT kind, partition) FROM shop.baseline;"
+    assert "rows\t600\t600" in spark_sql(tmp_path, script)
 
 
 def test_the_audits_that_cannot_be_views_are_listed(

@@ -5,7 +5,8 @@ retention has left there as constants, and the views fail once retention has del
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import count
 
 from totalorder.sinks.audit.definitions import Audit, audits
 from totalorder.sinks.audit.query.root import table_path
@@ -13,6 +14,9 @@ from totalorder.sinks.audit.query.sql_text import literal, without_comments, wor
 from totalorder.sinks.audit.window import BASELINE_TYPES, Window
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
 
+_PART_BYTES = 30_000
+"""The most constants in one view. Derby, Spark's default metastore, stores at most 32,700 characters of a view."""
+_UNION = "\nUNION ALL\n"
 _OUTDATED = (
     "Retention has deleted rows since these views were created. Run `totalorder catalog` and its statements again"
 )
@@ -64,7 +68,7 @@ def script(root: str, schema: str, window: Window, *, first_batch: int, has_proo
         f"CREATE SCHEMA IF NOT EXISTS {quoted}",
         f"USE {quoted}",
         *tables,
-        _baseline(window, first_batch),
+        *_baseline(window, first_batch),
         *views,
     ]
     return "\n".join(_comments()) + "\n\n" + "\n\n".join(f"{statement};" for statement in statements)
@@ -95,15 +99,40 @@ def _query(audit: Audit, schema: str, window: Window) -> str:
     return "WITH " + ",\n".join(retained) + rest
 
 
-def _baseline(window: Window, first_batch: int) -> str:
-    """Returns the statement for the view `baseline`. Its first part has no rows, but fails if the view is outdated."""
+def _baseline(window: Window, first_batch: int) -> Iterator[str]:
+    """Yields the statements for the view `baseline`, and first for further views if its rows do not fit in one.
+
+    Its first SELECT has no rows, but fails if the view is outdated.
+    """
     nulls = ", ".join(f"CAST(NULL AS {kind}) AS `{name}`" for name, kind in BASELINE_TYPES.items() if name != "kind")
     guard = f"CASE WHEN min(batch) > {first_batch} THEN CAST(raise_error({literal(_OUTDATED)}) AS STRING) END"
-    parts = [f"SELECT kind, {nulls}\nFROM (SELECT {guard} AS kind FROM batches) WHERE kind IS NOT NULL"]
+    first = f"SELECT kind, {nulls}\nFROM (SELECT {guard} AS kind FROM batches) WHERE kind IS NOT NULL"
 
     rows = [", ".join(literal(row[name]) for name in BASELINE_TYPES) for row in window.baseline.to_pylist()]
-    if rows:
-        casts = ", ".join(f"CAST(col{at} AS {kind})" for at, kind in enumerate(BASELINE_TYPES.values(), 1))
-        parts.append(f"SELECT {casts} FROM VALUES\n" + ",\n".join(f"  ({row})" for row in rows))
+    typed = enumerate(BASELINE_TYPES.items(), 1)
+    casts = ", ".join(f"CAST(col{at} AS {kind}) AS `{name}`" for at, (name, kind) in typed)
+    selects = [f"SELECT {casts} FROM VALUES\n{part}" for part in _packed((f"  ({row})" for row in rows), ",\n")]
+
+    names, comment = (f"baseline_part_{number}" for number in count(1)), literal("Some rows of the view baseline")
+    while len(selects) > 1:
+        parts = {next(names): sql for sql in selects}
+        yield from (f"CREATE OR REPLACE VIEW {name} COMMENT {comment} AS\n{sql}" for name, sql in parts.items())
+        selects = list(_packed((f"SELECT * FROM {name}" for name in parts), _UNION))
+
     comment = literal("The summary of the rows that retention has deleted")
-    return f"CREATE OR REPLACE VIEW baseline COMMENT {comment} AS\n" + "\nUNION ALL\n".join(parts)
+    yield f"CREATE OR REPLACE VIEW baseline COMMENT {comment} AS\n" + _UNION.join([first, *selects])
+
+
+def _packed(items: Iterable[str], separator: str) -> Iterator[str]:
+    """Joins the items into as few texts of at most `_PART_BYTES` as their order allows."""
+    part: list[str] = []
+    size = 0
+    for item in items:
+        added = len(item.encode()) + len(separator)
+        if part and size + added > _PART_BYTES:
+            yield separator.join(part)
+            part, size = [], 0
+        part.append(item)
+        size += added
+    if part:
+        yield separator.join(part)
