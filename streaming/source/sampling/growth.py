@@ -4,12 +4,15 @@ A *probe* is a partition that should not exist yet: the next one of a sampled to
 topic. The sampler adds the probes to its requests for end offsets. A broker responds with UNKNOWN_TOPIC_OR_PARTITION
 until its metadata has the partition, whether or not it holds a replica. After any other response, a sample could
 include an effect without its cause.
+
+A Redpanda broker gives that response for any partition of which it has no replica. There, a metadata request follows
+each sample instead.
 """
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from totalorder.kafka.connection.protocol import Address
+from totalorder.kafka.connection.protocol import Address, Cluster
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.policy import Routes
 
@@ -40,6 +43,12 @@ def probes_by_leader(sources: Sequence[Source], found: Routes, expected: Collect
     for topic, count in sorted(counts.items()) if probes else ():
         probes[asked.get(topic) or min(probes)].append(Probe(topic, count))
     return probes
+
+
+def listed(probes: Collection[Probe], cluster: Cluster) -> frozenset[Probe]:
+    """Returns the probes that exist according to a broker's metadata."""
+    topics = cluster.topics
+    return frozenset(at for at in probes if at.topic in topics and at.partition < len(topics[at.topic].leaders))
 
 
 class GrowthHold:

@@ -47,7 +47,7 @@ from totalorder.kafka.connection.protocol import (
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.source.sampling.background import LONGEST_PAUSE_S, BackgroundCall, Backoff
 from totalorder.streaming.source.sampling.connections import CONNECT_S, Connections
-from totalorder.streaming.source.sampling.growth import GrowthHold, Probe, probes_by_leader
+from totalorder.streaming.source.sampling.growth import GrowthHold, Probe, listed, probes_by_leader
 from totalorder.streaming.source.sampling.interval import Minute, SampleInterval, SampleStatistics
 from totalorder.streaming.source.sampling.policy import (
     MOMENT_S,
@@ -134,6 +134,8 @@ class OffsetSampler:
         """When the first attempt after the last complete sample began."""
         self._is_reconnecting = False
         """Whether backoffs may have grown since then."""
+        self._unlisted_s = math.inf
+        """Since when no broker has responded to `_listed_probes`."""
         self._was_slow = False
         """Whether the previous attempt that had enough responses took longer than `MOMENT_S`."""
         self._answered: list[Route] = []
@@ -402,10 +404,12 @@ class OffsetSampler:
                 return True
         return False
 
-    def _ask_all(self, api: Api, encode: Callable[[int], bytes], decode: Callable[[bytes, int], T]) -> list[T]:
-        """Sends a request to each responsive broker. Both functions take the request's version."""
+    def _ask_all(
+        self, api: Api, encode: Callable[[int], bytes], decode: Callable[[bytes, int], T], only: Address | None = None
+    ) -> list[T]:
+        """Sends a request to each responsive broker, or to `only` one. Both functions take the request's version."""
         connections, began_s = self._connections, time.monotonic()
-        wires = list(connections.wires.values())
+        wires = [wire for address, wire in connections.wires.items() if only in (None, address)]
         asked = [wire for wire in wires if connections.send(wire, lambda at: encode(at.version(api)))]
 
         # A broker that has just returned offsets is slow at worst. Any other may be unreachable.
@@ -439,6 +443,10 @@ class OffsetSampler:
         for route in self._answered:
             if route.existing:
                 existing |= route.existing
+        if self._cluster is not None and self._cluster.is_redpanda:
+            if (found := self._listed_probes()) is None:
+                return True
+            existing |= found
 
         overdue = growth.overdue
         is_held = growth.holds(existing, now_s)
@@ -450,6 +458,24 @@ class OffsetSampler:
                 effect="their events may come after their effects",
             )
         return is_held
+
+    def _listed_probes(self) -> frozenset[Probe] | None:
+        """Returns the probes that are in a broker's metadata, or None to hold the sample until one responds."""
+        if not self._answered:  # The sample has no new offsets.
+            return _NO_PROBES
+        probes = [probe for route in self._routes for probe in route.probes]
+        request = partial(metadata_request, {probe.topic for probe in probes}, client_id=self._metadata.client_id)
+        for route in self._answered:
+            for cluster in self._ask_all(METADATA, request, self._read_metadata, route.address):
+                self._unlisted_s = math.inf
+                return listed(probes, cluster)
+
+        now_s = time.monotonic()
+        self._unlisted_s = min(self._unlisted_s, now_s)
+        if now_s - self._unlisted_s < self._settings.longest_wait_s:
+            return None
+        self._warn("offset samples may omit new partitions", now_s, effect="their events may follow their effects")
+        return _NO_PROBES
 
     # --- leaders and connections --------------------------------------------------------------------------------------
 

@@ -66,6 +66,7 @@ class FakeBrokers:
         self.versions[CREATE_TOPICS] = (2, 7)
         self.versions[INIT_PRODUCER_ID] = (0, 4)  # librdkafka's producer fails without it.
         self.versions |= {SASL_HANDSHAKE: (0, 1), SASL_AUTHENTICATE: (0, 1)}
+        self._is_redpanda = False
         self.refusals: list[str] = []
         self.login_lifetime_ms = 0
         self.hidden_offsets = 0
@@ -103,6 +104,10 @@ class FakeBrokers:
     def store_records(self) -> None:
         """Serve Produce and Fetch requests."""
         self.versions |= {PRODUCE: (3, 7), FETCH: (4, 11)}
+
+    def imitate_redpanda(self) -> None:
+        """Report a cluster id as Redpanda does. A broker then calls a partition unknown unless it has a replica."""
+        self._is_redpanda = True
 
     def add(self, source: tuple[str, int], value: bytes) -> int:
         """Append a record, and return its offset."""
@@ -315,8 +320,9 @@ class FakeBrokers:
         ]
         names = list(ids) if request.topics is None else [topic.name for topic in request.topics]
         topics = [self._topic(number, name, ids) for name in names]
+        cluster_id = "redpanda.c" if self._is_redpanda else "c"
         return MetadataResponse(
-            throttle_time_ms=0, brokers=brokers, cluster_id="c", controller_id=brokers[0].node_id, topics=topics
+            throttle_time_ms=0, brokers=brokers, cluster_id=cluster_id, controller_id=brokers[0].node_id, topics=topics
         )
 
     def _topic(self, number: int, name: str, ids: Mapping[str, UUID]) -> Any:
@@ -352,7 +358,8 @@ class FakeBrokers:
 
     def _error(self, number: int, source: tuple[str, int], current_epoch: int) -> int:
         leaders, epochs, _ = self._view(number)
-        if source not in leaders:
+        has_replica = leaders.get(source) == number or (number, *source) in self.replica_ends
+        if source not in leaders or (self._is_redpanda and not has_replica):
             return UNKNOWN_TOPIC
         if current_epoch not in (-1, epochs.get(source, 0)):
             return FENCED_EPOCH if current_epoch < epochs.get(source, 0) else UNKNOWN_EPOCH

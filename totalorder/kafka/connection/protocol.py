@@ -290,6 +290,7 @@ class Cluster:
     brokers: dict[int, Address]
     topics: dict[str, TopicMetadata]
     errors: dict[str, int]
+    is_redpanda: bool = False
 
 
 def merged(known: Cluster | None, reported: Cluster) -> Cluster:
@@ -312,7 +313,7 @@ def merged(known: Cluster | None, reported: Cluster) -> Cluster:
                 if leader in known.brokers:
                     brokers[leader] = known.brokers[leader]
         topics[name] = TopicMetadata(new.topic_id, tuple(leaders), tuple(epochs))
-    return Cluster(brokers=brokers, topics=topics, errors=reported.errors)
+    return Cluster(brokers=brokers, topics=topics, errors=reported.errors, is_redpanda=reported.is_redpanda)
 
 
 ALL_TOPICS = frozenset("*")
@@ -333,7 +334,7 @@ def read_metadata(answer: bytes, version: int) -> Cluster:
     at = Form(METADATA, version).cursor(answer)
     at.skip(4)
     brokers = dict(_broker(at) for _ in range(at.count()))
-    at.text()  # cluster id
+    is_redpanda = (at.text() or "").startswith("redpanda.")  # cluster id
     at.skip(4)  # controller id
     topics: dict[str, TopicMetadata] = {}
     errors: dict[str, int] = {}
@@ -348,7 +349,7 @@ def read_metadata(answer: bytes, version: int) -> Cluster:
     at.skip(4 if version == METADATA.lowest else 0)  # the cluster's authorized operations
     at.tags()
     at.end()
-    return Cluster(brokers=brokers, topics=topics, errors=errors)
+    return Cluster(brokers=brokers, topics=topics, errors=errors, is_redpanda=is_redpanda)
 
 
 def _broker(at: "Cursor") -> tuple[int, Address]:

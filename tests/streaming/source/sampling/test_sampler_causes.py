@@ -158,6 +158,24 @@ def test_a_new_partition_holds_samples_until_it_is_watched(brokers: FakeBrokers,
         assert not sampler.is_growing
 
 
+@pytest.mark.parametrize(("topic", "partition"), [("c", 1), ("named", 0)])
+def test_on_redpanda_a_new_partition_of_another_broker_holds_samples(
+    brokers: FakeBrokers, topic: str, partition: int
+) -> None:
+    brokers.imitate_redpanda()
+    with sampling(brokers, ["named"], broker_timeout_s=FOR_EVER_S) as (sampler, samples):
+        brokers.ends[topic, partition] = 7
+        brokers.leaders[topic, partition] = 2
+        brokers.ids.setdefault(topic, UUID(int=3))
+        brokers.ends[EFFECT] = 2
+        requests_follow(brokers)
+        assert samples[-1].ends.tolist() == [1, 1]
+        assert sampler.is_growing
+
+        sampler.watch([*SOURCES, Source(topic, str(brokers.ids[topic]), partition)])
+        assert first_with_effect(samples) == [1, 2, 7]
+
+
 def test_a_recreated_topic_holds_samples_while_its_predecessor_is_watched(brokers: FakeBrokers) -> None:
     with sampling(brokers, ["c", "e"], broker_timeout_s=FOR_EVER_S) as (sampler, samples):
         del brokers.ids["c"], brokers.leaders[CAUSE]
@@ -169,7 +187,10 @@ def test_a_recreated_topic_holds_samples_while_its_predecessor_is_watched(broker
         assert samples[-1].ends.tolist() == [1, 1]
 
 
-def test_the_wait_for_a_new_partition_is_bounded_and_logged(brokers: FakeBrokers) -> None:
+@pytest.mark.parametrize("is_redpanda", [False, True])
+def test_the_wait_for_a_new_partition_is_bounded_and_logged(brokers: FakeBrokers, is_redpanda: bool) -> None:
+    if is_redpanda:
+        brokers.imitate_redpanda()
     with (
         capture_logs() as logs,
         sampling(brokers, [], look_patience_ms=300, broker_timeout_s=0.1) as (sampler, samples),
