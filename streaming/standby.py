@@ -23,6 +23,7 @@ from totalorder.kafka.log.shared import SharedLog, Stopped
 from totalorder.sequencer.wire.damage import repair_command
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.records import Layout
+from totalorder.streaming.source.by_time.lookups import KafkaTimeClient
 from totalorder.streaming.source.sampling import division
 from totalorder.streaming.source.sampling.log_marks import combined
 from totalorder.streaming.source.sampling.policy import Truncated, denied_topics
@@ -154,7 +155,7 @@ class StandbySampler:
         log = SharedLog(
             self._servers, self._kafka, self._topic, timeout_s=_TIMEOUT_S, is_stopping=self._stopping.is_set
         )
-        lookups = MetadataClient(self._servers, self._kafka, timeout_s=division.TIMEOUT_S)
+        lookups = KafkaTimeClient(self._servers, self._kafka, timeout_s=division.TIMEOUT_S)
         writer = SliceWriter(log, self._topic, lookups, standby_delay_s=random.uniform(*_DELAY_S))
         stack.callback(self._close, writer)
         first, end = (int(ask([(self._topic, 0)])[0]) for ask in (metadata.earliest, metadata.ends))

@@ -3,7 +3,7 @@
 import json
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -69,6 +69,9 @@ class _Trial:
 
     def offsets_at(self, indexes: Sequence[int], time_ms: int) -> Ints:
         raise AssertionError(f"no slice is a backlog, but {len(indexes)} partitions are searched for {time_ms}")
+
+    def timestamps(self, ranges: Mapping[int, range]) -> list[tuple[int, Ints, Ints]]:
+        raise AssertionError(f"no slice is a backlog, but {len(ranges)} partitions are scanned")
 
     def plan(self, limit: int) -> int:
         shape = {number: size for number, (_, size) in enumerate(self.layout.topics)}

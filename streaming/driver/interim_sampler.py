@@ -19,6 +19,7 @@ from totalorder.kafka.log.shared import SharedLog, Stopped
 from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
 from totalorder.streaming.driver.truncation_guard import TruncationGuard
+from totalorder.streaming.source.by_time.lookups import KafkaTimeClient
 from totalorder.streaming.source.sampling import division
 from totalorder.streaming.source.sampling.log_marks import combined, unrepaired
 from totalorder.streaming.source.sampling.sampler import OffsetSampler
@@ -109,7 +110,7 @@ class InterimSampler:
             timeout_s=settings.broker_timeout_s,
             is_stopping=self._closing.is_set,
         )
-        lookups = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=division.TIMEOUT_S)
+        lookups = KafkaTimeClient(settings.bootstrap_servers, settings.kafka, timeout_s=division.TIMEOUT_S)
         writer = SliceWriter(log, topic, lookups, is_interim=True)
         stack.callback(writer.stop)
         first, end = (int(request([(topic, 0)])[0]) for request in (metadata.earliest, metadata.ends))

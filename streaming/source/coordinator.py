@@ -51,6 +51,7 @@ from totalorder.streaming.checkpoint.offset_log import (
     places_of,
     slices_of,
 )
+from totalorder.streaming.source.by_time.lookups import KafkaTimeClient, SourceRecords
 from totalorder.streaming.source.damage import NO_BARRIER, prefix_ends, slices_before, split_request
 from totalorder.streaming.source.pace import Pace, Unstamped
 from totalorder.streaming.source.planner import PlannedBatch, end_at, plan
@@ -88,6 +89,7 @@ class SourceCoordinator:
         """The control offset after the newest `split_request`."""
         self._take_record()
         self._metadata = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
+        self._times = KafkaTimeClient(settings.bootstrap_servers, settings.kafka, timeout_s=settings.broker_timeout_s)
         cuts = DomainTopics(domain=settings.domain).cuts
         self._publisher, self._encoder = LogWriter(settings.bootstrap_servers, settings.kafka, cuts), CutEncoder()
         self._shape: dict[int, int] = {}
@@ -183,11 +185,13 @@ class SourceCoordinator:
             begin,
             waiting,
             limit=limit,
-            times=_Times(self._metadata, self._sources),
+            times=SourceRecords(self._times, self._sources),
             now_ms=time.time_ns() // 1_000_000,
             tie_order=self._tie_order(waiting.topic_order),
             last=self._planned,
         )
+        if self._planned.splitter is None:
+            self._times.release()
         self._admitted()
         if self._gone != known:
             return None
@@ -580,15 +584,5 @@ class SourceCoordinator:
         self._feed.close()
         self._prefetcher.close()
         self._metadata.close()
+        self._times.close()
         self._publisher.close()
-
-
-class _Times:
-    """Implements `time_search.Times` for the partitions of the pending slices."""
-
-    def __init__(self, metadata: MetadataClient, sources: Sequence[Source]) -> None:
-        self._metadata, self._sources = metadata, sources
-
-    def offsets_at(self, indexes: Sequence[int], time_ms: int) -> Ints:
-        """See `time_search.Times`."""
-        return self._metadata.offsets_at([self._sources[index][::2] for index in indexes], time_ms)

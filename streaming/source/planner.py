@@ -11,8 +11,8 @@ import numpy as np
 
 from totalorder.jobs.reading.chunk import Ints
 from totalorder.streaming.checkpoint.offset_log import BatchEnd, SampleColumns
+from totalorder.streaming.source.by_time.splitter import Records, Splitter
 from totalorder.streaming.source.slice_queue import PendingSlices
-from totalorder.streaming.source.time_search import Backlog, Times, TimeSearch
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,15 +23,15 @@ class PlannedBatch:
         end: The end of the batch, or its start if nothing is pending.
         waiting: The number of pending offsets.
         taken: The number of those offsets that the batch includes.
-        requests: The number of timestamp lookups that planning needed.
-        backlog: Hints for the next batch, if this one ends within a slice.
+        requests: The number of times that its searches tried, each with at most one lookup.
+        splitter: The state for the next batch, if this one ends within a slice.
     """
 
     end: BatchEnd
     waiting: int = 0
     taken: int = 0
     requests: int = 0
-    backlog: Backlog | None = None
+    splitter: Splitter | None = None
 
 
 def plan(
@@ -39,7 +39,7 @@ def plan(
     waiting: PendingSlices,
     *,
     limit: int,
-    times: Times,
+    times: Records,
     now_ms: int,
     tie_order: Sequence[int] = (),
     last: PlannedBatch | None = None,
@@ -47,10 +47,10 @@ def plan(
     """Plans the batch after `begin`. It has at least one offset if any is pending.
 
     The batch takes as many whole slices of `waiting` as fit in `limit` offsets. If the first slice alone is too large
-    and is a backlog, a few lookups in `times` find a split time, and the batch takes the older records of each
-    partition. Any other slice is taken whole, because live subscribers may have delivered it.
+    and is a backlog, a `Splitter` finds a split time, and the batch takes the older records of each partition. Any
+    other slice is taken whole, because live subscribers may have delivered it.
 
-    Equal running timestamps (see `time_search`) are taken by topic, then partition, then offset. The topics in
+    Equal running timestamps (see `by_time.search`) are taken by topic, then partition, then offset. The topics in
     `tie_order` come first, and the others follow by number.
 
     A slice is therefore consumed in running timestamp order: no event in a later batch is older than one in this batch.
@@ -64,23 +64,27 @@ def plan(
         return PlannedBatch(end=begin)
     bounds = list(accumulate(waiting.sizes.tolist(), initial=0))
     whole = int(np.searchsorted(np.cumsum(np.add.reduceat(waiting.counts, bounds[:-1])), limit, side="right"))
-    if whole or not waiting.is_backlog:
-        whole = max(whole, 1)
-        end = end_at(begin, waiting, waiting.ends_after(whole), _first_samples(waiting, whole - 1))
-        return PlannedBatch(end=end, waiting=total, taken=int(waiting.counts[: bounds[whole]].sum()))
+    is_begun = last is not None and last.splitter is not None
+    if waiting.is_backlog and (is_begun or not whole):  # A rest that fits may still have to end at misdated records.
+        splitter = _splitter(waiting, now_ms, tie_order, last)
+        part = splitter.next_part(times, limit=limit, now_ms=now_ms)
+        if (part.ends < waiting.ends_after(1)).any():
+            end, taken = end_at(begin, waiting, part.ends, SampleColumns()), int((part.ends - waiting.begins).sum())
+            return PlannedBatch(end=end, waiting=total, taken=taken, requests=part.requests, splitter=splitter)
 
-    search = TimeSearch(waiting.begins, waiting.ends_after(1), limit=limit, now_ms=now_ms, times=times)
-    if last is not None and last.backlog is not None and last.end == begin:
-        search.resume(last.backlog, last.taken)
+    whole = max(whole, 1)
+    end = end_at(begin, waiting, waiting.ends_after(whole), _first_samples(waiting, whole - 1))
+    return PlannedBatch(end=end, waiting=total, taken=int(waiting.counts[: bounds[whole]].sum()))
+
+
+def _splitter(waiting: PendingSlices, now_ms: int, tie_order: Sequence[int], last: PlannedBatch | None) -> Splitter:
+    """Returns the previous batch's splitter if the first slice is its rest, and otherwise a new one."""
+    begins, ends = waiting.begins, waiting.ends_after(1)
+    if last is not None and last.splitter is not None and last.splitter.continues(begins, ends):
+        return last.splitter
+
     rank = {number: i - len(tie_order) for i, number in enumerate(tie_order)}
-    ends = search.run(np.array([rank.get(number, 0) for number, _ in waiting.sources]))
-    return PlannedBatch(
-        end=end_at(begin, waiting, ends, SampleColumns()),
-        waiting=total,
-        taken=int((ends - waiting.begins).sum()),
-        requests=search.requests,
-        backlog=search.backlog(),
-    )
+    return Splitter(begins, ends, ranks=np.array([rank.get(number, 0) for number, _ in waiting.sources]), now_ms=now_ms)
 
 
 def end_at(begin: BatchEnd, waiting: PendingSlices, ends: Ints, looks: SampleColumns) -> BatchEnd:

@@ -20,6 +20,8 @@ from totalorder.sequencer.wire.slices.log import find_key
 from totalorder.sequencer.wire.slices.records import Ints, LatePartition, Layout
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.streaming.checkpoint.domain_record import CONTROL, DomainRecord
+from totalorder.streaming.source.by_time.lookups import KafkaTimeClient
+from totalorder.streaming.source.by_time.splitter import CLOCK_TOLERANCE_MS
 from totalorder.streaming.source.pace import Unstamped
 from totalorder.streaming.source.sampling import division
 from totalorder.streaming.source.sampling.interval import SampleStatistics
@@ -51,7 +53,7 @@ class SliceFeed:
         timeout_s = settings.broker_timeout_s
         self._kafka = SharedLog(*connection, timeout_s=timeout_s)
         written = SharedLog(*connection, timeout_s=timeout_s, is_stopping=lambda: self.writer.is_stopping)
-        lookups = MetadataClient(settings.bootstrap_servers, settings.kafka, timeout_s=division.TIMEOUT_S)
+        lookups = KafkaTimeClient(settings.bootstrap_servers, settings.kafka, timeout_s=division.TIMEOUT_S)
         self.writer: SliceWriter = SliceWriter(written, self.topic, lookups)
         self._sampler = OffsetSampler(
             settings.bootstrap_servers,
@@ -112,7 +114,7 @@ class SliceFeed:
         self._layout = layout
 
     def _late_partitions(self, layout: Layout, begins: Ints) -> list[LatePartition]:
-        """Logs and returns the new partitions that did not hold samples, and have records older than the last slice."""
+        """Logs and returns the new partitions that held no samples, and may have records from before the last slice."""
         before, covered = self._layout or self.writer.layout, self._sampler.covered
         new = {
             (source.topic, source.partition): begin
@@ -125,7 +127,9 @@ class SliceFeed:
         try:
             ends = self._metadata.ends(list(new))
             newer = self._metadata.offsets_at(list(new), self.writer.advanced_ms)
-            older_ends = np.where(newer < 0, ends, newer).tolist()
+            # A record that is dated ahead hides the times of those after it.
+            misdated = self._metadata.offsets_at(list(new), clock_ms() + CLOCK_TOLERANCE_MS)
+            older_ends = np.where((newer < 0) | (misdated >= 0), ends, newer).tolist()
             late = [at for (at, begin), end in zip(new.items(), older_ends, strict=True) if end > begin]
         except BrokerUnavailable:  # A report is no reason to stop the job.
             late = list(new)

@@ -11,12 +11,12 @@ from threading import Condition, Thread
 import structlog
 
 from totalorder.errors import Error, EventsLost, StateError
-from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.kafka.log.shared import LogRecord, SharedLog, Stopped
 from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.wire.slices.log import SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import Ints, LatePartition, Layout
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.streaming.source.by_time.lookups import KafkaTimeClient
 from totalorder.streaming.source.sampling.division import SampleDivider
 from totalorder.streaming.source.sampling.log_marks import LogMarks
 from totalorder.streaming.source.sampling.policy import Mark, OffsetSample
@@ -62,7 +62,7 @@ class SliceWriter:
         self,
         log: SharedLog,
         topic: str,
-        lookups: MetadataClient,
+        lookups: KafkaTimeClient,
         *,
         standby_delay_s: float | None = None,
         is_interim: bool = False,
@@ -72,7 +72,7 @@ class SliceWriter:
         `standby_delay_s` makes it a standby that waits this much longer than two heartbeats. An interim writer marks
         its records as a standby's, but never becomes passive.
         """
-        self._lookups, self._divide = lookups, SampleDivider(lookups.offsets_at)
+        self._lookups, self._divide = lookups, SampleDivider(lookups)
         self._kafka, self._topic, self._standby_delay_s = log, topic, standby_delay_s
         self._author = SliceAuthor(is_standby=is_interim or standby_delay_s is not None)
         self._log = SliceLog()

@@ -2,9 +2,9 @@
 
 import random
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, zip_longest
 
 import numpy as np
 import pytest
@@ -13,12 +13,23 @@ from hypothesis import given, strategies as st
 
 from totalorder.jobs.reading.chunk import Ints
 from totalorder.streaming.checkpoint.offset_log import BatchEnd, laid_out, slices_of
+from totalorder.streaming.source.by_time import splitter
+from totalorder.streaming.source.by_time.search import MAX_REQUESTS
+from totalorder.streaming.source.by_time.splitter import MAX_SEARCHES
 from totalorder.streaming.source.planner import PlannedBatch, plan
 from totalorder.streaming.source.slice_queue import PendingSlices, SliceQueue
-from totalorder.streaming.source.time_search import MAX_REQUESTS
 
 NOW_MS = 1_790_000_000_000
 Place = tuple[int, int]
+
+
+@pytest.fixture(autouse=True, scope="module")
+def no_record_is_misdated() -> Iterator[None]:
+    """The reference here only caps times at the present. by_time/test_splitter.py has the one for misdated records."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(splitter, "CLOCK_TOLERANCE_MS", 10**16)
+        patch.setattr(splitter, "_LEAST_READ", 10)
+        yield
 
 
 class Samples:
@@ -54,15 +65,20 @@ class SimLog:
         self.asked += 1
         return np.array([self.first_at(self.sources[place], time_ms) for place in places], dtype=np.int64)
 
+    def timestamps(self, ranges: Mapping[int, range]) -> Iterator[tuple[int, Ints, Ints]]:
+        for index, offsets in ranges.items():
+            yield index, np.array(offsets), np.array(self.records[self.sources[index]][offsets.start : offsets.stop])
+
     def first_at(self, place: Place, time_ms: int) -> int:
         return next((offset for offset, t in enumerate(self.records[place]) if t >= time_ms), -1)
 
-    def running(self, now_ms: int) -> dict[Place, list[int]]:
-        """Returns running maxima, clamped to between -1 (Kafka does not distinguish negative times) and now."""
-        return {
-            place: [min(largest, now_ms) for largest in accumulate(times, max, initial=-1)][1:]
-            for place, times in self.records.items()
-        }
+    def running(self, now_ms: int, origins: Sequence[int] = ()) -> dict[Place, list[int]]:
+        """Returns running maxima from `origins` on, clamped to between -1 (Kafka's lowest time) and now."""
+        found = {}
+        for place, origin in zip_longest(self.sources, origins, fillvalue=0):
+            maxima = accumulate(self.records[place][origin:], max, initial=-1)
+            found[place] = [-1] * origin + [min(largest, now_ms) for largest in maxima][1:]
+        return found
 
     def ends(self) -> Ints:
         return np.array([len(self.records[place]) for place in self.sources], dtype=np.int64)
@@ -81,16 +97,20 @@ class FastLog:
         found = [int(np.searchsorted(self.running[place], time_ms)) for place in places]
         return np.array([-1 if f == len(self.running[p]) else f for p, f in zip(places, found, strict=True)])
 
+    def timestamps(self, ranges: Mapping[int, range]) -> Iterator[tuple[int, Ints, Ints]]:
+        for index, offsets in ranges.items():
+            yield index, np.array(offsets), self.running[index][offsets.start : offsets.stop]
+
     def ends(self) -> Ints:
         return np.array([len(running) for running in self.running], dtype=np.int64)
 
 
 def one_by_one(
-    log: SimLog, waiting: PendingSlices, limit: int, now_ms: int, tie_order: list[int]
+    log: SimLog, waiting: PendingSlices, limit: int, now_ms: int, tie_order: list[int], origins: Sequence[int] = ()
 ) -> list[tuple[Place, int]]:
     """The reference: the first slice's records by running timestamp and tie order, up to the limit."""
 
-    running = log.running(now_ms)
+    running = log.running(now_ms, origins)
 
     def key(record: tuple[Place, int]) -> tuple[int, ...]:
         (number, partition), offset = record
@@ -175,7 +195,8 @@ class Story:
             tie_order=self.tie_order,
             last=last,
         )
-        assert planned.requests == self.log.asked <= MAX_REQUESTS
+        assert planned.requests <= MAX_SEARCHES * MAX_REQUESTS
+        assert self.log.asked <= MAX_SEARCHES * (MAX_REQUESTS + 1) + 1
         if not len(waiting.sizes):
             assert planned.end is self.begin
             return False
@@ -210,7 +231,8 @@ class Story:
             assert len(planned.end.looks) == fit - 1
             assert planned.requests == 0
             return
-        ordered = one_by_one(self.log, waiting, self.limit, self.now_ms, self.tie_order)[:taken]
+        origins = planned.splitter.origins.tolist()
+        ordered = one_by_one(self.log, waiting, self.limit, self.now_ms, self.tie_order, origins)[:taken]
         for place, begin, end in zip(waiting.sources, waiting.begins.tolist(), planned.end.flat.tolist(), strict=True):
             assert sorted(offset for p, offset in ordered if p == place) == list(range(begin, end))
         assert taken >= 0.8 * self.limit
@@ -296,8 +318,7 @@ def test_cached_backlog_is_not_used_after_replanning_or_a_backward_clock_step(
     looks.add(log.ends())
     begin = BatchEnd(cut=0, order=-1, ends={0: (0, 0)})
     last = plan(begin, looks.since(begin), limit=20, times=log, now_ms=NOW_MS)
-    assert last.backlog is not None
-    now_ms = NOW_MS if is_begun_anew else last.backlog.time_ms + back_ms
+    now_ms = NOW_MS if is_begun_anew else times[last.end.flat[0]] + back_ms
     begin = begin if is_begun_anew else last.end
     waiting = looks.since(begin)
     end = plan(begin, waiting, limit=limit, times=log, now_ms=now_ms, last=last).end

@@ -15,12 +15,29 @@ from totalorder.streaming.source.sampling.division import SampleDivider
 YEAR_MS = 365 * 86_400_000
 
 
+class SimTimeClient:
+    """A `TimeClient` on a SimKafka."""
+
+    def __init__(self, kafka: SimKafka) -> None:
+        self.kafka, self.offsets_at = kafka, kafka.offsets_at
+
+    def timestamps(self, ranges):
+        """Yield each range's records at once."""
+        for index, (source, offsets) in enumerate(ranges):
+            records = self.kafka.records(Partition.of(source), offsets.start, len(offsets))
+            if rows := [(one.offset, one.timestamp_ms) for one in records if one.offset in offsets]:
+                yield index, *np.array(rows, np.int64).T
+
+    def release(self) -> None:
+        """There is nothing to free."""
+
+
 class SimSampler:
     """One sampler process. It reads the log from the newest key record on, as a starting process does."""
 
     def __init__(self, kafka: SimKafka, topic: str, *, is_standby: bool = False, divides: bool = False) -> None:
         """Without `divides`, it writes backlogs, as release 0.6.0 does."""
-        self._divide = SampleDivider(kafka.offsets_at) if divides else None
+        self._divide = SampleDivider(SimTimeClient(kafka)) if divides else None
         self.kafka, self.at = kafka, Partition(topic, 0)
         self.author, self.log = SliceAuthor(is_standby=is_standby), SliceLog()
         key = find_key(self.read, kafka.begin(self.at), kafka.end(self.at))

@@ -6,6 +6,7 @@ import numpy as np
 from builders.slices import key_value, layout_of
 from hypothesis import given, strategies as st
 from sim.kafka import SimKafka
+from sim.samplers import SimTimeClient
 from structlog.testing import capture_logs
 
 from totalorder.errors import BrokerUnavailable
@@ -29,7 +30,10 @@ def slices_of(timestamps, limit, offsets_at=None):
 
     log.add(0, key_value(0, layout, [0, 0, 0]))
     sample = Sample(layout.sources, np.array(list(map(len, timestamps))), NOW_MS)
-    divide = SampleDivider(kafka.offsets_at if offsets_at is None else lambda *given: offsets_at(kafka, *given))
+    client = SimTimeClient(kafka)
+    if offsets_at is not None:
+        client.offsets_at = lambda *given: offsets_at(kafka, *given)
+    divide = SampleDivider(client)
     return [log.add(offset, value) for offset, value in enumerate(SliceAuthor().samples(log, [sample], divide), 1)]
 
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from totalorder.kafka.connection.metadata import MetadataClient
 from totalorder.sequencer.slice_author import Sample
 from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.slices.records import KeyRecord, Layout, decode_record, encode_record, is_key
 from totalorder.sequencer.wire.stamps import KafkaTopic
+from totalorder.streaming.source.by_time.lookups import KafkaTimeClient
 from totalorder.streaming.source.sampling import slice_writer
 from totalorder.streaming.source.sampling.log_marks import combined, unrepaired
 from totalorder.streaming.source.sampling.policy import Mark, OffsetSample
@@ -33,7 +33,7 @@ class Log(list):
 
     def writer(self, layout=None):
         """Returns a new process's writer. With a layout, it is the job's."""
-        writer = SliceWriter(self, "slices", MetadataClient("unused:1", {}, timeout_s=1))
+        writer = SliceWriter(self, "slices", KafkaTimeClient("unused:1", {}, timeout_s=1))
         writer.open(0, len(self))
         if layout is not None:
             writer.want(layout, np.zeros(2, np.int64), self.now_ms)

@@ -1,7 +1,6 @@
 """Finds a time that splits ranges of offsets, with Kafka's lookup of offsets by timestamp.
 
 Records are compared by *running timestamp*: the largest timestamp so far in their partition, capped at the present.
-The sampler divides a large sample in this way, and the planner a backlog.
 """
 
 from collections.abc import Sequence
