@@ -165,6 +165,8 @@ class SavedPosition:
     group: GroupLink | None = None
     closed: bool = False
     """Whether this is the last record of a process that has closed."""
+    skipped: frozenset[tuple[Source, int]] = frozenset()
+    """The events after `position` that a reset has skipped, as pairs of partition and offset."""
 
     def __post_init__(self) -> None:
         if self.anew and not self.stored:
@@ -214,6 +216,8 @@ def encode_saved(saved: SavedPosition) -> bytes:
         record["finished"] = _by_topic(saved.finished)
     if saved.group is not None:
         record["group"] = saved.group._asdict() | {"handled": _by_topic(saved.group.handled)}
+    if saved.skipped:
+        record["skipped"] = sorted([*source, offset] for source, offset in saved.skipped)
     if position.patterns:
         record["patterns"] = sorted(position.patterns.items())
     return json.dumps(record, separators=(",", ":"), sort_keys=True).encode()
@@ -309,4 +313,8 @@ def _saved(record: Mapping[str, Any]) -> SavedPosition:
         finished=_by_source(record["finished"]) if "finished" in record else None,
         group=_group(record["group"]) if "group" in record else None,
         closed=record.get("closed") is True,
+        skipped=frozenset(
+            (Source(text(topic), text(topic_id), number(part)), number(offset))
+            for topic, topic_id, part, offset in record.get("skipped", ())
+        ),
     )

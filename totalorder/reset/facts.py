@@ -63,14 +63,12 @@ class Finished(NamedTuple):
     """The events that a subscriber has finished: all through `g`, and later ones that have one of the store's `marks`.
 
     `row` is the store's position, if the next process would use it. `doubt` says why `g` is only an estimate.
-    The subscriber's filter rejects all its other events through `filtered_g`.
     """
 
     g: int
     row: AnyPosition | None = None
     marks: frozenset[str] = frozenset()
     doubt: str = ""
-    filtered_g: int = 0
 
 
 def read_subscription(logs: DomainLogs) -> Subscription:

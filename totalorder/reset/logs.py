@@ -9,8 +9,6 @@ from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Link, Subscribe, decode_answer
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.position import SavedPosition, StampsMark, encode_saved
-from totalorder.subscriber.api.reader import Reader
-from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.fetch.history import HistoryCheck
 from totalorder.subscriber.fetch.resolve import PositionResolver
 from totalorder.subscriber.fetch.seek import StartLocator
@@ -31,8 +29,8 @@ START_THE_JOB = "Check that `totalorder sequence` is running, or increase --time
 class DomainLogs:
     """Follows the grants and the id's positions from construction on. Each wait lasts `start_timeout_s` at most."""
 
-    def __init__(self, transport: Transport, options: Options, connect: Callable[[], Transport]) -> None:
-        self.transport, self.options, self._connect = transport, options, connect
+    def __init__(self, transport: Transport, options: Options) -> None:
+        self.transport, self.options = transport, options
         self.names = DomainTopics(domain=options.domain)
         if not transport.partitions(self.names.grants):
             raise SettingsError(
@@ -157,21 +155,6 @@ class DomainLogs:
         self._restart()
         bounds = TimeBounds(self.transport, self.options.domain, choice, others=self._take, read_grants=read_grants)
         return self.origin.at(bounds.resolve(point, self.options.clock, self.options.start_timeout_s).start_g)
-
-    def reader(self, choice: TopicFilter, after: int, through: int) -> Reader[Event | Lost]:
-        """Return a Reader with the subscriber's filter, and with a client of its own."""
-        return Reader(
-            choice.topics or None,
-            pattern=choice.pattern,
-            domain=self.options.domain,
-            start=self.origin.at(after),
-            until=self.origin.at(through),
-            where=self.options.where,
-            on_lost="skip",
-            warn_unseen=False,
-            transport=self._connect(),
-            clock=self.options.clock,
-        )
 
     # --- requests -----------------------------------------------------------------------------------------------------
 

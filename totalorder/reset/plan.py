@@ -5,7 +5,7 @@
 | The usual one | An ordinary start at the target, which discards the store's marks |
 | Forward, and later events have marks | Only the store's row moves, so that those events do not take effect twice |
 | The same, but Kafka's position cannot lead there | The row moves, and a start at the row keeps the marks |
-| A move past the bad event would affect others | The event gets a mark. Without a store, the reset is refused |
+| A move past the bad event would affect others | The event gets a mark, or else an entry in the saved position |
 """
 
 import math
@@ -25,7 +25,6 @@ from totalorder.reset.logs import DomainLogs, before_oldest
 from totalorder.reset.scan import Scan, Stamps
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.subscriber.event import Event
 from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.kafka import KafkaPositions
@@ -62,11 +61,11 @@ class Plan:
     """What a reset does.
 
     Attributes:
-        g: The new position, or with `mark` that of the bad event.
+        g: The new position, or with `stays` that of the bad event.
         mark: If this is set, the reset only adds this mark to the store.
+        entry: If this is set, the reset only adds this event to `skipped` in the saved position.
         repeated: By topic, the events that only the reset makes pending.
         skipped: By topic, the pending events that the reset discards.
-        first_skipped: The first of those.
         losses: The pending notices of unstamped losses that it discards.
         deleted: How many of the repeated events Kafka has deleted.
         passed_marks: The store's marks up to `g`.
@@ -78,9 +77,9 @@ class Plan:
     finished: Finished
     g: int
     mark: str = ""
+    entry: tuple[Source, int] | None = None
     repeated: Counter[str] = field(default_factory=Counter)
     skipped: Counter[str] = field(default_factory=Counter)
-    first_skipped: Location | None = None
     losses: list[Skipped] = field(default_factory=list)
     deleted: int = 0
     passed_marks: list[str] = field(default_factory=list)
@@ -93,19 +92,25 @@ class Plan:
         return self.finished.doubt or ("Kafka has deleted stamps after its position" if self.gap_g else "")
 
     @property
+    def stays(self) -> bool:
+        """Whether the position stays, and one later event is excluded."""
+        return bool(self.mark) or self.entry is not None
+
+    @property
     def restarts(self) -> bool:
         """Whether an ordinary start at `g` replaces the position in Kafka."""
-        if self.mark:
+        if self.stays:
             return False
         can_resume = self.g >= self.subscription.saved.position.g and len(self.subscription.sets) == 1
-        return not (self.keeps_marks and can_resume and not self.gap_g)
+        return not (self.keeps_marks and can_resume and not self.gap_g and not self.subscription.saved.skipped)
 
     @property
     def last_g(self) -> float:
         """The reset affects no event after this g."""
         marked_g = self.subscription.reserved_g if self.finished.marks else 0
+        skipped_g = math.inf if self.subscription.saved.skipped and not self.stays else 0
         grouped_g = math.inf if self.subscription.handled and not self.keeps_group else 0
-        return max(self.g, self.finished.g, marked_g, grouped_g, *self.subscription.sets)
+        return max(self.g, self.finished.g, marked_g, skipped_g, grouped_g, *self.subscription.sets)
 
     @property
     def keeps_group(self) -> bool:
@@ -114,7 +119,7 @@ class Plan:
 
     def pending_in(self, stamps: Stamps) -> Flags:
         """Return which events the next process gets after the reset."""
-        if self.mark:
+        if self.stays:
             return stamps.is_pending & ~np.isin(stamps.rows.g, self.g)
         is_pending = stamps.is_chosen & (stamps.rows.g > self.g)
         if self.g >= self.finished.g:
@@ -171,7 +176,6 @@ def _move(logs: DomainLogs, subscription: Subscription, finished: Finished, g: i
         is_skipped = stamps.is_pending & ~is_pending
         plan.repeated += _by_topic(stamps, is_repeated)
         plan.skipped += _by_topic(stamps, is_skipped)
-        plan.first_skipped = plan.first_skipped or _first(stamps, is_skipped)
         plan.deleted += _deleted(logs, stamps, is_repeated, begins)
 
         is_passed = stamps.rows.g <= g
@@ -214,18 +218,18 @@ def _deleted(logs: DomainLogs, stamps: Stamps, chosen: Flags, begins: dict[Sourc
 def _skip(logs: DomainLogs, subscription: Subscription, finished: Finished, bad: Location) -> Plan:
     stamps, is_bad = _find(logs, subscription, finished, bad)
     plan = _move(logs, subscription, finished, int(stamps.rows.g[is_bad][0]))
-    if plan.first_skipped != bad and _is_rest_filtered(logs, plan):
-        plan = _move(logs, subscription, finished._replace(filtered_g=plan.g - 1), plan.g)
     if plan.skipped.total() == 1 and not plan.repeated and not plan.losses:
         return plan
 
     # A process forgets a mark far beyond the reservation, and refuses a row that is older than Kafka's position.
     has_marks = finished.row is not None and not isinstance(logs.options.positions, KafkaPositions)
     can_mark = has_marks and subscription.saved.position.g <= finished.g
-    if not can_mark or plan.g > subscription.reserved_g:
-        raise _affects_others(logs, plan, bad)
-    (mark,) = stamps.marks(is_bad)
-    return Plan(subscription=subscription, finished=finished, g=plan.g, mark=mark, skipped=_by_topic(stamps, is_bad))
+    plan = Plan(subscription=subscription, finished=finished, g=plan.g, skipped=_by_topic(stamps, is_bad))
+    if can_mark and plan.g <= subscription.reserved_g:
+        (plan.mark,) = stamps.marks(is_bad)
+    else:
+        plan.entry = stamps.sources[int(stamps.rows.source[is_bad][0])], bad.offset
+    return plan
 
 
 def _find(logs: DomainLogs, subscription: Subscription, finished: Finished, bad: Location) -> tuple[Stamps, Flags]:
@@ -251,33 +255,3 @@ def _find(logs: DomainLogs, subscription: Subscription, finished: Finished, bad:
         f"stamped event. {pending}",
         remedy="Copy the location from the service's last error",
     )
-
-
-def _is_rest_filtered(logs: DomainLogs, plan: Plan) -> bool:
-    """Return whether `where` rejects all pending events before the bad one. Only its `ack` would have covered them."""
-    subscription = plan.subscription
-    if logs.options.where is None or len(subscription.sets) > 1:
-        return False
-
-    def is_handled(event: Event) -> bool:
-        return event.offset < subscription.handled.get(Source(event.kafka_topic, event.topic_id, event.partition), 0)
-
-    with logs.reader(subscription.choice, plan.finished.g, plan.g - 1) as reader:
-        return all(isinstance(item, Event) and is_handled(item) for item in reader)
-
-
-def _affects_others(logs: DomainLogs, plan: Plan, bad: Location) -> Error:
-    move = f"--to {logs.origin.at(plan.g)}"
-    if plan.first_skipped != bad:
-        why = f"has not finished earlier events, starting with {plan.first_skipped}"
-        remedy = (
-            "Run the service until it fails again, so that it handles them. If its filter rejects them, give that "
-            f"with --where. {move} would skip them too"
-        )
-    elif plan.losses:
-        why = "has not received an earlier loss notice"
-        remedy = f"{move} skips both"
-    else:
-        why = "has changed its topics after that event, and a reset would apply the new topics from there on"
-        remedy = f"Pass park= to run(), or count the other events with {move} --check"
-    return Error(f"Cannot skip only {bad}: subscriber {logs.options.id!r} {why}", remedy=remedy)

@@ -39,7 +39,7 @@ class Result(NamedTuple):
 def check(connect: Callable[[], Transport], options: Options, target: Start | Location) -> Result:
     """Return what `reset` would do with the events that are stamped by now. It writes nothing."""
     with closing(connect()) as transport:
-        logs = DomainLogs(transport, options, connect)
+        logs = DomainLogs(transport, options)
         subscription = read_subscription(logs)
         plan = _plan(logs, subscription, target, is_stamped=False)
         return _result(logs, plan, subscription)
@@ -56,7 +56,7 @@ def reset(connect: Callable[[], Transport], options: Options, target: Start | Lo
     """
     with closing(connect()) as transport:
         # 1. Refuse whatever cannot work, before anything changes.
-        logs = DomainLogs(transport, options, connect)
+        logs = DomainLogs(transport, options)
         former = _read_stopped(logs, force=force)
         if isinstance(former.last, Grant):
             logs.probe(former.last)
@@ -85,10 +85,14 @@ def reset(connect: Callable[[], Transport], options: Options, target: Start | Lo
         if marks is not None:
             _change_store(marks, plan, result.after)
 
-        # 6. Before a move back, unlink a consumer group, whose commits would hide the repeated events. A start does
-        # that only before the position in Kafka, which can lag what is finished.
+        # 6. Record a skipped event that has no mark. Or, before a move back, unlink a consumer group, whose commits
+        # would hide the repeated events. A start does that only before the position in Kafka, which can lag.
         saved = plan.subscription.saved
-        if saved.group is not None and saved.position.g <= plan.g < plan.finished.g:
+        if plan.entry is not None:
+            skipped = saved.skipped | {plan.entry}
+            logs.save(replace(saved, generation=generation, nonce=nonce, skipped=skipped, closed=True))
+            _require_held(logs, generation)
+        elif saved.group is not None and saved.position.g <= plan.g < plan.finished.g:
             logs.save(replace(saved, generation=generation, nonce=nonce, group=None))
 
     # 7. Start at the new position, and close. With `group_id`, that moves the group and links it again.
@@ -107,7 +111,7 @@ def _plan(logs: DomainLogs, subscription: Subscription, target: Start | Location
 
 def _result(logs: DomainLogs, plan: Plan, former: Subscription) -> Result:
     before = logs.origin.at(plan.finished.g)
-    after = before if plan.mark else logs.origin.at(plan.g)
+    after = before if plan.stays else logs.origin.at(plan.g)
     return Result(plan, before, after, _is_stopped(former))
 
 

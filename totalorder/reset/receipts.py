@@ -45,7 +45,7 @@ class ReceiptWriter:
         rows = stamps.rows
         is_skipped = stamps.is_pending & ~plan.pending_in(stamps)
         is_reported = is_skipped
-        if not plan.mark and not plan.finished.doubt:
+        if not plan.stays and not plan.finished.doubt:
             is_reported = is_skipped | (stamps.is_subscribed & (rows.g <= max(plan.g, plan.finished.g)))
         outcome = np.select([is_skipped, stamps.is_handled], [Outcome.SKIPPED, Outcome.FILTERED], Outcome.UNKNOWN)
 

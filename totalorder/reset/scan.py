@@ -27,7 +27,7 @@ class Stamps(NamedTuple):
         is_subscribed: The set that applies at the event has its topic.
         is_chosen: The newest set has its topic.
         is_marked: It is after the position, and has a mark in the store.
-        is_handled: A consumer group has handled it, or the filter is known to reject it.
+        is_handled: A consumer group has handled it.
         is_pending: Without a reset, the next process would get it.
     """
 
@@ -131,6 +131,8 @@ class Scan:
 
         handled = np.array([self._subscription.handled.get(source, 0) for source in whole.sources])
         is_handled = rows.offset < handled[rows.source]
-        is_handled |= is_later & (rows.g <= self._finished.filtered_g)
         is_pending = is_subscribed & is_later & ~is_marked & ~is_handled
+        for source, offset in self._subscription.saved.skipped:
+            if source in whole.sources:
+                is_pending &= (rows.source != whole.sources.index(source)) | (rows.offset != offset)
         return Stamps(rows, whole.sources, names, is_subscribed, is_chosen, is_marked, is_handled, is_pending)

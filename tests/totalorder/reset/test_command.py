@@ -94,22 +94,24 @@ def shop(broker, unique_name):
         yield running
 
 
-def copy_events(shop, **settings):
-    """Copy the orders to the topic `out`, through the one with the value "last". Fail at "bad"."""
+def copy_events(shop, **options):
+    """Copy the orders to the topic `out`, through the one with the value "last". Fail at "bad", and die at "fatal"."""
 
     def handle(event, transaction):
         transaction.produce(f"{shop.domain}.out", event.value)
         if event.value == b"bad":
             raise ValueError("bad")
+        if event.value == b"fatal":
+            raise SystemExit
         if event.value == b"last":
             service.stop()
 
-    settings |= {"domain": shop.domain, "bootstrap_servers": shop.servers, "live": True, "initial": "earliest"}
+    settings = {"domain": shop.domain, "bootstrap_servers": shop.servers, "live": True, "initial": "earliest"}
     with (
         to.KafkaPositions(f"{shop.domain}.position", bootstrap_servers=shop.servers) as store,
         to.Subscriber([shop.orders], id="billing", positions=store, **settings) as service,
     ):
-        service.run(handle, signals=False)
+        service.run(handle, signals=False, **options)
 
 
 @pytest.mark.slow
@@ -131,3 +133,19 @@ def test_the_printed_skip_works_with_kafka_positions(reset, shop):
     with pytest.raises(to.HandlerFailed):
         copy_events(shop)
     assert values(shop.partitions()[0]) == [b"first", b"last", b"first"]
+
+
+@pytest.mark.long
+@pytest.mark.broker
+def test_a_skip_keeps_the_uncommitted_batch_of_kafka_positions(reset, shop):
+    good = [b"%d" % number for number in range(5)]
+    for value in (*good, b"fatal", b"last"):
+        shop.send(shop.orders, value, partition=0)
+    with pytest.raises(SystemExit):
+        copy_events(shop, batch_size=10)
+
+    where = ["-d", shop.domain, "-b", shop.servers, "--position-topic", f"{shop.domain}.position"]
+    code, output = reset("billing", "--skip", f"{shop.orders}:0:5", "--force", *where)
+    assert (code, "without that event" in output) == (0, True), output
+    copy_events(shop, batch_size=10)
+    assert values(shop.partitions()[0]) == [*good, b"last"]

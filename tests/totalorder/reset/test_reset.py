@@ -1,6 +1,5 @@
 """Resets on in-memory Kafka: what the service gets afterwards, and what the lineage tables say."""
 
-import shlex
 import sqlite3
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -39,7 +38,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.trace import lookup
 from totalorder.sinks.trace.search import Search
-from totalorder.subscriber import SqlitePositions, Subscriber, parse_position
+from totalorder.subscriber import Lost, SqlitePositions, Subscriber, parse_position
 from totalorder.subscriber.options import Options
 
 ALL = pytest.mark.parametrize("shop", ["stamped", "live", "stamped store", "live store"], indirect=True)
@@ -117,7 +116,7 @@ class Shop(LiveSimulation):
         return procedure.reset(self.transport, self.options(**settings), target, force=force)
 
     def subscription(self):
-        return read_subscription(DomainLogs(self.transport(), self.options(), self.transport))
+        return read_subscription(DomainLogs(self.transport(), self.options()))
 
     def written(self):
         own = [Partition("d.control", 0), *(Partition(f"d.{x}", n) for x in ("positions", "receipts") for n in (0, 1))]
@@ -305,15 +304,67 @@ def test_events_finished_before_their_stamps_count_as_finished(shop):
     assert shop.given_up() == 1
 
 
-def test_without_a_store_earlier_events_must_be_finished(shop):
-    shop.stop_after(0, of=5)
-    with pytest.raises(Error, match="earlier events, starting with b:0:0"):
-        shop.reset(shop.places[3])
-    assert shop.subscription().last.generation == 1
+@pytest.mark.parametrize(
+    ("shop", "mode", "repeats"),
+    [
+        ("stamped", {}, True),
+        ("live", {}, True),
+        ("live", {"concurrency": 4}, True),
+        ("live store", {}, False),
+        ("live store", {"batch_size": 10}, True),
+        ("stamped store", {"batch_size": 10}, True),
+    ],
+    indirect=["shop"],
+)
+def test_an_event_that_kills_the_process_is_the_only_one_skipped(shop, mode, repeats):
+    def kill_at_5(event, *_):
+        if int(event.value) == 5:
+            raise SystemExit
 
-    shop.fail_at(3, of=0)
+    service = shop.service(save_interval_s=3600)  # it is never closed
+    shop.add(8)
+    with pytest.raises(SystemExit):
+        service.run(kill_at_5, **mode, signals=False)
+
+    assert counts(shop.reset(shop.places[5], force=True)) == (0, 1)
+    rest = shop.resume()
+    assert rest == ([*range(rest[0], 5), 6, 7] if repeats else [6, 7])
+    assert (rest[0] < 5, shop.resume()) == (repeats, [])
+    if repeats and not shop.store:
+        assert rest[0] == 0
+
+
+@pytest.mark.parametrize(("shop", "bad"), [("stamped", (5, 3)), ("live", (3, 4)), ("live", (3, 1))], indirect=["shop"])
+def test_skips_after_unfinished_events_last_until_the_service_passes_them(shop, bad):
+    shop.stop_after(0, of=7)
+    for number in bad:
+        assert counts(shop.reset(shop.places[number])) == (0, 1)
+        with pytest.raises(Error, match="not pending"):
+            shop.reset(shop.places[number])
+        with shop.service() as service:  # it acknowledges nothing
+            service.poll(1)
+
+    with shop.service() as service:
+        batch = service.poll_batch(timeout_s=3)
+        assert not {int(event.value) for event in batch} & set(bad)
+    assert shop.resume() == [number for number in range(1, 7) if number not in bad]
+    assert not shop.subscription().saved.skipped
+    assert (shop.given_up(), shop.trace(bad[0])[0]) == (2, "reset")
+
+
+def test_a_service_starts_without_the_job_after_a_skip_beyond_unfinished_events(shop):
+    shop.stop_after(0, of=4)
+    shop.reset(shop.places[2])
+    shop.running, shop.has_standby = False, True
+    shop.add(1)
+    assert shop.resume() == [1, 3, 4]
+
+
+def test_a_move_revokes_a_skip_after_its_target(shop):
+    shop.stop_after(0, of=5)
     shop.reset(shop.places[3])
-    assert shop.resume() == [4]
+    assert counts(shop.reset(shop.events[1].position)) == (1, 1)
+    assert shop.resume() == [2, 3, 4]
 
 
 @STORES
@@ -329,13 +380,8 @@ def test_with_a_store_no_other_event_is_skipped_or_repeated(shop, bad, marked, r
 @KINDS
 def test_filtered_events_do_not_prevent_a_skip(shop):
     shop.arguments["where"] = "_topic = 'a'"
-    *_, flag, where = shlex.split(shop.fail_at(2, of=5).remedy.split("`")[1])
-    assert flag == "--where"
-    if not shop.store:
-        with pytest.raises(Error, match="earlier events"):
-            shop.reset(shop.places[4], where=where)
-
-    assert counts(shop.reset(shop.places[2], where=where)) == (0, 1)
+    assert "--skip a:0:1`" in shop.fail_at(2, of=5).remedy
+    assert counts(shop.reset(shop.places[2])) == (0, 1)
     assert shop.resume() == [4]
     assert shop.given_up() == 1
 
@@ -345,12 +391,8 @@ def test_a_skip_keeps_the_pending_events_of_a_removed_topic(shop):
     shop.stop_after(1, of=5)
     shop.arguments["topics"] = ["a"]
     shop.fail_at(2, of=0)
-    if shop.store:
-        shop.reset(shop.places[2])
-        assert shop.resume() == [3, 4]
-    else:
-        with pytest.raises(Error, match="changed its topics"):
-            shop.reset(shop.places[2])
+    shop.reset(shop.places[2])
+    assert shop.resume() == [3, 4]
 
 
 def test_a_skip_does_not_pass_a_loss_notice(shop):
@@ -362,11 +404,13 @@ def test_a_skip_does_not_pass_a_loss_notice(shop):
     shop.tick(1)
     shop.add(2)
 
-    with pytest.raises(Error, match="loss notice") as refused:
-        shop.reset(shop.places[2])
-    shop.reset(parse_position(refused.value.remedy.split()[1]))
-    assert shop.resume() == [3]
-    assert shop.given_up("published") == 2
+    assert not shop.reset(shop.places[2]).plan.losses
+    with shop.service(on_lost="skip") as service:
+        notice, event = drain(service)
+    assert (isinstance(notice, Lost), event.value) == (True, b"3")
+
+    assert shop.reset("now").plan.losses
+    assert shop.resume() == []
 
 
 def test_a_quiet_service_needs_no_stamps_from_before_its_bad_event(shop):
@@ -496,7 +540,7 @@ def _groups(shop, monkeypatch):
 
 def link_group(shop, handled_in_a):
     link = GroupLink("old", {Source("a", shop.transport().topic_id("a"), 0): handled_in_a})
-    DomainLogs(shop.transport(), shop.options(), shop.transport).save(replace(shop.subscription().saved, group=link))
+    DomainLogs(shop.transport(), shop.options()).save(replace(shop.subscription().saved, group=link))
 
 
 @KINDS

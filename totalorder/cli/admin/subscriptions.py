@@ -72,7 +72,7 @@ def reset(
         typer.Option("--skip", metavar="TOPIC:PARTITION:OFFSET", help="Skip this event, and no other."),
     ] = None,
     where: Annotated[
-        str | None, typer.Option("--where", metavar="CONDITION", help="With --skip: the subscriber's filter.")
+        str | None, typer.Option("--where", metavar="CONDITION", help="Accepted with --skip, but not needed.")
     ] = None,
     check: Annotated[
         bool, typer.Option("--check", "--dry-run", help="Count what would be repeated or skipped, and change nothing.")
@@ -145,7 +145,6 @@ def reset(
             bootstrap_servers=bootstrap_servers,
             kafka=settings,
             positions=store,
-            where=where,
             receipts=receipts,
             control_key=read_keys(control_key_file)[0] if control_key_file else None,
             start_timeout_s=timeout_s,
@@ -173,7 +172,7 @@ def _reset_object(id_: str, result: "Result", *, is_applied: bool) -> dict[str, 
 def _reset_lines(id_: str, result: "Result", *, is_applied: bool) -> Iterator[str]:
     yield f"Reset the subscription {id_}." if is_applied else f"Checked a reset of {id_}. Nothing was changed."
     yield f"  from      {result.before}"
-    yield f"  to        {'the same position, with the event marked in the store' if result.plan.mark else result.after}"
+    yield f"  to        {'the same position, without that event' if result.plan.stays else result.after}"
     yield f"  repeats   {_events(result.plan.repeated)}"
     yield f"  skips     {_events(result.plan.skipped)}"
     yield from _reset_warnings(result, is_applied=is_applied)

@@ -100,6 +100,9 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
             self.session.start(choice)
             if handled := self.session.group.handled:
                 self.selection = Selection(options.where, handled)
+            if skipped := self.session.skipped:
+                self.selection = self.selection or Selection(None)
+                self.selection.skip(skipped, self.journal)
             self._use_cursor()
             if options.group_id is not None:
                 self._start_commits()

@@ -1,6 +1,6 @@
-"""Drops the delivered events that `where=` rejects, or that a consumer group has handled."""
+"""Drops the delivered events that `where=` rejects, a consumer group has handled, or a reset has skipped."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import compress
 from typing import Any
 
@@ -8,6 +8,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.filters import EventFields, Filter
+from totalorder.subscriber.receipts.journal import DeliveryJournal
 
 
 class Selection:
@@ -26,10 +27,16 @@ class Selection:
         """The delivery number of the last event that passed."""
         self.last_dropped: Event | Lost | EventBatch[Any] | None = None
         """The last item that was dropped, or the batch that ends with it."""
+        self._skipped: set[tuple[tuple[str, str, int], int]] = set()
+        self._journal: DeliveryJournal | None = None
+
+    def skip(self, events: Iterable[tuple[Source, int]], journal: DeliveryJournal | None) -> None:
+        """Also drop these events. Their receipts say `inferred`, so that those of the reset keep their meaning."""
+        self._skipped, self._journal = set(events), journal
 
     def passes(self, event: Event | Lost) -> bool:
         """Return whether the application receives the item."""
-        if self.handled and self._is_handled(event):
+        if (self.handled or self._skipped) and self._is_handled(event):
             passes = False
         elif self._filter is None or isinstance(event, Lost):
             passes = True
@@ -44,7 +51,7 @@ class Selection:
 
     def of_batch(self, batch: EventBatch[Any]) -> EventBatch[Any]:
         """Return the part of a batch that passes."""
-        selected = self._unhandled(batch) if self.handled and batch else batch
+        selected = self._unhandled(batch) if (self.handled or self._skipped) and batch else batch
         if self._filter is not None:
             columns = zip(selected.topic, selected.key, selected.value, selected.headers, strict=True)
             selected = selected.select([self._filter.accepts(EventFields(*fields)) for fields in columns])
@@ -63,6 +70,12 @@ class Selection:
 
     def _is_handled(self, item: Event | Lost) -> bool:
         source = item.kafka_topic, item.topic_id, item.partition
+        if self._skipped and isinstance(item, Event) and (source, item.offset) in self._skipped:
+            self._skipped.remove((source, item.offset))
+            if self._journal is not None:
+                self._journal.note_inferred(item.sequence)
+            return True
+
         if (end := self.handled.get(source)) is None:
             return False
         offset = item.last_offset if isinstance(item, Lost) else item.offset

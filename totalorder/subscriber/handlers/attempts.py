@@ -150,8 +150,6 @@ class Attempts:
             return ""
         location = f"{event.kafka_topic}:{event.partition}:{event.offset}"
         command = f"totalorder subscriptions reset {self._host.id} --domain {event.origin.domain} --skip {location}"
-        if (where := self._host.source.options.where) is not None:
-            command += f" --where {shlex.quote(where)}"
         options, database = self._host.source.options, ""
         if self._store is not None:
             if flags := self._store.reset_flags(options.bootstrap_servers):

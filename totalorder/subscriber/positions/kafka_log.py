@@ -42,6 +42,8 @@ class KafkaPositionLog:
         """The whole record. Other threads may read it."""
         self.keeps_former = False
         """Whether to keep the records of previous processes, which extend their reservations until they see a grant."""
+        self.skipped: frozenset[tuple[Source, int]] = frozenset()
+        """See SavedPosition. `save` drops the events that the position has passed."""
         self._keys: set[bytes] = set()
         """The keys of the id's position records. Only the newest is needed, so `save` deletes the others."""
 
@@ -109,6 +111,8 @@ class KafkaPositionLog:
 
         `resets_store` also records that the application's store must be reset to this position.
         """
+        if self.skipped:
+            self.skipped = frozenset(one for one in self.skipped if one[1] >= position.sources.get(one[0], 0))
         saved = SavedPosition(
             id=self._id,
             generation=generation,
@@ -122,6 +126,7 @@ class KafkaPositionLog:
             finished=finished,
             group=group,
             closed=closed,
+            skipped=self.skipped,
         )
         self._transport.send(self.partition, saved.key, encode_saved(saved), headers=headers, timeout_s=timeout_s)
         self.saved, self.reserved_g = position, through

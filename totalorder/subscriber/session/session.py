@@ -641,6 +641,11 @@ class Session(StampedSession[DeliveryMachine]):
         """Return the last position that this process has saved. Safe in any thread."""
         return self._positions.last
 
+    @property
+    def skipped(self) -> frozenset[tuple[Source, int]]:
+        """The pending events that a reset has skipped. The application must not receive them."""
+        return self._positions.skipped
+
     def link_to(self, group: str) -> None:
         """See PositionCommitter."""
         self._committer.link_to(group)

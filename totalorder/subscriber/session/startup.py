@@ -373,6 +373,8 @@ class Takeover:
             machine, self._positions, self._receipt_log, self._stored, former, resets_store=plan.resets_store
         )
         committer.group = start.group.link
+        if claim.saved is not None and self._options.start == "saved":
+            self._positions.skipped = claim.saved.skipped
 
         replaces_history = start.is_chosen and start.position is not None
         answers = self._history.without_former(claim.grant) if replaces_history else self._history.answers
