@@ -11,6 +11,8 @@ _DOMAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,99}(\.[A-Za-z0-9_-]{1,60})*")
 _ID = re.compile(rf"[A-Za-z0-9._:@-]{{1,{MAX_ID_CHARS}}}")
 _NONCE = re.compile(rf"[A-Za-z0-9._:@-]{{1,{MAX_NONCE_CHARS}}}")
 _LIVE = "live:"
+FEDERATION_PREFIX = "#sites/"
+"""What precedes a federation's name in a key that could also be a domain's."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,3 +118,8 @@ def live_nonce(nonce: str) -> str:
 def is_live_nonce(nonce: str) -> bool:
     """Returns whether the process with this nonce delivers events without waiting for their stamps."""
     return nonce.startswith(_LIVE)
+
+
+def log_digest(log: str) -> str:
+    """Returns the six characters that stand for the Kafka id of a site's stamps topic in a federation's position."""
+    return hashlib.blake2b(log.encode(), digest_size=3).hexdigest()

@@ -291,3 +291,44 @@ def test_deleted_events_are_reported_after_the_earlier_events_of_other_sites(sho
     with to.Reader(shop.names, on_lost="skip", **settings) as reader:
         before, lost, after = take(reader, 3)
     assert (values([before, after]), lost.site, lost.first_offset, lost.last_offset) == ([2, 4], "us", 0, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["sqlite", "kafka"])
+def test_a_store_changes_between_a_domain_and_its_federation_only_by_the_advised_steps(shop, broker, tmp_path, kind):
+    path, servers, domain, applied = tmp_path / "shop.db", broker.bootstrap_servers, shop.jobs["eu"].domain, []
+    alone = {"topics": [shop.topics["eu"]], "domain": domain, "bootstrap_servers": servers}
+    joined = {"topics": shop.names, "federation": shop.path}
+
+    def serve(settings, *sites, **more):
+        def handle(event, _):
+            applied.append(int(event.value))
+            if len(applied) == shop.count:
+                service.stop()
+
+        with ExitStack() as stack:
+            store = to.SqlitePositions(path)
+            if kind == "kafka":
+                store = stack.enter_context(to.KafkaPositions(f"{domain}.position", bootstrap_servers=servers))
+            settings = {"id": "s", "live": True, "initial": "earliest", "start_timeout_s": WAIT_S, **settings, **more}
+            service = stack.enter_context(to.Subscriber(**settings, positions=store))
+            shop.publish(*sites)
+            service.run(handle, signals=False)
+
+    def follow(remedy):
+        if kind == "sqlite":
+            with closing(sqlite3.connect(path)) as connection, connection:
+                assert connection.execute(remedy.split("`")[1]).rowcount == 1
+            return
+        assert f"Delete the topic {domain}.position" in remedy
+        with clients.admin(servers) as admin:
+            admin.delete_topics([f"{domain}.position"])
+            wait_until(lambda: f"{domain}.position" not in admin.list_topics(), "the topic is deleted")
+
+    serve(alone, "eu", "eu")
+    for settings, sites in ((joined, ("eu", "us")), (alone, ("eu",))):
+        with pytest.raises(to.SettingsError, match="belongs to another order") as refused:
+            serve(settings)
+        follow(refused.value.remedy)
+        serve(settings, *sites, start="now")
+    assert sorted(applied) == [1, 2, 3, 4, 5]

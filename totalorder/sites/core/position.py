@@ -1,6 +1,5 @@
 """`FederationPosition`: a point in the order of a federation."""
 
-import hashlib
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -20,11 +19,6 @@ _NUMBER = r"\.(?:0|-?[1-9a-f][0-9a-f]{0,14})"
 _WITHIN = r"~(?:\.(?:0|-?[1-9a-f][0-9a-f]{0,15})){6}"
 _CURSOR = rf"/{NAME}\.[0-9a-f]{{6}}(?:{_NUMBER}){{4}}(?:{_WITHIN})?"
 _FORM = re.compile(rf"{NAME}@[12](?:{_NUMBER}){{4}}(?:{_CURSOR}){{0,{MAX_SITES}}}")
-
-
-def log_digest(log: str) -> str:
-    """Return the six characters that stand for the Kafka id of a site's stamps topic in a position."""
-    return hashlib.blake2b(log.encode(), digest_size=3).hexdigest()
 
 
 class Within(NamedTuple):

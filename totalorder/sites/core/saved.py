@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from totalorder.errors import SettingsError, StateError, WireError
+from totalorder.sequencer.wire.names import FEDERATION_PREFIX
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
 from totalorder.sites.core.membership import Membership
 from totalorder.sites.core.position import FederationPosition
@@ -18,7 +19,7 @@ from totalorder.sites.core.schedule import Phase, Schedule
 
 VERSION = 1
 MAX_BYTES = 900_000
-KEY_PREFIX = "#sites/"
+KEY_PREFIX = FEDERATION_PREFIX
 """No subscriber id contains '#', so subscribers of a single domain ignore these records."""
 
 Reservation = Mapping[str, tuple[int, int]]

@@ -5,7 +5,7 @@ Two positions can be at the same place in the order and differ in their cursors,
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from operator import itemgetter
@@ -15,6 +15,7 @@ from totalorder.errors import AlreadyDone, NotCommitted, SettingsError, StateErr
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.saved import KEY_PREFIX, Process
 from totalorder.subscriber.positions.marks import Marks
+from totalorder.subscriber.positions.other_order import check_other_orders
 from totalorder.subscriber.positions.store import Holder, PositionStore, check_held
 
 MAX_CHARS = 300
@@ -34,6 +35,10 @@ class StoredPosition:
         self.sequence = 0
         """The delivery number of the last event that is known to be committed."""
         self._acked: list[tuple[int, FederationPosition]] = []
+
+    def check_other_orders(self, logs: Collection[str]) -> None:
+        """Raise SettingsError if the store has the id in one of these domains instead, or in another federation."""
+        check_other_orders(self._store, self._holder, logs)
 
     def generation(self) -> int:
         """Create the table if necessary, and return the generation in the id's row, or 0."""

@@ -9,9 +9,10 @@ from datetime import datetime
 from typing import Literal, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, Error, SequencerUnavailable, SettingsError
+from totalorder.sequencer.wire.names import log_digest
 from totalorder.sites.core.membership import last_slice_time
 from totalorder.sites.core.merge import Lane, Merge, Tolerance
-from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition, log_digest
+from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory
 from totalorder.sites.session.threads import SITE_BYTES, ThreadFollower

@@ -85,6 +85,9 @@ class Subscription:
             start.check_federation(self._directory.federation.name)
         self._check_room(topics)
         self._directory.connect({*topics, *self.stream.watched}, timeout_s)
+        if self.stored is not None:
+            members = self._directory.membership.members
+            self.stored.check_other_orders([members[site].log for site in topics if site in members])
         after, resumes = self.stored.generation() if self.stored else 0, start == "saved"
         former = self.ownership.take_over(topics, self._home, after=after, resumes=resumes, timeout_s=timeout_s)
         progress = None if former is None else former.progress

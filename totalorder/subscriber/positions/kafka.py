@@ -14,8 +14,10 @@ from totalorder.kafka.producing.producer import ANY_PARTITION
 from totalorder.kafka.producing.refusals import RecordsRefused
 from totalorder.kafka.producing.state import State, StateWriter
 from totalorder.kafka.producing.writer import MAX_ATTEMPTS, TransactionLost
+from totalorder.sequencer.wire.names import FEDERATION_PREFIX
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions import store
+from totalorder.subscriber.positions.other_order import other_order
 from totalorder.subscriber.positions.store import Execute, Holder, PositionRow, PositionStore, Transaction
 
 _FIELDS = {"domain": str, "id": str, "position": str, "generation": int, "nonce": str}
@@ -299,6 +301,9 @@ class KafkaPositions(PositionStore):
             raise StateError(
                 f"Stored position is invalid: {self} has another kind of state", remedy="Use another topic"
             )
+        orders = {state["domain"], holder.domain}
+        if state["id"] == holder.id and len(orders) > 1 and any(one.startswith(FEDERATION_PREFIX) for one in orders):
+            raise other_order(self, holder, state["domain"], f"Delete the topic {self._writer.topic}")
         if (state["domain"], state["id"]) != (holder.domain, holder.id):
             raise SettingsError(
                 f"Position topic is in use: {self} belongs to subscriber {state['id']!r} of {state['domain']!r}",

@@ -22,6 +22,7 @@ from totalorder.subscriber.live_position import (
 )
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.marks import Marks
+from totalorder.subscriber.positions.other_order import check_other_orders
 from totalorder.subscriber.positions.store import (
     Holder,
     PositionRow,
@@ -78,6 +79,7 @@ class StoreSync:
     def peek(self, origin: Position) -> tuple[AnyPosition | None, str]:
         """Return the row's position and note if it is in this order. Call it before the first request for a grant."""
         self._peeked = self._store._peek(self._process) or self._peeked
+        check_other_orders(self._store, self._process, [origin.log])
         with suppress(SettingsError):  # `begin` reports it, unless it resets the row
             position = parse_position(self._peeked.position)
             position.check_order(origin)
