@@ -1,12 +1,21 @@
-"""Helpers for messages: shortened lists of names, and spelling suggestions."""
+"""Helpers for messages: shortened lists of names, times, and spelling suggestions."""
 
 from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
+
+LOG_TIME = "%Y-%m-%dT%H:%M:%S%z"
+"""The format of the local time in a log line. With its offset, it means the same in every command."""
 
 
 def few(names: Sequence[str], limit: int) -> str:
     """Joins the first `limit` names and appends the number of remaining ones."""
     more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
     return ", ".join(names[:limit]) + more
+
+
+def utc_text(time: datetime, timespec: str = "milliseconds") -> str:
+    """Returns a time as one word, such as 2026-11-30T18:00:00.000Z, which means the same in every command."""
+    return time.astimezone(UTC).isoformat(timespec=timespec).removesuffix("+00:00") + "Z"
 
 
 def did_you_mean(name: str, there: Iterable[str]) -> str:

@@ -163,7 +163,7 @@ def page(results: Sequence[Result], figures: Figures, *, tables: str, now: datet
         f"<p>{count['holds']} of {judged} audits hold{empty}.</p>",
         f"<p>Checked{start} through position {through_g:,} of the total order{incomplete_note}.</p>{not_judged}{lost}",
         *(_behind(result) for result in results if result.audit.name == "behind" and result.audit in audits()),
-        f"<p>Tables: <code>{escape(tables)}</code>. Audited on {now:%Y-%m-%d at %H:%M} UTC.</p></header>",
+        f"<p>Tables: <code>{escape(tables)}</code>. Audited on {now:%Y-%m-%dT%H:%M}Z.</p></header>",
         _section("Verdicts", "", _verdicts(results)),
         *_pictures(figures.received),
         *_latencies(figures),
@@ -177,8 +177,8 @@ def _scope(figures: Figures) -> str:
     domain = "Unknown domain" if figures.domain is None else f"Domain {figures.domain}"
     if figures.period is None:
         return f"{domain}, no batches"
-    first, last = (time.partition(".")[0] for time in figures.period)
-    return f"{domain}, from {first} to {last} UTC"
+    first, last = (time.partition(".")[0].replace(" ", "T") for time in figures.period)
+    return f"{domain}, from {first}Z to {last}Z"
 
 
 def _behind(result: Result) -> str:

@@ -135,7 +135,7 @@ def test_the_head_of_the_report_names_the_domain_and_the_period(
     for flags, first in (((), "12:00:00"), (("--from", 9), "13:00:00")):
         audit(*flags, "--only", "digests", "--html", tmp_path / "page.html")
         head = (tmp_path / "page.html").read_text(encoding="utf-8").partition("</header>")[0]
-        scope = f"Domain {world['events'][0]['domain']}, from 2026-11-01 {first} to 2026-11-01 13:00:00 UTC"
+        scope = f"Domain {world['events'][0]['domain']}, from 2026-11-01T{first}Z to 2026-11-01T13:00:00Z"
         assert f"<title>{scope}" in head
         assert f">{scope}</p>" in head
 

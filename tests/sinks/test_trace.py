@@ -100,14 +100,14 @@ def test_the_timeline_says_what_is_unknown_and_how_old_the_tables_are(trace, roo
     output = trace(root, "--key", "4711")[1]
 
     for line in (
-        "2026-11-01 12:00:00.110             published",
+        "2026-11-01T12:00:00.110Z             published",
         "+50 ms  stamped: g 11",
         "billing: parked after 4 attempts (KeyError)",
         "crashed: failed after 1 attempt (OSError)",
         "stopped: delivered, outcome unknown",
-        "stopped: waiting; its last receipt is from 2026-11-01 12:00:00.",
+        "stopped: waiting; its last receipt is from 2026-11-01T12:00:00.",
         "    successor: finished, as inferred by a later process",
-        "The tables have stamps from 2026-11-01 12:00:00.160 to 2026-11-01 12:00:00.190, ",
+        "The tables have stamps from 2026-11-01T12:00:00.160Z to 2026-11-01T12:00:00.190Z, ",
     ):
         assert line in output
     assert "late:" not in output

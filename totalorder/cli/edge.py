@@ -11,6 +11,7 @@ from totalorder.cli.admin.metrics_options import LOOPBACK, MetricsHost, MetricsP
 from totalorder.cli.options import DEFAULT_BOOTSTRAP_SERVERS, BootstrapServers, Json, Kafka, kafka_settings, printable
 from totalorder.errors import SettingsError, StateError
 from totalorder.extras import require
+from totalorder.text import LOG_TIME
 
 Directory = Annotated[Path, typer.Option("--dir", metavar="DIR", help="The member's own directory, for its journal.")]
 
@@ -121,7 +122,7 @@ def run(
         exit_at_eof=exit_at_eof,
     )
     handler = logging.StreamHandler()
-    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s", "%Y-%m-%d %H:%M:%S"))
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s", LOG_TIME))
     LOG.addHandler(handler)
     LOG.setLevel(logging.INFO)
     with ExitStack() as stack:

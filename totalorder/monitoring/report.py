@@ -14,7 +14,7 @@ from totalorder.monitoring.assessment import (
     duration,
     producer_of,
 )
-from totalorder.text import few
+from totalorder.text import few, utc_text
 
 MAX_ROWS = 20
 _MAX_TOPICS_CHARS = 40
@@ -25,7 +25,7 @@ def status_lines(status: DomainStatus) -> Iterator[str]:
     at = datetime.fromtimestamp(status.time_ms / 1000, UTC)
     count = len(status.problems)
     verdict = f"{count} problem{'s' * (count > 1)}" if count else "OK"
-    yield f"Domain {status.domain} at {at:%Y-%m-%d %H:%M:%S} UTC: {verdict}"
+    yield f"Domain {status.domain} at {utc_text(at, 'seconds')}: {verdict}"
     for problem in status.problems:
         yield ""
         yield f"{problem.kind.upper()}  {problem.what}."

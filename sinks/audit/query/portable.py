@@ -27,7 +27,7 @@ _UNSURE = ("\\", "${", "/*+")
 """Escapes, Spark's variables and hints."""
 _NAME = re.compile(r"[a-z_][a-z0-9_]*")
 _INTEGER = re.compile(r"-?[0-9]{1,18}")
-_TIME = re.compile(r"[12][0-9]{3}-[0-9]{2}-[0-9]{2}([ T][0-9]{2}:[0-9]{2}:[0-9]{2}(\.[0-9]{1,6})?)?")
+_TIME = re.compile(r"[12][0-9]{3}-[0-9]{2}-[0-9]{2}([ T][0-9]{2}:[0-9]{2}:[0-9]{2}(\.[0-9]{1,6})?Z?)?")
 _NUMBERS = ("INT", "BIGINT")
 _SCALARS = (*_NUMBERS, "STRING", "BOOLEAN", "TIMESTAMP", "BINARY")
 _AGGREGATES: Mapping[type[exp.Expr], tuple[str, ...]] = {

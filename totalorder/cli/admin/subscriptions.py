@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -26,7 +27,7 @@ from totalorder.cli.options import (
     place_of,
 )
 from totalorder.errors import Error, Rejected, SequencerUnavailable, SettingsError
-from totalorder.text import did_you_mean, few
+from totalorder.text import did_you_mean, few, utc_text
 
 if TYPE_CHECKING:
     from totalorder.kafka.transport import Transport
@@ -152,15 +153,26 @@ def reset(
         result = run(connect, options, target)
 
     if as_json:
-        print(json_line(_reset_object(id, result, is_applied=not check)))
+        print(json_line(_reset_object(id, target, result, is_applied=not check)))
     else:
-        print(escape_controls("\n".join(_reset_lines(id, result, is_applied=not check))))
+        print(escape_controls("\n".join(_reset_lines(id, target, result, is_applied=not check))))
 
 
-def _reset_object(id_: str, result: "Result", *, is_applied: bool) -> dict[str, object]:
+def _time_in(target: object) -> tuple[datetime | None, bool]:
+    """Returns the time of a target, if it has one, and whether that is a time of publication."""
+    from totalorder.subscriber.start import Published
+
+    if isinstance(target, Published):
+        return target.time, True
+    return target if isinstance(target, datetime) else None, False
+
+
+def _reset_object(id_: str, target: object, result: "Result", *, is_applied: bool) -> dict[str, object]:
+    at, is_published = _time_in(target)
     return {
         "id": id_,
         "applied": is_applied,
+        "time": None if at is None else ("published:" if is_published else "") + utc_text(at),
         "from": str(result.before),
         "to": str(result.after),
         "repeated": result.plan.repeated,
@@ -169,8 +181,13 @@ def _reset_object(id_: str, result: "Result", *, is_applied: bool) -> dict[str, 
     }
 
 
-def _reset_lines(id_: str, result: "Result", *, is_applied: bool) -> Iterator[str]:
+def _reset_lines(id_: str, target: object, result: "Result", *, is_applied: bool) -> Iterator[str]:
     yield f"Reset the subscription {id_}." if is_applied else f"Checked a reset of {id_}. Nothing was changed."
+    at, is_published = _time_in(target)
+    if at is not None:
+        local = at.astimezone()
+        here = f" ({local.isoformat(timespec='milliseconds')} here)" if local.utcoffset() else ""
+        yield f"  time      {'published' if is_published else 'stamped'} from {utc_text(at)}{here}"
     yield f"  from      {result.before}"
     yield f"  to        {'the same position, without that event' if result.plan.stays else result.after}"
     yield f"  repeats   {_events(result.plan.repeated)}"

@@ -2,6 +2,7 @@
 
 import base64
 import math
+import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
 _GAP = 2
 _FORMULA_STARTS = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
 """The characters with which a spreadsheet's formula can start, including their full-width forms."""
+_TIME = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d(?:\.\d{1,6})?)", re.ASCII)
+"""A time as the engines return it."""
 
 Rows = Iterable[Sequence[object]]
 
@@ -99,12 +102,17 @@ def write_lines(lines: Iterable[str]) -> None:
     output.flush()
 
 
-def show_rows(console: "Console", columns: tuple[str, ...], rows: Any, *, more: bool = False) -> None:
-    """Prints rows as a table, or as one line per value if the table would not fit the console."""
+def show_rows(
+    console: "Console", columns: tuple[str, ...], rows: Any, *, more: bool = False, in_utc: bool = True
+) -> None:
+    """Prints rows as a table, or as one line per value if the table would not fit the console.
+
+    With `in_utc`, times get their zone, so that they mean the same in every command.
+    """
     from rich.cells import cell_len
 
     columns = tuple(map(escape_controls, columns))
-    cells = [[_text(value) for value in row] for row in rows]
+    cells = [[_text(_with_zone(value) if in_utc else value) for value in row] for row in rows]
     widths = [max(map(cell_len, column)) for column in zip(columns, *cells, strict=True)]
     if sum(widths) + _GAP * (len(widths) - 1) <= console.width:
         _show_table(console, columns, cells)
@@ -138,6 +146,11 @@ def _show_lines(console: "Console", columns: Sequence[str], cells: Sequence[Sequ
         for column, cell in zip(columns, row, strict=True):
             block.add_row(Text(f"{column}:"), Text(cell))
         console.print(block)
+
+
+def _with_zone(value: object) -> object:
+    found = _TIME.fullmatch(value) if isinstance(value, str) else None
+    return value if found is None else f"{found[1]}T{found[2]}Z"
 
 
 def _text(value: object) -> str:

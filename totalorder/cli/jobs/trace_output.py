@@ -3,15 +3,16 @@
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from totalorder.cli.options import printable
 from totalorder.cli.subscribe import bytes_field
 from totalorder.sinks.trace.timeline import Coverage, Delivery, EventTrace, SubscriberTrace, Trace
+from totalorder.text import utc_text
 
-_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
-_TIME_WIDTH, _DELAY_WIDTH = 23, 10
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_TIME_WIDTH, _DELAY_WIDTH = 24, 10
 _SHOWN_KEY_BYTES = 100
 _OUTCOMES = {
     None: "delivered, outcome unknown",
@@ -126,7 +127,7 @@ def _key_text(key: bytes) -> str:
 
 def _time(time_ms: int) -> str:
     try:
-        return (_EPOCH + timedelta(milliseconds=time_ms)).isoformat(" ", "milliseconds")
+        return utc_text(_EPOCH + timedelta(milliseconds=time_ms))
     except OverflowError:  # A producer can set any timestamp.
         return f"{time_ms} ms"
 

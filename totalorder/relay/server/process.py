@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 import uvloop
 
 from totalorder.relay.server.relay import MAX_IDLE_CONNECTIONS, Relay
+from totalorder.text import LOG_TIME
 
 _LOG = logging.getLogger("totalorder.relay")
 _OTHER_FILES = 1_024
@@ -18,7 +19,7 @@ _OTHER_FILES = 1_024
 def run_relay(create: Callable[[], Awaitable[Relay]], on_ready: Callable[[Relay], None], *, max_clients: int) -> None:
     """Run a relay until SIGINT or until it has drained after SIGTERM, and then send its clients elsewhere."""
     handler = logging.StreamHandler()
-    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s", LOG_TIME))
     logging.getLogger("totalorder").addHandler(handler)
     logging.getLogger("totalorder.subscriber").addFilter(_is_worth_logging)
     _LOG.setLevel(logging.INFO)

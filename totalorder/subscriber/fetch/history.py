@@ -57,7 +57,7 @@ class HistoryCheck:
         start: AnyPosition | Literal["earliest"] = "earliest"
         if shared is not None:
             start = Position(confirmed.domain, confirmed.log, min(confirmed.g, shared.g))
-        time = datetime.fromtimestamp(min(lost_ms // 1000, _LAST_TIME_S), UTC)
+        time = datetime.fromtimestamp(min(lost_ms // 1000, _LAST_TIME_S), UTC).isoformat()
         after = "" if shared is None else f" after g {shared.g}"
         raise history_lost(f"{holder} {position}, but the order{after} is not what it was at {time}", start)
 
