@@ -14,7 +14,11 @@ from totalorder.reset import procedure
 from totalorder.subscriber.options import Options
 
 ONE_AT_A_TIME = {"concurrency": None, "keys": None}
-MODES = pytest.mark.parametrize("mode", [ONE_AT_A_TIME, {}], ids=["sequential", "concurrent"])
+MODES = pytest.mark.parametrize(
+    "mode",
+    [ONE_AT_A_TIME, {}, ONE_AT_A_TIME | {"batch_size": 10}, {"batch_size": 10}],
+    ids=["sequential", "concurrent", "batches", "concurrent batches"],
+)
 
 
 class Shop(System):
