@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Set
 from contextlib import suppress
+from functools import cache
 from typing import Any, TypeVar
 
 from kafka.errors import InvalidTopicError, UnknownTopicOrPartitionError, for_code
@@ -23,6 +24,8 @@ CONNECT_S = 5.0
 _METADATA_S = 300.0
 """How soon a producer learns of a topic's new partitions."""
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.5
+_BUSY_SHARE = 0.25
+"""A coordinator usually ends the previous transaction within a millisecond, so the pauses for that are shorter."""
 _CONCURRENT_TRANSACTIONS, _NOT_ATTEMPTED = 51, 55
 TOO_LARGE = (10, 18)
 """The error codes for a batch above the topic's max.message.bytes or segment.bytes."""
@@ -85,9 +88,9 @@ class Brokers:
             except (BrokerUnavailable, SettingsError) as error:  # A starting broker refuses valid logins.
                 if self._is_overdue():
                     raise
-                if not isinstance(error, _Busy):
+                if not (is_busy := isinstance(error, _Busy)):
                     self._cluster, self._coordinators = None, {}
-            time.sleep(pause_s)
+            time.sleep(pause_s * _BUSY_SHARE if is_busy else pause_s)
             pause_s = min(_LONGEST_PAUSE_S, 1.5 * pause_s)
 
     def _is_overdue(self) -> bool:
@@ -170,7 +173,7 @@ class Brokers:
 
     def _start(self, address: Address, api: Api, *fields: object, **named: object) -> BrokerConnection:
         wire = self._wire_to(address)
-        request = _message_class(wire, api, "Request")(*fields, **named)
+        request = _message_class(api, wire.version(api), "Request")(*fields, **named)
         request.with_header(client_id=self._metadata.client_id)
         wire.send_request(request.encode(header=True, framed=True), ends_with_throttle=api == PRODUCE)
         return wire
@@ -199,7 +202,7 @@ class Brokers:
                 doubt_at = time.monotonic() + SILENT_S
         if isinstance(outcome, Error):
             raise outcome
-        return _message_class(wire, api, "Response").decode(outcome, header=True)
+        return _message_class(api, wire.version(api), "Response").decode(outcome, header=True)
 
     def _has_left(self, address: Address) -> bool:
         with suppress(BrokerUnavailable):
@@ -213,8 +216,9 @@ class Brokers:
             self._wires.popitem()[1].close()
 
 
-def _message_class(wire: BrokerConnection, api: Api, kind: str) -> Any:
-    """Returns kafka-python's class for the request or the response, in the negotiated version."""
+@cache
+def _message_class(api: Api, version: int, kind: str) -> Any:
+    """Returns kafka-python's class for the request or the response."""
     name = api.name + kind
     package = next(one for one in (producer, metadata, consumer, admin) if hasattr(one, name))
-    return getattr(package, name)[wire.version(api)]
+    return getattr(package, name)[version]

@@ -1,7 +1,7 @@
 """Encodes Kafka's record batches by column. A record's *body* is its key, value and headers. Does no I/O."""
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -44,12 +44,11 @@ class Framed(NamedTuple):
     latest_ms: int
 
 
-def body_of(key: bytes | None, value: bytes | None, headers: Headers) -> bytes:
-    """Returns one record's body."""
+def body_of(key: bytes | None, value: bytes | None, headers: Headers | bytes) -> bytes:
+    """Returns one record's body. The headers may be encoded already."""
     key_size, value_size = -1 if key is None else len(key), -1 if value is None else len(value)
-    return b"".join(
-        (encode_varint(key_size), key or b"", encode_varint(value_size), value or b"", encode_headers(headers))
-    )
+    encoded = headers if isinstance(headers, bytes) else encode_headers(headers)
+    return b"".join((encode_varint(key_size), key or b"", encode_varint(value_size), value or b"", encoded))
 
 
 def bodies_of(keys: Spans, values: Spans, *headers: Spans | bytes) -> Spans:
@@ -72,6 +71,15 @@ def frame(partitions: Ints, bodies: Spans, times: Ints, max_bytes: int) -> list[
         Framed(partitions.item(first), bytes(view[cuts[first] : cuts[end]]), end - first, times.item(first), latest_ms)
         for (first, end), latest_ms in zip(pairwise(bounds.tolist()), latest, strict=True)
     ]
+
+
+def frame_few(partition: int, bodies: Sequence[bytes], times: Sequence[int]) -> Framed:
+    """Makes one batch of a few records, for which a loop is faster than the calls of NumPy in `frame`."""
+    pieces = []
+    for offset, (body, time_ms) in enumerate(zip(bodies, times, strict=True)):
+        head = b"\0" + encode_varint(time_ms - times[0]) + encode_varint(offset)
+        pieces += (encode_varint(len(head) + len(body)), head, body)
+    return Framed(partition, b"".join(pieces), len(bodies), times[0], max(times))
 
 
 def split(framed: Framed, max_bytes: int) -> list[Framed]:

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import groupby
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 import numpy as np
@@ -27,13 +27,12 @@ from totalorder.kafka.producing.brokers import (
     Refused,
     check,
 )
-from totalorder.kafka.producing.encoding import Author, frame
-from totalorder.kafka.producing.partitioning import partitions_of
+from totalorder.kafka.producing.encoding import Author, Framed, frame
 from totalorder.kafka.producing.queue import PartitionQueue
+from totalorder.kafka.producing.rows import ANY_PARTITION, Row, frame_rows
 from totalorder.kafka.producing.spans import Spans, concatenated
 from totalorder.kafka.topic_ids import NamedPartition
 
-ANY_PARTITION = -1
 _ALL_REPLICAS = -1
 _NEW_TOPIC_S, _NEW_PARTITION_S = 30.0, 1.0
 """How long a record waits for its topic or its partition to appear."""
@@ -58,8 +57,8 @@ class BatchProducer:
         """Whether a copy of an EndTxn may still reach the coordinator."""
         self._has_committed = False
         """Whether the last transaction ended with a commit."""
-        self._produced: dict[str, list[tuple[int, bytes | None, bytes, int]]] = defaultdict(list)
-        """The single records of each topic that are not in columns yet."""
+        self._produced: dict[str, list[Row]] = defaultdict(list)
+        """The single records of each topic that are not encoded yet."""
         self._appended: dict[str, list[tuple[Ints, Spans, Ints]]] = defaultdict(list)
         """The records of each topic that are not divided into batches yet."""
         self._queues: dict[NamedPartition, PartitionQueue] = defaultdict(PartitionQueue)
@@ -85,43 +84,47 @@ class BatchProducer:
         if len(bodies):
             self._appended[topic].append((partitions, bodies, times))
 
-    def produce(self, topic: str, partition: int, key: bytes | None, body: bytes, time_ms: int) -> None:
-        """Queues one record. With ANY_PARTITION, its key decides."""
-        self._produced[topic].append((partition, key, body, time_ms))
+    def produce(self, topic: str, row: Row) -> None:
+        """Queues one record."""
+        self._produced[topic].append(row)
 
-    def _placed(self, topic: str, wanted: Ints, keys: Spans, timeout_s: float) -> Ints:
-        """Returns the records' partitions. Those without a key share a random one that has a leader."""
+    def _leaders(self, topic: str, wanted: set[int], timeout_s: float) -> tuple[int, ...]:
+        """Returns the leader of each partition, once the topic has the wanted ones."""
         started = time.monotonic()
 
         def attempt() -> tuple[int, ...]:
             found = self._brokers.described({topic}).topics.get(topic)
             leaders = found.leaders if found else ()
-            absent = wanted[(wanted < ANY_PARTITION) | (wanted >= len(leaders))]
-            if leaders and not len(absent):
+            absent = [number for number in wanted if not ANY_PARTITION <= number < len(leaders)]
+            if leaders and not absent:
                 return leaders
-            reason = f"{topic} has no partition {absent[0]}" if leaders else f"{topic} does not exist"
+            reason = f"{topic} has no partition {min(absent)}" if leaders else f"{topic} does not exist"
             if time.monotonic() - started >= (_NEW_PARTITION_S if leaders else _NEW_TOPIC_S):
                 raise Refused(UNKNOWN_TOPIC, reason, topic)
             raise BrokerUnavailable(reason)
 
-        leaders = self._brokers.retrying(attempt, timeout_s)
-        spare = random.choice([number for number, leader in enumerate(leaders) if leader >= 0] or [0])
-        is_free = wanted == ANY_PARTITION
-        wanted[is_free] = partitions_of(keys[is_free], len(leaders), keyless=spare)
-        return wanted
+        return self._brokers.retrying(attempt, timeout_s)
 
     def _frame(self, timeout_s: float) -> None:
-        for topic, rows in self._produced.items():
-            wanted, keys, encoded, times_ms = zip(*rows, strict=True)
-            partitions = self._placed(topic, np.array(wanted), Spans.of(keys), timeout_s)
-            self.append(topic, partitions, Spans.of(encoded), np.array(times_ms))
-        self._produced.clear()
         for topic, parts in self._appended.items():
             numbers, bodies, times = zip(*parts, strict=True)
-            max_bytes = self._topic_bytes.get(topic, self._batch_bytes)
-            for each in frame(np.concatenate(numbers), concatenated(bodies), np.concatenate(times), max_bytes):
-                self._queues[NamedPartition(topic, each.partition)].unsent.append(each)
+            columns = np.concatenate(numbers), concatenated(bodies), np.concatenate(times)
+            self._enqueue(topic, frame(*columns, self._max_bytes(topic)))
         self._appended.clear()
+
+        for topic, rows in self._produced.items():
+            leaders = self._leaders(topic, set(map(itemgetter(0), rows)), timeout_s)
+            # The records without a key share a random partition that has a leader.
+            keyless = random.choice([number for number, leader in enumerate(leaders) if leader >= 0] or [0])
+            self._enqueue(topic, frame_rows(rows, len(leaders), keyless, self._max_bytes(topic)))
+        self._produced.clear()
+
+    def _max_bytes(self, topic: str) -> int:
+        return self._topic_bytes.get(topic, self._batch_bytes)
+
+    def _enqueue(self, topic: str, batches: list[Framed]) -> None:
+        for each in batches:
+            self._queues[NamedPartition(topic, each.partition)].unsent.append(each)
 
     def send(self, timeout_s: float) -> None:
         """Sends all queued records. The requests usually stay in flight while the caller prepares more."""

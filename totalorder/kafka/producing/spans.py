@@ -27,7 +27,7 @@ class Spans:
     @classmethod
     def of(cls, items: Sequence[bytes | None]) -> "Spans":
         """Converts items."""
-        sizes = np.array([-1 if item is None else len(item) for item in items], np.int64)
+        sizes = np.fromiter([-1 if item is None else len(item) for item in items], np.int64, len(items))
         filled = np.maximum(sizes, 0)
         return cls(b"".join(filter(None, items)), filled.cumsum() - filled, sizes)
 

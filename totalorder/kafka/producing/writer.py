@@ -13,10 +13,12 @@ from kafka import errors as codes
 from totalorder.errors import BrokerUnavailable, Error, Fenced, LimitExceeded, SettingsError, StateError
 from totalorder.kafka.block import Ints
 from totalorder.kafka.config import plain_names
+from totalorder.kafka.headers import encode_headers
 from totalorder.kafka.producing.brokers import CONNECT_S, Brokers, Refused
 from totalorder.kafka.producing.encoding import BATCH_BYTES, CODECS, RECORD_BYTES, Author, body_of, encode_batch, frame
-from totalorder.kafka.producing.producer import ANY_PARTITION, BatchProducer
+from totalorder.kafka.producing.producer import BatchProducer
 from totalorder.kafka.producing.refusals import RecordsRefused
+from totalorder.kafka.producing.rows import ANY_PARTITION
 from totalorder.kafka.producing.spans import Spans
 from totalorder.kafka.retry import OUTAGE_S
 
@@ -34,7 +36,8 @@ _ABORT_S = 5.0
 _QUEUE_BYTES = 8 << 20
 """Records are sent when this much is queued, whatever `linger.ms` is."""
 _OBJECT_BYTES = 200
-"""The memory that a single record takes in the queue, besides its body."""
+"""A queued record's memory besides its key, value and headers. It exceeds their framing."""
+_NO_HEADERS = encode_headers(())
 _ZERO = np.zeros(1, np.int64)
 _MAX_INT = (1 << 31) - 1
 _WRITING = "write a transaction's records"
@@ -142,21 +145,27 @@ class TransactionalWriter:
         partition: int = ANY_PARTITION,
         headers: Iterable[tuple[str, bytes | None]] = (),
         time_ms: int = 0,
-    ) -> None:
-        """Queues one record. It sends the queue only if that is full, and then raises the errors of `commit`.
+    ) -> int:
+        """Queues one record, and returns about how much memory it takes.
 
-        Raises LimitExceeded if the record is too large. The transaction can then continue without it.
+        It sends the queue only if that is full, and then raises the errors of `commit`. It raises LimitExceeded if the
+        record is too large. The transaction can then continue without it.
         """
-        self.begin()
-        if len(body := body_of(key, value, tuple(headers))) + RECORD_BYTES > self._record_bytes:
+        if not self.is_open:
+            self.begin()
+        encoded = encode_headers(tuple(headers)) if headers else _NO_HEADERS
+        size = len(key or b"") + len(value or b"") + len(encoded) + _OBJECT_BYTES
+        if size > self._record_bytes and len(body_of(key, value, encoded)) + RECORD_BYTES > self._record_bytes:
             raise LimitExceeded(
                 f"Record too large for {topic}: the limit is {self._record_bytes} bytes",
                 remedy="Raise the topic's max.message.bytes and the client setting max.request.size",
             )
+
         if self._queued_bytes >= _QUEUE_BYTES:
             self._call(self._producer.send, _WRITING)
-        self._producer.produce(topic, partition, key, body, time_ms or int(time.time() * 1000))
-        self._queued_bytes += len(body) + _OBJECT_BYTES
+        self._producer.produce(topic, (partition, key, value, encoded, time_ms or time.time_ns() // 1_000_000))
+        self._queued_bytes += size
+        return size
 
     def count_fitting(self, bodies: Spans) -> int:
         """Returns the number of records before the first that exceeds `message.max.bytes`."""

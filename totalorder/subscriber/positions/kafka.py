@@ -10,8 +10,8 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError, StoreUnavailable
-from totalorder.kafka.producing.producer import ANY_PARTITION
 from totalorder.kafka.producing.refusals import RecordsRefused
+from totalorder.kafka.producing.rows import ANY_PARTITION
 from totalorder.kafka.producing.state import State, StateWriter
 from totalorder.kafka.producing.writer import MAX_ATTEMPTS, TransactionLost
 from totalorder.sequencer.wire.names import FEDERATION_PREFIX
@@ -22,8 +22,8 @@ from totalorder.subscriber.positions.store import Execute, Holder, PositionRow, 
 
 _FIELDS = {"domain": str, "id": str, "position": str, "generation": int, "nonce": str}
 _LOG = logging.getLogger("totalorder.subscriber")
-_MAX_KEPT_BYTES, _RECORD_BYTES = 64 << 20, 500
-"""A transaction keeps its records up to this size, to repeat them if it expires. Each has this overhead."""
+_MAX_KEPT_BYTES = 64 << 20
+"""A transaction keeps its records up to this size, to repeat them if it expires."""
 
 
 class KafkaTransaction:
@@ -33,7 +33,8 @@ class KafkaTransaction:
         self._positions, self._writer = positions, positions._writer
         self._row: State | None = None
         """The row that an acknowledgement in this transaction has written."""
-        self._kept: list[Callable[[], None]] = []
+        self._kept: list[tuple[Any, ...]] = []
+        """The arguments of the writer's `produce` for each record."""
         self._bytes = 0
         self._refusal: RecordsRefused | None = None
         """Why Kafka has aborted the transaction. The commit raises it again, in case the application has caught it."""
@@ -65,33 +66,49 @@ class KafkaTransaction:
         """
         if not isinstance(topic, str):
             raise TypeError(f"topic must be a string, not {topic!r:.100}")
-        key, value, headers = _encoded(key), _encoded(value), list(map(_header, headers))
-        # The array refuses anything but 64-bit integers now. At the commit, that would fail the whole transaction.
-        number, time_ms = array("q", (ANY_PARTITION if partition is None else partition, timestamp_ms or 0))
-        write = partial(self._writer.produce, topic, value, key, number, headers, time_ms)
+        if key is not None and type(key) is not bytes:
+            key = _encoded(key)
+        if type(value) is not bytes:
+            value = _encoded(value)
+        number = ANY_PARTITION if partition is None else _int64(partition)
+        time_ms = _int64(timestamp_ms) if timestamp_ms else 0
+        record = topic, value, key, number, headers if headers == () else tuple(map(_header, headers)), time_ms
+
         with self._positions._lock:
-            self._check_writable()
-            self._attempt(write, None)
-            self._bytes += _RECORD_BYTES + sum(len(part or b"") for part in (key, value, *(one[1] for one in headers)))
-            self._kept.append(write)
+            if self._positions._open is not self or not self._writer.is_open:
+                self._check_writable()
+            try:
+                self._bytes += self._writer.produce(*record)
+            except (TransactionLost, RecordsRefused) as error:  # the queue was full, and was sent
+                self._recover(error, partial(self._writer.produce, *record), None)
+            self._kept.append(record)
             if self._bytes > _MAX_KEPT_BYTES:
                 self._kept.clear()
 
-    def _attempt(self, step: Callable[[], None], row: State | None) -> None:
+    def _attempt(self, step: Callable[[], object], row: State | None) -> None:
         """Do a step, which may commit `row`. If the transaction has expired, first repeat it with a new producer."""
-        for attempt in range(MAX_ATTEMPTS):
+        try:
+            step()
+        except (TransactionLost, RecordsRefused) as error:
+            self._recover(error, step, row)
+
+    def _recover(self, error: TransactionLost | RecordsRefused, step: Callable[[], object], row: State | None) -> None:
+        """Continue `_attempt` after its first failure."""
+        for attempt in range(1, MAX_ATTEMPTS + 1):
+            if isinstance(error, RecordsRefused):
+                self._refusal = error
+                raise error
+            if self._positions._reconnect(error, row):
+                return
+            if self._bytes > _MAX_KEPT_BYTES or attempt == MAX_ATTEMPTS:
+                break
+
             try:
-                for write in self._kept if attempt else ():
-                    write()
+                for record in self._kept:
+                    self._writer.produce(*record)
                 step()
-            except RecordsRefused as refusal:
-                self._refusal = refusal
-                raise
-            except TransactionLost as lost:
-                if self._positions._reconnect(lost, row):
-                    return
-                if self._bytes > _MAX_KEPT_BYTES:
-                    break
+            except (TransactionLost, RecordsRefused) as again:
+                error = again
             else:
                 return
         raise StoreUnavailable(
@@ -362,6 +379,11 @@ def _encoded(given: object) -> bytes | None:
     if given is None or type(given) is bytes:
         return given
     return given.encode() if isinstance(given, str) else bytes(memoryview(cast("bytes", given)))
+
+
+def _int64(given: int) -> int:
+    """Refuse anything but a 64-bit integer now. At the commit, it would fail the whole transaction."""
+    return array("q", (given,))[0]
 
 
 def _header(pair: object) -> tuple[str, bytes | None]:

@@ -11,7 +11,7 @@ from totalorder.subscriber.positions.sql_version import check_version
 from totalorder.subscriber.positions.store import Execute, PositionStore, Transaction
 
 try:
-    from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String, Table, inspect, text
+    from sqlalchemy import BigInteger, Column, Connection, Dialect, Engine, MetaData, String, Table, inspect, text
     from sqlalchemy.exc import SQLAlchemyError
     from sqlalchemy.pool import SingletonThreadPool, StaticPool
     from sqlalchemy.util import greenlet_spawn
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _WAIT_S = 5.0
+_PLAIN_DIALECTS = ("postgresql", "sqlite")
+"""Their drivers take text and integers as they are, so SQLAlchemy need not process the parameters of each event."""
 _parsed = lru_cache(maxsize=256)(text)
 METADATA = MetaData()
 _TABLE = Table(
@@ -284,9 +286,23 @@ def _configured(connection: Connection, *, waits: bool, commits_first: bool) -> 
     return connection
 
 
+@lru_cache(maxsize=256)
+def _compiled(statement: str, dialect: Dialect) -> tuple[str, Callable[[Mapping[str, object]], Any]]:
+    """Return the driver's form of a statement, and a function that selects its parameters."""
+    compiled = _parsed(statement).compile(dialect=dialect)
+    if (order := compiled.positiontup) is not None:
+        return compiled.string, lambda values: tuple([values[name] for name in order])
+    names = tuple(compiled.binds)
+    return compiled.string, lambda values: {name: values[name] for name in names}
+
+
 def _executing(connection: Connection) -> Execute:
     def execute(statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
-        done = connection.execute(_parsed(statement), dict(values))
+        if connection.dialect.name in _PLAIN_DIALECTS:
+            sql, parameters = _compiled(statement, connection.dialect)
+            done = connection.exec_driver_sql(sql, parameters(values))
+        else:
+            done = connection.execute(_parsed(statement), dict(values))
         return done.rowcount, [tuple(row) for row in done] if done.returns_rows else []
 
     return execute

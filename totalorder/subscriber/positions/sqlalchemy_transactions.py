@@ -35,6 +35,8 @@ class HandlerConnection(Connection):
     """Whether anyone has asked for the driver's connection since this was last cleared."""
     is_discarded = False
     """Set this to keep the connection from returning to its pool."""
+    is_checked = False
+    """Whether `open` has ruled out autocommit. On PostgreSQL, that cannot change within the transaction."""
 
     def open(self) -> Callable[[], bool]:
         """Start the transaction, and return a check that it is still open. Raises SettingsError in autocommit mode."""
@@ -42,7 +44,7 @@ class HandlerConnection(Connection):
         require_transaction(self)
 
         if (sqlite := _sqlite_driver(self)) is None:
-            self.begins_on_access = self.dialect.name == "postgresql"
+            self.begins_on_access = self.is_checked = self.dialect.name == "postgresql"
             return lambda: transaction.is_active
         self.exec_driver_sql(_LOCK_SQLITE)
         return lambda: transaction.is_valid and sqlite.in_transaction
@@ -50,7 +52,7 @@ class HandlerConnection(Connection):
     def commit(self) -> None:
         """See Connection."""
         super().commit()
-        self._is_committed = True
+        self._is_committed, self.is_checked = True, False
 
     def close(self) -> None:
         """Return the connection to its pool, unless it may be unusable.
@@ -88,6 +90,8 @@ def require_transaction(connection: Connection) -> None:
     """Make sure that the next statements commit together. Raises SettingsError in autocommit mode."""
     if isinstance(connection, HandlerConnection):
         connection.begins_on_access = False  # the store's statement comes next
+        if connection.is_checked and connection.in_transaction():
+            return
 
     sqlite = _sqlite_driver(connection)
     if _commits_at_once(connection) if sqlite is None else not _begin_sqlite(connection, sqlite):

@@ -2,15 +2,15 @@
 
 import sqlite3
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from os import PathLike, fspath
 from typing import Any
 
 from totalorder.errors import SettingsError
 from totalorder.subscriber.positions.sql_version import check_version
+from totalorder.subscriber.positions.sqlite_connections import WAIT_S, SqliteConnections
 from totalorder.subscriber.positions.store import Execute, PositionStore, Transaction
 
-_WAIT_S = 5.0
 _CREATE = """
 CREATE TABLE IF NOT EXISTS totalorder_positions (
     domain VARCHAR(200) NOT NULL,
@@ -33,6 +33,9 @@ class SqlitePositions(PositionStore):
         with Subscriber(["orders"], id="billing", domain="shop", **options) as subscriber:
             subscriber.run(apply)
 
+    Each transaction of `run` starts with a connection in its default state, which the handler must not keep. The store
+    reuses it unless the handler has run a PRAGMA, created a temporary table or a function, or changed it otherwise.
+
     Without `run`, give `ack` a sqlite3.Connection to the same file as `within`.
 
     Args:
@@ -52,9 +55,16 @@ class SqlitePositions(PositionStore):
                 f"path = {self._path!r} is not a file",
                 remedy="Use a database file, so that positions survive a restart",
             )
+        self._connections = SqliteConnections(self._path)
 
     def __str__(self) -> str:
         return f"the position store {self._path}"
+
+    def _reserved(self) -> AbstractContextManager[None]:
+        return self._connections.reserved()
+
+    def _renew_connections(self) -> None:
+        self._connections.renew()
 
     def _prepare(self) -> None:
         with self._own(waits=True) as execute:
@@ -70,17 +80,11 @@ class SqlitePositions(PositionStore):
 
     @contextmanager
     def _own(self, *, waits: bool) -> Iterator[Execute]:
-        with closing(sqlite3.connect(self._path, timeout=_WAIT_S if waits else 0)) as connection, connection:
+        with closing(sqlite3.connect(self._path, timeout=WAIT_S if waits else 0)) as connection, connection:
             yield _executing(connection)
 
     def _transaction(self, *, is_async: bool) -> Transaction:  # noqa: ARG002
-        # An asyncio handler may pass the connection to a thread. IMMEDIATE, because upgrading a lock does not wait.
-        connection = sqlite3.connect(self._path, timeout=_WAIT_S, isolation_level=None, check_same_thread=False)
-        try:
-            connection.execute("BEGIN IMMEDIATE")
-        except BaseException:
-            connection.close()
-            raise
+        connection = self._connections.begin()
         return Transaction(connection, lambda: connection.in_transaction)
 
     def _within(self, connection: Any) -> Execute:

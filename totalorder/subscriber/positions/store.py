@@ -238,14 +238,8 @@ class PositionStore(ABC):
                 raise StoreUnavailable(what, remedy=error.remedy) from error.__cause__
             raise
 
-    @contextmanager
-    def _wrapping_errors(self, doing: str, remedy: str = _LOCKED) -> Iterator[None]:
-        try:
-            yield
-        except self._failures as error:
-            message = str(getattr(error, "orig", error))  # SQLAlchemy adds the statement, which names the table too
-            is_other = _TABLE in message and any(absent in message for absent in _ABSENT)
-            raise StoreUnavailable(f"{self} cannot {doing}: {error}", remedy=_OTHER if is_other else remedy) from error
+    def _wrapping_errors(self, doing: str, remedy: str = _LOCKED) -> AbstractContextManager[None]:
+        return _WrappingErrors(self, doing, remedy)
 
     def _peek(self, holder: Holder) -> PositionRow | None:
         """Return the id's row without claiming it. Its `nonce` includes the note."""
@@ -406,6 +400,23 @@ class PositionStore(ABC):
                     f"Cannot repair: {self} does not have {before} for subscriber {id!r}",
                     remedy="Read the stored position again",
                 )
+
+
+class _WrappingErrors:
+    """Turns a driver's errors into StoreUnavailable. Each event enters several, for which a generator is too slow."""
+
+    def __init__(self, store: PositionStore, doing: str, remedy: str) -> None:
+        self._store, self._doing, self._remedy = store, doing, remedy
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and isinstance(error, self._store._failures):
+            message = str(getattr(error, "orig", error))  # SQLAlchemy adds the statement, which names the table too
+            is_other = _TABLE in message and any(absent in message for absent in _ABSENT)
+            remedy = _OTHER if is_other else self._remedy
+            raise StoreUnavailable(f"{self._store} cannot {self._doing}: {error}", remedy=remedy) from error
 
 
 class StoreConnections:

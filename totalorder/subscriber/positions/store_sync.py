@@ -219,10 +219,10 @@ class StoreSync:
         if self.confirm is not None and sequence <= self.sequence:  # live positions do not show every repeat
             raise already_done(self._store, self._id, str(self._live_row or self.done), position)
         before: AnyPosition = self._live_row or self.done
-        acked = list(self._acked)
-        for number, acked_at in acked:
-            if number < sequence:
-                before = acked_at
+        if self._acked and (newest := self._acked[-1])[0] < sequence:
+            before = newest[1]
+        else:  # a transaction was rolled back, or every earlier one is known to be committed
+            before = next((acked_at for number, acked_at in reversed(self._acked) if number < sequence), before)
         self._store.write(connection, self._holder, before, position, forward=self.confirm is None)
         while self._acked and self._acked[-1][0] >= sequence:
             self._acked.pop()  # that transaction was rolled back, and its events are being processed again
