@@ -10,6 +10,7 @@ from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSour
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.api.subscriber import Subscriber
 from totalorder.subscriber.event import Event
+from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Hold
 from totalorder.subscriber.options import Options
@@ -37,7 +38,7 @@ class _CursorSource(DomainSubscriptionSource):
         finally:
             if self.options.transport is None:
                 transport.close()
-        super()._start(replace(options, start=start), choice)
+        super()._start(replace(options, start=start, is_cursor=isinstance(start, AnyPosition)), choice)
         self.session.slow_saves.is_watching = False  # the stream, not the application, acknowledges these events
 
 

@@ -70,6 +70,8 @@ class Options:
     on_granted: Callable[[Any], object] | None = None
     on_change: Callable[[Any], object] | None = None
     on_stalled: Callable[[Any], object] | None = None
+    is_cursor: bool = False
+    """Whether `start` is a position that the consumer keeps itself. A live process may resume there without the job."""
     # For tests. `links` replaces the Kafka clients of a federation.
     transport: Transport | None = None
     live_transport: Transport | None = None

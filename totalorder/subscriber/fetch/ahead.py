@@ -82,3 +82,23 @@ def unstamped_part(
 
     has_loss = any(ahead.g < loss.g and (rest.events or loss.g <= rest.g) for loss in losses_in(answers, choice))
     return None if has_loss or (rest.checksum and not rest.events) else rest
+
+
+def is_empty_until(
+    position: Position, through: int, choice: TopicFilter, locator: StartLocator, answers: Sequence[Answer]
+) -> bool:
+    """Return whether the stamps show no event and no loss in the chosen topics after a position, up to g `through`."""
+    if any(position.g < loss.g <= through for loss in losses_in(answers, choice)):
+        return False
+    try:
+        marks, _ = locator.find(position, answers)
+        for whole in locator.log.walk(marks, choice, partitions=locator.partitions, after=position.g):
+            if len(whole.rows) and whole.rows.g.item(0) <= through:
+                return False
+            if whole.g >= through:
+                return True
+    except EventsLost:
+        return False
+    finally:
+        locator.log.stop()
+    return False

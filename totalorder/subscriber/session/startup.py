@@ -212,6 +212,7 @@ class Takeover:
             raise NeedsJob("its saved position cannot be read") from None
         base = early.check_saved(choice, topics, saved, reserved_g, row)
         assert saved is not None
+        early.check_cursor(choice, saved, reserved_g)
         prediction = early.request(base, saved.generation, self._ends, tails)
 
         saved, reserved_g = self._saved_before(prediction.generation, positions)
@@ -262,7 +263,7 @@ class Takeover:
 
     def _facts(self, claim: _Claim) -> StartFacts:
         return StartFacts(
-            has_start=self._options.start != "saved",
+            has_start=self._options.start != "saved" and claim.predicted is None,
             has_initial=self._options.initial != "now",
             has_group=self._options.group_id is not None,
             has_store=self._stored is not None,

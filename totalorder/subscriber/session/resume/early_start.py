@@ -8,7 +8,7 @@ from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Grant
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.position import Ahead, Progress, SavedPosition
-from totalorder.subscriber.fetch.ahead import ahead_of, unstamped_part
+from totalorder.subscriber.fetch.ahead import ahead_of, is_empty_until, unstamped_part
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.tails import JOB_WAIT_S, LogTails
 from totalorder.subscriber.live_position import AnyPosition, LivePosition, confirmed_of
@@ -60,7 +60,7 @@ def check_options(options: Options) -> None:
     """Raise NeedsJob unless the options allow a start without the job."""
     if not options.live:
         raise NeedsJob("it is not live")
-    if options.start != "saved":
+    if options.start != "saved" and not options.is_cursor:
         raise NeedsJob(f"it has start={options.start!s}")
     if options.control_key:
         raise NeedsJob(SIGNED)
@@ -103,6 +103,18 @@ class EarlyStart:
             raise NeedsJob("its stored position was issued for other topics")
         return base
 
+    def check_cursor(self, choice: TopicFilter, saved: SavedPosition, reserved_g: int) -> None:
+        """Raise NeedsJob if `start` is a cursor that `resume` cannot use. A running process is then left alone."""
+        if not self._options.is_cursor:
+            return
+        if (g := confirmed_of(self._options.start).g) > max(saved.position.g, reserved_g):
+            locator = self._locator(choice)
+            _, latest_g = locator.find("now", ())
+            locator.log.stop()
+            if g > latest_g:
+                raise NeedsJob("its cursor is after the latest stamp")
+        self._done_at_cursor(choice, saved)
+
     def request(self, base: Grant, saved_generation: int, ends: dict[int, int], tails: LogTails) -> Prediction:
         """Request the next free generation, and return the predicted grant."""
         subscription, options = self._subscription, self._options
@@ -136,7 +148,9 @@ class EarlyStart:
     ) -> Resumption:
         """Claim the store's row, and find what is done. `saved` must have been read after the request."""
         row = None if self._stored is None else self._stored.claim(prediction.generation, origin)
-        if row is None:
+        if self._options.is_cursor:
+            row, done = self._options.start, self._done_at_cursor(choice, saved)
+        elif row is None:
             done = self.acknowledged(saved, origin)
         else:
             found = self._unstamped(ahead_of(row, choice), origin, choice)
@@ -175,6 +189,21 @@ class EarlyStart:
         choice = TopicFilter(tuple(position.topics.values())) if pattern is None else TopicFilter(pattern=pattern)
         found = self._unstamped(saved.ahead, origin, choice, through_batch)
         return Ahead(position.g) if found is None or found.g < position.g else found
+
+    def _done_at_cursor(self, choice: TopicFilter, saved: SavedPosition) -> Ahead:
+        """Return `start` as progress. Reading resumes at the saved position, which must not skip an event after it."""
+        cursor, saved_g = self._options.start, saved.position.g
+        origin = confirmed_of(cursor)
+        if (found := self._unstamped(ahead_of(cursor, choice), origin, choice)) is None:
+            raise NeedsJob(f"the stamps so far do not confirm its cursor, {cursor}")
+        if found.g >= saved_g:
+            return found
+
+        is_empty = is_empty_until(origin.at(found.g), saved_g, choice, self._locator(choice), self._history.answers)
+        self._waiting.restart()
+        if not is_empty:
+            raise NeedsJob("its cursor needs events from before the id's saved position")
+        return found._replace(g=saved_g)
 
     def _unstamped(
         self, ahead: Ahead | None, origin: Position, choice: TopicFilter, through_batch: int | None = None
