@@ -22,7 +22,8 @@ applies. The asyncio classes take the same options as the blocking ones.
 Some options that are refused or ignored are only flags of a command, such as `--pattern` with `read --relay`.
 """
 COMBINING = """A Subscriber may combine its API, its store, `live`, `concurrency`, `where`, `group_id`, `standby` and
-`park` in every way that this table does not list."""
+`park` in every way that this table does not list. A domain with `min_subscriptions = 2` has no positions, so it also
+refuses a store, a start in the past and `sync()`."""
 
 
 def page() -> str:

@@ -42,7 +42,7 @@ from totalorder.subscriber.live_position import AnyPosition, compare, newest_wit
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.positions.store import PositionStore
-from totalorder.subscriber.refusals import check_features, check_options
+from totalorder.subscriber.refusals import check_options, combination_error
 from totalorder.subscriber.start import Start
 from totalorder.subscriber.validation import check_count, check_deserializer, check_positions, check_timeout
 
@@ -519,7 +519,7 @@ def _checked_options(options: Mapping[str, Any], start: object) -> dict[str, Any
     given = {name: value for name, value in options.items() if not _is_same(value, parameters[name].default)}
     check_options(Kind.TRANSACTIONS, {name: name for name in given})
     if given.get("standby") and start != "saved":
-        check_features(dict.fromkeys(("Transactions", "standby", "start")))
+        raise combination_error(dict.fromkeys(("Transactions", "standby", "start")))
     return given
 
 

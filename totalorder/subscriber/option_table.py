@@ -355,7 +355,24 @@ COMBINATIONS: tuple[Combination, ...] = (
     ),
     Combination(("group_id", "min_subscriptions=2"), _GROUP_DOMAIN),
     Combination(("group_id", "topic_by"), _GROUP_DOMAIN),
+    Combination(
+        ("pattern", "topic_by"),
+        Refusal(
+            "Cannot subscribe by pattern: {topic_by}. A subscription's pattern matches Kafka topics, and keys or "
+            "headers are not known in advance",
+            "List the topics, including future ones, or use a Reader, whose pattern can match any topic",
+        ),
+    ),
     # `run` refuses these.
+    Combination(
+        ("batch_size",),
+        Refusal(
+            "batch_size= needs positions=: without a position store, there is no transaction for events to share",
+            "Leave out batch_size. To save the position less often, set save_interval_s. To handle several events in "
+            "one call, use poll_batch()",
+        ),
+        unless=("positions",),
+    ),
     Combination(
         ("keys",),
         Refusal("keys= needs concurrency=", "Pass the number of handlers that may run at once"),

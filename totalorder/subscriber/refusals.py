@@ -27,8 +27,15 @@ def refused_combination(features: Collection[str]) -> Combination | None:
     return None
 
 
+def combination_error(given: Mapping[str, object]) -> SettingsError:
+    """Return the error for features that cannot be combined."""
+    combination = refused_combination(given)
+    assert combination is not None, f"the table does not refuse {list(given)}"
+    what, remedy = combination.refusal
+    return SettingsError(what.format_map(given), remedy=remedy)
+
+
 def check_features(given: Mapping[str, object]) -> None:
     """Raise SettingsError if the features cannot be combined."""
-    if (combination := refused_combination(given)) is not None:
-        what, remedy = combination.refusal
-        raise SettingsError(what.format_map(given), remedy=remedy)
+    if refused_combination(given) is not None:
+        raise combination_error(given)

@@ -61,7 +61,7 @@ def test_every_option_is_classified(kind):
 @pytest.mark.parametrize("kind", Kind)
 def test_a_kind_has_every_option_that_it_is_said_to_take(kind):
     accepted = options_of(kind) | (parameters_of("export") if kind in EXPORTS else set())
-    assert {name for name, row in OPTIONS.items() if kind in row.takes} - accepted <= {"batch_size"}
+    assert {name for name, row in OPTIONS.items() if kind in row.takes} - accepted == set()
 
 
 @pytest.mark.parametrize("name", table.COMMANDS)

@@ -17,6 +17,7 @@ from totalorder.subscriber.handlers.policy import FailurePolicy
 from totalorder.subscriber.handlers.sequential_loop import SequentialLoop
 from totalorder.subscriber.handlers.signals import ended_by_signals
 from totalorder.subscriber.handlers.watch import HandlerWatch
+from totalorder.subscriber.refusals import combination_error
 from totalorder.subscriber.validation import check_count
 
 
@@ -61,17 +62,13 @@ def _check_batch_size(batch_size: int | None, host: Host) -> None:
     if batch_size > MAX_EVENTS:
         raise SettingsError(f"batch_size = {batch_size} must be at most {MAX_EVENTS}")
     if host.store is None:
-        raise SettingsError(
-            "batch_size= needs positions=: without a position store, there is no transaction for events to share",
-            remedy="Leave out batch_size. To save the position less often, set save_interval_s. To handle several "
-            "events in one call, use poll_batch()",
-        )
+        raise combination_error({"batch_size": batch_size})
 
 
 def _check(concurrency: int | None, keys: KeysOf | None) -> None:
     if concurrency is None:
         if keys is not None:
-            raise SettingsError("keys= needs concurrency=", remedy="Pass the number of handlers that may run at once")
+            raise combination_error({"keys": keys})
         return
     check_count("concurrency", concurrency)
     if concurrency > WINDOW_EVENTS:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 
-from totalorder.errors import BrokerUnavailable, Fenced, SettingsError
+from totalorder.errors import BrokerUnavailable, Fenced
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Answer, Retired
 from totalorder.sequencer.wire.names import DomainTopics
@@ -24,6 +24,7 @@ from totalorder.subscriber.live_position import scope_of
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.refusals import combination_error
 from totalorder.subscriber.session.deadline import WAIT_S, WARN_S, no_response
 from totalorder.subscriber.session.resume.early_start import Resumption
 from totalorder.subscriber.session.session import Session
@@ -64,10 +65,7 @@ class LiveSubscription(LiveSession[Session]):
         """Prepare live delivery after the first grant. Raises Error if the domain does not support it."""
         grant = self.stamped.subscription.grant
         if grant is not None and grant.min_subscriptions != 1:
-            raise SettingsError(
-                "live=True needs min_subscriptions = 1: with 2, the stamps decide the order, not the slice log",
-                remedy="Leave out live=True (--live)",
-            )
+            raise combination_error({"live": True, "min_subscriptions=2": True})
         self._live_feed.check()
         self._deliverer.positions.start_at(0, self.stamped.resumed)
         self.gate.note_activity()

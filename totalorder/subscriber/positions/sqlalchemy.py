@@ -9,6 +9,7 @@ from totalorder.errors import EnvironmentProblem, SettingsError
 from totalorder.subscriber.positions.failures import is_transaction_active
 from totalorder.subscriber.positions.sql_version import check_version
 from totalorder.subscriber.positions.store import Execute, PositionStore, Transaction
+from totalorder.subscriber.refusals import combination_error
 
 try:
     from sqlalchemy import BigInteger, Column, Connection, Dialect, Engine, MetaData, String, Table, inspect, text
@@ -207,10 +208,7 @@ class SqlAlchemyPositions(PositionStore):
         if is_async and self._async_engine is not None:
             return greenlet_spawn(self._async_transaction)
         if self._engine.dialect.is_async:
-            raise SettingsError(
-                f"A blocking handler cannot use {self}, which has an asyncio driver",
-                remedy="Use AsyncSubscriber with an AsyncEngine, or give the store the result of create_engine(…)",
-            )
+            raise combination_error({"blocking": True, "AsyncEngine": self})
         return _begin(self._blocking)
 
     def _async_transaction(self) -> Transaction:

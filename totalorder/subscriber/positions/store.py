@@ -28,6 +28,7 @@ from totalorder.subscriber.live_position import AnyPosition, compare, confirmed_
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.blockers import idle_blockers, row_owners
 from totalorder.subscriber.positions.failures import Cause, cause_of
+from totalorder.subscriber.refusals import combination_error
 from totalorder.subscriber.witness import WITNESS_FORM, Witness
 
 _NOTE = re.compile(rf"/(?:{WITNESS_FORM})?\Z")
@@ -167,10 +168,7 @@ class PositionStore(ABC):
 
     def _max_transactions(self, *, is_async: bool) -> tuple[int | None, str]:  # noqa: ARG002
         """Return how many handlers can have a transaction at once, or None for any number, and the reason."""
-        raise SettingsError(
-            f"concurrency= cannot be used with {self}: it commits one transaction at a time, in order",
-            remedy="Leave out concurrency, or keep the position in a database with SqlAlchemyPositions",
-        )
+        raise combination_error({"concurrency": True, "KafkaPositions": self})
 
     def _reset_flags(self, domain_servers: str) -> list[str]:  # noqa: ARG002
         """Return the flags that name the store to `subscriptions reset`, or none if they could show a password."""

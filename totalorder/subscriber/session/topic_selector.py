@@ -11,6 +11,7 @@ from totalorder.sequencer.wire.limits import MAX_TOPICS_PER_SUBSCRIPTION
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.refusals import combination_error
 
 _LOG = logging.getLogger("totalorder.subscriber")
 _MAX_NAMED = 10
@@ -141,11 +142,8 @@ class TopicSelector:
     def _check_by_topic(self) -> None:
         """Raise SettingsError if a grant showed that the domain takes topics from keys or headers."""
         if self._topic_by != "topic":
-            raise SettingsError(
-                f"Cannot subscribe by pattern: domain {self._domain!r} has topic_by = {self._topic_by!r}. A "
-                "subscription's pattern matches Kafka topics, and keys or headers are not known in advance",
-                remedy="List the topics, including future ones, or use a Reader, whose pattern can match any topic",
-            )
+            setting = f"domain {self._domain!r} has topic_by = {self._topic_by!r}"
+            raise combination_error({"pattern": True, "topic_by": setting})
 
     def _wanted(self, choice: TopicFilter, held: Collection[str] = ()) -> tuple[str, ...]:
         """Return the topics to request, given those already `held`. Raises SettingsError for none or too many.

@@ -9,13 +9,14 @@ from collections.abc import Callable, Collection
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
 
-from totalorder.errors import SettingsError, StateError
+from totalorder.errors import StateError
 from totalorder.sequencer.wire.control import Grant
 from totalorder.sequencer.wire.position import GroupLink, Progress, SavedPosition
 from totalorder.subscriber.group.offsets import Offsets, beyond, finished, highest, listed
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.refusals import combination_error
 from totalorder.subscriber.session.resume.start_points import StartPoints
 
 if TYPE_CHECKING:
@@ -38,12 +39,10 @@ class GroupStart(NamedTuple):
 
 def check_domain(grant: Grant) -> None:
     """Raise SettingsError unless a group's offsets can describe a position in the domain."""
-    if grant.topic_by != "topic" or grant.min_subscriptions != 1:
-        raise SettingsError(
-            'group_id needs a domain with topic_by = "topic" and min_subscriptions = 1: a consumer group reads whole '
-            "Kafka topics, from offsets that lie before the subscription",
-            remedy="Leave out group_id (--group)",
-        )
+    if grant.topic_by != "topic":
+        raise combination_error({"group_id": True, "topic_by": True})
+    if grant.min_subscriptions != 1:
+        raise combination_error({"group_id": True, "min_subscriptions=2": True})
 
 
 def adopt(
