@@ -6,9 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 from live_delivery.domain import CutSimulation
+from sim.small_domain import await_ready
 from waiting import wait_until
 
-from totalorder import SubscriberCollector
+from totalorder import SqlitePositions, SubscriberCollector
 from totalorder.subscriber.handlers.watch import HandlerWatch
 
 
@@ -62,3 +63,23 @@ def test_an_event_that_waits_in_a_paused_window_has_no_age():
         assert source.unfinished_s() == 0
         handlers.append("hangs")
         wait_until(source.unfinished_s, "a running handler counts")
+
+
+@pytest.mark.parametrize("concurrency", [None, 2])
+def test_the_event_that_hangs_in_a_batch_is_named_and_not_the_first(concurrency, tmp_path, monkeypatch):
+    monkeypatch.setattr("totalorder.subscriber.handlers.batching.attempts.MAX_S", 1e6)
+    sim, named, begun = CutSimulation(), [], []
+
+    def handle(event, connection):
+        begun.append(connection.total_changes)
+        connection.execute("UPDATE totalorder_positions SET nonce = nonce")
+        named.append(subscriber._source.oldest_unfinished().value)
+        if len(named) == 3:
+            subscriber.stop()
+
+    with sim.subscriber("ab", positions=SqlitePositions(tmp_path / "shop.db")) as subscriber:
+        for value in "012":
+            sim.write("a", value, key=b"same")
+        await_ready(subscriber, 3)
+        subscriber.run(handle, batch_size=10, concurrency=concurrency)
+    assert (named, begun[-1] > 0) == ([b"0", b"1", b"2"], True)

@@ -74,6 +74,15 @@ class BatchAttempts(Attempts):
         self._suspects: set[int] = set()
         """The events that have failed in a batch, by delivery number."""
         self._doubts: dict[int, _Doubt] = {}
+        self._open: dict[int, tuple[Sequence[Item], _Progress]] = {}
+        """The batches that are being attempted, by the delivery number of their first event."""
+
+    def holding_up(self, oldest: Item | None) -> Item | None:
+        """Return the event whose handler runs in the batch that starts with this one, if any. Safe in any thread."""
+        if oldest is None or (found := self._open.get(oldest.sequence)) is None:
+            return oldest
+        events, progress = found
+        return oldest if progress.is_committing else events[min(progress.handled, len(events) - 1)]
 
     def needs_own_transaction(self, event: Item) -> bool:
         """Return whether the event must be given to `attempt`, and not be part of a batch."""
@@ -84,10 +93,13 @@ class BatchAttempts(Attempts):
         had_conflict = False
         while True:
             progress = _Progress()
+            self._open[events[0].sequence] = events, progress
             try:
                 failure = await self._transact(events, worker, progress)
             except StoreUnavailable as error:
                 failure = self._judge(error)
+            finally:
+                del self._open[events[0].sequence]
             if failure is None:
                 return Committed(progress.handled, had_conflict)
 

@@ -38,6 +38,10 @@ class ConcurrentBatchLoop(ConcurrentLoop):
         job.done, job.had_conflict = await self._batches.attempt_batch([each.item for each in job.members], worker)
         return None
 
+    def oldest(self) -> Item | None:
+        """See ConcurrentLoop. Within a batch, the earlier events only wait for the one whose handler runs."""
+        return self._batches.holding_up(super().oldest())
+
     def awaited(self) -> str:
         """See ConcurrentLoop."""
         running = self._workers.scheduler.running

@@ -85,6 +85,10 @@ class BatchLoop(SequentialLoop):
             self._journal.note_prefix(events)
         self._source.note_finished(events[-1].sequence)
 
+    def oldest(self) -> Item | None:
+        """See SequentialLoop. Within a batch, the earlier events only wait for the one whose handler runs."""
+        return self._batches.holding_up(super().oldest())
+
     def awaited(self) -> str:
         """Describe what a graceful stop waits for."""
         return "" if self._current is None else f"the batch that starts with {event_label(self._current)} has ended"
