@@ -102,7 +102,7 @@ def _backlog_rows(batch_size: int) -> list[Row]:
 
     postgresql = Service(way="run", store="postgresql", batch_size=batch_size)
     sqlite = replace(postgresql, store="sqlite")
-    kafka = replace(postgresql, store="kafka", batch_size=max(batch_size, _KAFKA_BATCH_SIZE))
+    kafka = replace(postgresql, store="kafka", batch_size=_KAFKA_BATCH_SIZE)
     distant = replace(postgresql, concurrency=8, is_distant=True)
     return [
         row("postgresql", "PostgreSQL with batches", postgresql, 0.8, 1),

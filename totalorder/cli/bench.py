@@ -236,7 +236,7 @@ def _services(
     ] = None,
     batch_size: Annotated[
         int | None,
-        typer.Option("--batch-size", min=1, max=10**5, metavar="N", help="The services' batch_size on databases."),
+        typer.Option("--batch-size", min=1, max=10_000, metavar="N", help="The services' batch_size on databases."),
     ] = None,
     against: Annotated[
         Path | None, typer.Option("--against", metavar="DIR", help="Also run each service with the release in DIR.")
