@@ -1,5 +1,6 @@
 """Runs docs/cookbook/bank.py under uvicorn, on a real broker."""
 
+import json
 import os
 import random
 import re
@@ -8,11 +9,12 @@ import threading
 import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, contextmanager
 
+import psycopg
 import pytest
 import sqlalchemy
-from harness.bank import BOUND_S, Bank
+from harness.bank import BAD_EVENT, BOUND_S, Bank
 from harness.postgres import NotFound, postgres_server
 from harness.thread_sequencer import ThreadSequencer
 from waiting import wait_until
@@ -153,3 +155,136 @@ def test_three_workers_stay_exact_through_kills_and_a_database_restart(bank, dat
     assert load.statuses.items() <= statuses.items()
     assert set(load.statuses.values()) == {"accepted", "rejected"}
     assert not bank.parked()
+
+
+VAULTS = {f"vault{number}": 50 for number in range(3)}
+NO_TIME_LIMIT = """
+from totalorder.subscriber.handlers.batching import attempts
+attempts.MAX_S *= 1_000
+"""
+"""On a busy machine, the time limit would end every batch after an event or two."""
+LIMITED_TABLES = """
+CREATE TABLE accounts (name text PRIMARY KEY, balance bigint NOT NULL);
+CREATE FUNCTION check_limit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    IF (SELECT balance FROM accounts WHERE name = NEW.name) > 50 THEN RAISE check_violation; END IF;
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER vault_limit AFTER INSERT OR UPDATE ON accounts INITIALLY DEFERRED
+    FOR EACH ROW WHEN (NEW.name LIKE 'vault%') EXECUTE FUNCTION check_limit();
+"""
+
+
+class Replica(ExitStack):
+    """A bank with its own id, database and batch limit. A deferred constraint limits the vaults."""
+
+    def __init__(self, bank, database, batch_size):
+        super().__init__()
+        self.id = f"by{batch_size}"
+        self._bank, self._folder, self._batch_size = bank, database.folder, batch_size
+        with self._connect("postgres") as connection:
+            connection.execute(f"CREATE DATABASE {self.id}")
+        with self._connect(self.id) as connection:
+            connection.execute(LIMITED_TABLES)
+
+    def _connect(self, name):
+        return psycopg.connect(host=str(self._folder), user="test", dbname=name, autocommit=True)
+
+    def start(self):
+        url = f"postgresql+psycopg://test@/{self.id}?host={self._folder}"
+        environment = {"DATABASE_URL": url, "SUBSCRIBER_ID": self.id, "BATCH_SIZE": str(self._batch_size)}
+        self.server = self.enter_context(self._bank.launched(**environment))
+
+    def catch_up(self):
+        assert self.server.request_until_served("/accounts/gate")[1] == 200
+
+    def query(self, statement):
+        with self._connect(self.id) as connection:
+            return connection.execute(statement).fetchall()
+
+    @contextmanager
+    def locking_the_gate(self):
+        with closing(self._connect(self.id)) as connection:
+            connection.execute("BEGIN; SELECT FROM accounts WHERE name = 'gate' FOR UPDATE")
+            yield
+
+    def is_at_the_gate(self):
+        """Whether a transaction that has written something waits for the lock."""
+        waiting = "datname = current_database() AND wait_event_type = 'Lock' AND backend_xid IS NOT NULL"
+        return self.query(f"SELECT 1 FROM pg_stat_activity WHERE {waiting}")
+
+    def tables(self):
+        return dict(self.query("SELECT name, balance FROM accounts")), dict(
+            self.query("SELECT id, status FROM payments")
+        )
+
+    def parked(self):
+        """Return each parked event's value by its location."""
+        keys = ((record.key.decode().partition("/"), record.value) for record in self._bank.parked())
+        return {location: value for (owner, _, location), value in keys if owner == self.id}
+
+    def largest_transaction(self):
+        return self.query("SELECT count(*) FROM payments GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1")[0][0]
+
+
+def publish_round(bank, number, count):
+    """Publish random transfers around bad events and a payment to the gate. Return the values that must be parked."""
+    rng, vault = random.Random(number), f"vault{number % len(VAULTS)}"
+
+    def payment(name, source, target, amount):
+        return json.dumps({"id": f"{number}-{name}", "source": source, "target": target, "amount": amount}).encode()
+
+    def ordinary():  # Some repeat an id, and some overdraw.
+        return [
+            payment(rng.randrange(10 * count), *rng.choices(ACCOUNTS, k=2), rng.randint(1, 90)) for _ in range(count)
+        ]
+
+    # A transaction with both would satisfy the constraint.
+    violation, repair = payment("violation", "fund", vault, 60), payment("repair", vault, "fund", 60)
+    special = [payment("before", "fund", "ann", 5), payment("gate", "fund", "gate", 1), violation, repair, BAD_EVENT]
+    for value in (*ordinary(), *special, *ordinary()):
+        bank.producer.send(bank.names["transfers"], value, partition=0 if value in special else rng.randrange(2))
+    bank.producer.flush(60)
+    return [violation, BAD_EVENT]
+
+
+@pytest.mark.parametrize(
+    ("batch_sizes", "rounds", "count"),
+    [
+        pytest.param((2, 100), 1, 20, id="short"),
+        pytest.param((1, 1_000), 5, 400, id="long", marks=[pytest.mark.long, pytest.mark.timeout(1800)]),
+    ],
+)
+def test_banks_with_different_batch_limits_end_equal(bank, database, batch_sizes, rounds, count):
+    for name, amount in {**dict.fromkeys(ACCOUNTS, 100), "fund": 10_000, "gate": 1}.items():
+        bank.deposit(id=name, target=name, amount=amount)
+    bad = []
+    with (bank.folder / "bank.py").open("a", encoding="utf-8") as script:
+        script.write(NO_TIME_LIMIT)
+
+    with Replica(bank, database, batch_sizes[0]) as small, Replica(bank, database, batch_sizes[1]) as large:
+        replicas = (small, large)
+        for replica in replicas:
+            replica.start()
+        for number in range(1, 2 * rounds + 1):
+            for replica in replicas:
+                replica.catch_up()
+
+            with small.locking_the_gate(), large.locking_the_gate():
+                bad += publish_round(bank, number, count)
+                for replica in replicas:
+                    wait_until(replica.is_at_the_gate, f"{replica.id} is within a transaction", bound_s=BOUND_S)
+                if number % 2:
+                    for replica in replicas:
+                        replica.server.kill()
+                        replica.start()
+                else:
+                    database.stop()
+                    database.start()
+        for replica in replicas:
+            replica.catch_up()
+
+    assert small.tables() == large.tables() == bank.replay(VAULTS), "the tables depend on the batches"
+    assert small.parked() == large.parked()
+    assert sorted(large.parked().values()) == sorted(bad)
+    assert set(large.tables()[1].values()) == {"accepted", "rejected"}
+    assert small.largest_transaction() <= batch_sizes[0] < large.largest_transaction()

@@ -1,6 +1,7 @@
 """Runs docs/cookbook/bank.py under uvicorn."""
 
 import json
+import math
 import os
 import re
 import signal
@@ -65,6 +66,11 @@ class Uvicorn:
         wait_until(attempt, f"{path} is served", bound_s=bound_s)
         return served
 
+    def kill(self):
+        with suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+
     def active_worker(self):
         return int(re.findall(r"\[(\d+)\] .* is the active process", self.log.read_text())[-1])
 
@@ -83,30 +89,39 @@ class Bank:
         (folder / "bank.py").write_text(script, encoding="utf-8")
 
     @contextmanager
-    def serving(self, workers=1, **environment):
+    def launched(self, workers=1, **environment):
+        """Yield a server that may not be ready yet, and kill it after the block."""
         server = Uvicorn(self.folder, workers, {"KAFKA_SERVERS": self.job.servers, **environment})
         try:
+            yield server
+        finally:
+            server.kill()
+            sys.stdout.write(server.log.read_text())
+
+    @contextmanager
+    def serving(self, workers=1, **environment):
+        with self.launched(workers, **environment) as server:
             server.request_until_served("/ready")
             yield server
             server.process.terminate()
             assert server.process.wait(BOUND_S) in (0, -signal.SIGTERM)  # a lone worker raises the signal again
             assert server.log.read_text().count("Application shutdown complete") == workers
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(server.process.pid, signal.SIGKILL)
-            server.process.wait()
-            sys.stdout.write(server.log.read_text())
 
     def deposit(self, **payment):
         """Write to Kafka directly. Unlike a POST, this does not wait until the database has the payment."""
         self.producer.send(self.names["deposits"], json.dumps(payment).encode()).get(60)
 
     def parked(self):
+        """Return the records that compaction would keep."""
         with LogReader(self.job.servers, {}, 60) as reader:
-            return [record for record in reader.records(reader.held({self.names["bank.parked"]: 1})) if record.value]
+            latest = {record.key: record for record in reader.records(reader.held({self.names["bank.parked"]: 1}))}
+        return [record for record in latest.values() if record.value]
 
-    def replay(self):
-        """Return the balances and each payment's status after applying all events one at a time."""
+    def replay(self, limits={}):  # noqa: B006
+        """Return the balances and each payment's status after applying all events one at a time.
+
+        A payment that would take an account over its limit fails, so it has no effect and no status.
+        """
         balances, statuses = Counter(), {}
         where = {"domain": self.job.domain, "bootstrap_servers": self.job.servers}
         with to.Reader(self.job.event_topics, until="end", **where) as reader:
@@ -117,6 +132,8 @@ class Bank:
                 continue
             if source is not None and balances[source] < amount:
                 statuses[payment["id"]] = "rejected"
+                continue
+            if balances[payment["target"]] + amount > limits.get(payment["target"], math.inf):
                 continue
             statuses[payment["id"]] = "accepted"
             balances[payment["target"]] += amount
