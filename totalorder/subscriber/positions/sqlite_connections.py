@@ -59,6 +59,11 @@ class _Connection(sqlite3.Connection):
         """The number of rows that were changed since the transaction began."""
         return super().total_changes - self._usage.earlier_changes
 
+    @property
+    def is_altered(self) -> bool:
+        """Whether the connection differs from a new one, apart from its factories and its authorizer."""
+        return self._usage.is_altered
+
     def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> None:
         """See sqlite3."""
         self._usage.authorizer = authorizer_callback

@@ -209,6 +209,18 @@ def test_an_event_that_leaves_state_in_sqlite_is_the_last_of_its_batch(ledger, m
     assert system.batches[-2:] == [4 - system.seen[3], 6]
 
 
+def test_a_function_that_a_handler_creates_lasts_for_one_event(ledger):
+    async def create(at, connection):
+        with pytest.raises(sqlite3.OperationalError, match="no such function"):
+            connection.execute("SELECT own()")
+        if at == 2:
+            connection.create_function("own", 0, int)
+
+    system = ledger("sequential", 5)
+    system.apply(create)
+    assert system.effects == list(range(5))
+
+
 def test_a_row_factory_lasts_for_one_event(ledger):
     async def use_rows(_, connection):
         assert connection.row_factory is None

@@ -89,7 +89,7 @@ class BatchAttempts(Attempts):
         return event.sequence in self._suspects or event.sequence in self._doubts or self._may_be_parked(event)
 
     async def attempt_batch(self, events: Sequence[Item], worker: int = 0) -> Committed:
-        """Commit a prefix of the events. If it is empty, the first event needs its own transaction now."""
+        """Commit a prefix of events whose first may be in a batch. If it is empty, that one now needs its own."""
         had_conflict = False
         while True:
             progress = _Progress()
@@ -158,6 +158,8 @@ class BatchAttempts(Attempts):
         journal, clock, is_interrupted = self._journal, self._host.source.clock, self._recorder.is_interrupted
         last, size, deadline = events[-1], 0, clock() + MAX_S
         for event in events:
+            if progress.handled and self.needs_own_transaction(event):
+                break
             if journal is not None:
                 journal.note_start(event.sequence)
             if (failure := await self._call(1, event, connection)) is not None:

@@ -65,23 +65,23 @@ def kafka_boundary(transaction: Any) -> Iterator[Boundary]:
 
 
 class _SqliteBoundary(Boundary):
-    def __init__(self, connection: sqlite3.Connection, report: Callable[[str], None]) -> None:
+    def __init__(self, connection: Any, report: Callable[[str], None]) -> None:
         self._connection, self._report = connection, report
         self._factories = connection.row_factory, connection.text_factory
         self._reason: str | None = None
         if connection.execute(SQLITE_DEFERS).fetchall():
             self._reason = "SQLite checks deferred foreign keys only at a commit"
 
-    def authorize(self, action: int, first: str | None, _: str | None, database: str | None, __: str | None) -> int:
+    def authorize(self, action: int, first: str | None, *_: str | None) -> int:
         """SQLite calls this while it compiles a statement, so a repeated statement costs nothing."""
         if action == sqlite3.SQLITE_TRANSACTION and first == "COMMIT":
             self.has_refused = True
             return sqlite3.SQLITE_DENY
-        if action in (sqlite3.SQLITE_PRAGMA, sqlite3.SQLITE_ATTACH) or database == "temp":
-            self._reason = "a handler has used PRAGMA, ATTACH or a temporary table"
         return sqlite3.SQLITE_OK
 
     async def cross(self) -> bool:
+        if self._connection.is_altered:
+            self._reason = "a handler has used PRAGMA or a temporary table, or has changed its connection"
         if self._reason is not None:
             self._report(self._reason)
             return False

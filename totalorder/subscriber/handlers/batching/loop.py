@@ -5,7 +5,6 @@ position is written once for each transaction.
 """
 
 from collections.abc import Callable, Sequence
-from itertools import takewhile
 from typing import Any
 
 from totalorder.subscriber.event import event_label
@@ -66,10 +65,8 @@ class BatchLoop(SequentialLoop):
 
     async def _commit_some(self, waiting: list[Item]) -> int | None:
         """Return how many of the first events were finished, or None if the subscriber stopped before a retry."""
-        alone = next(filter(self._batches.needs_own_transaction, waiting), None)
-        batch = waiting if alone is None else list(takewhile(lambda event: event is not alone, waiting))
-        if len(batch) > 1:
-            return (await self._batches.attempt_batch(batch)).events
+        if len(waiting) > 1 and not any(map(self._batches.needs_own_transaction, waiting[:2])):
+            return (await self._batches.attempt_batch(waiting)).events
 
         event, attempt = waiting[0], 1
         if self._journal is not None:
