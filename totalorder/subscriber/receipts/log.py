@@ -195,6 +195,11 @@ class ReceiptLog:
         """Whether the buffer may be full, so that `send` must be called."""
         return self._count >= _MAX_RECEIPTS
 
+    @property
+    def room(self) -> int:
+        """How many deliveries may be noted until then."""
+        return _MAX_RECEIPTS - self._count
+
     def carry(self) -> bool:
         """Add all released receipts to `headers`, unless they are too many. Return whether they were added."""
         self._release()

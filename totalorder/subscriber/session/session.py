@@ -323,7 +323,8 @@ class Session(StampedSession[DeliveryMachine]):
 
     def next_block(self, max_events: int) -> Block | None:
         """See Blocks."""
-        return None if self._receipt_log.full else self._block_through(max_events, self.free_g)
+        max_events = min(max_events, self._receipt_log.room)
+        return self._block_through(max_events, self.free_g) if max_events > 0 else None
 
     @property
     def free_g(self) -> int:

@@ -21,6 +21,7 @@ from totalorder.sinks.decode import SCHEMAS
 from totalorder.sinks.trace.timeline import Delivery
 from totalorder.subscriber import Retry, SqlitePositions
 from totalorder.subscriber.live.ordering.machine import LiveMachine
+from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.live.unconfirmed import Unconfirmed
 from totalorder.subscriber.payloads import json
 
@@ -140,6 +141,7 @@ def test_swap_of_two_live_events_without_confirmation_violates_the_order_audits(
     if is_mutant:
         count = LiveMachine.__len__
         monkeypatch.setattr(LiveMachine, "take", swapping)
+        monkeypatch.setattr(LiveSession, "next_block", lambda *_: None)
         monkeypatch.setattr(LiveMachine, "__len__", lambda machine: count(machine) + len(put_aside))
         monkeypatch.setattr(Unconfirmed, "count_equal", lambda _, events: len(events))
     sim.running = False

@@ -125,7 +125,8 @@ def test_a_subscribers_horizon_never_passes_an_unacknowledged_event(seed, live):
         if acknowledged < len(received) and rng.random() < 0.5:
             subscriber.ack(received[acknowledged])
             acknowledged += 1
-        tracker.observe(reads_store=False)
+        with subscriber._guard:
+            tracker.observe(reads_store=False)
         passed = {(at.topic, at.partition): end for at, end in tracker.horizon.acknowledged.items()}
         pending = [one for one in written if one[2] >= passed.get(one[:2], 0) and one[0] != "c"]
         done = {(event.topic, event.partition, event.offset, True) for event in received[:acknowledged]}
@@ -146,10 +147,12 @@ def test_a_compacted_event_needs_no_acknowledgement(live):
     tracker, event = subscriber._source.tracker, subscriber.poll(60)
     horizon, target = tracker.horizon, {Source("a", event.topic_id, 0): 3}
     assert subscriber.poll(1) is None
-    tracker.observe(reads_store=False)
+    with subscriber._guard:
+        tracker.observe(reads_store=False)
     assert horizon.rest(target, horizon.acknowledged)
     subscriber.ack(event)
-    tracker.observe(reads_store=False)
+    with subscriber._guard:
+        tracker.observe(reads_store=False)
     assert (event.value, horizon.rest(target, horizon.acknowledged)) == (b"3", {})
 
 
