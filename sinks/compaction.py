@@ -80,7 +80,7 @@ class Compactor:
     def _set_retention(self, path: str) -> None:
         """Delta expires the log by these properties. A mere default must not shorten what `--compact` has set."""
         wanted = retention_properties(self._settings.retention_days)
-        if "retention_days" not in self._settings.model_fields_set:
+        if self._settings.chosen_retention_days is None:
             stored, _ = delta_api.details(self._spark, path)
             wanted = {name: stored.get(name, value) for name, value in wanted.items()}
         delta_api.set_properties(self._spark, path, wanted)

@@ -137,6 +137,7 @@ class Lineage:
         self._refusals = RetryDeadline(_REFUSALS_S, apart_s=_REFUSALS_S)
         self._tables: LineageTables | None = None
         self._compactor: Compactor | None = None
+        self._has_proofs_retention = False
         self._is_compacting = False
         self._query: StreamingQuery | None = None
         self._ends = contextlib.ExitStack()
@@ -212,7 +213,7 @@ class Lineage:
         self._log.info("opening the tables", tables=settings.root)
         opened = LineageTables(spark, settings.root, settings.domain, is_stopping=self._stopping.is_set)
         self._tables = opened
-        opened.open()
+        opened.open(settings.chosen_retention_days)
         self._compactor = Compactor(spark, settings, opened) if settings.auto_compact else None
         log = EventLog(settings, facts, self._damage)
         executors = Executors(spark, settings, opened, log)
@@ -414,6 +415,7 @@ class Lineage:
             try:
                 self._write_records(batch, number)
                 self._is_compacting = True
+                self._retain_proofs(batch.sparkSession)
                 self._compact(batch.sparkSession)
             except Stopped:  # The next run resumes from the tables, as it does after a crash between two commits.
                 return
@@ -441,6 +443,19 @@ class Lineage:
         self.batch_s = time.monotonic() - begun
         took_ms = round(self.batch_s * 1000)
         self._log.info("batch", number=number, records=records, left=backlog.left, **vars(written), took_ms=took_ms)
+
+    def _retain_proofs(self, spark: SparkSession) -> None:
+        """Gives the table `proofs` the chosen retention, once the first audit has created it."""
+        days, opened = self.settings.chosen_retention_days, self._tables
+        if days is None or opened is None or self.audit is None or self._has_proofs_retention:
+            return
+        if not delta_api.is_table(spark, opened.path(PROOFS_NAME)):
+            return
+
+        if not opened.has_retention(PROOFS_NAME, days):
+            with self.audit.paused():
+                opened.set_retention(PROOFS_NAME, days)
+        self._has_proofs_retention = True
 
     def _compact(self, spark: SparkSession) -> None:
         if self._compactor is None:

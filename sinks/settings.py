@@ -74,6 +74,11 @@ class LineageSettings(BaseSettings):
         return "://" not in self.tables
 
     @property
+    def chosen_retention_days(self) -> float | None:
+        """`retention_days` if it was set. The default must not shorten what `--compact` has stored in a table."""
+        return self.retention_days if "retention_days" in self.model_fields_set else None
+
+    @property
     def root(self) -> str:
         """The root as an absolute path or URI, which is the form that Spark needs."""
         return str(Path(self.tables).absolute()) if self.is_local else self.tables

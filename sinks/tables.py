@@ -82,18 +82,19 @@ class LineageTables:
         self._empty: set[str] = set()
         """Tables that were empty when they were opened, and still are. Any other writer would fence this job."""
 
-    def open(self) -> None:
+    def open(self, retention_days: float | None = None) -> None:
         """Creates missing tables. Raises StateError if an existing one belongs to another domain or has other columns.
 
         From now on only this job may append. Another writer is detected at the next append, or here if both create a
-        table at the same time.
+        table at the same time. With `retention_days`, every table gets that retention.
         """
+        retention = {} if retention_days is None else retention_properties(retention_days)
         for name, table in TABLES.items():
             self.check_stop()
             if delta_api.is_table(self._spark, self.path(name)):
-                self._open(name, table)
+                self._open(name, table, retention)
             else:
-                self._create(name, table)
+                self._create(name, table, retention)
                 self._numbers[name] = self._versions[name] = 0
                 self._empty.add(name)
         self.writes = dict(self._versions)
@@ -120,12 +121,31 @@ class LineageTables:
         finally:
             self.is_waiting = False
 
-    def _open(self, name: str, table: Table) -> None:
+    def _open(self, name: str, table: Table, retention: Mapping[str, str]) -> None:
         state = local_reader.state(self._root, name, APP_ID) or self._state(name)
         self._add_columns(name, table, self._require_own(name, table, state.properties))
+        if not retention.items() <= state.properties.items():
+            self._set_properties(name, retention)
         self._numbers[name], self._versions[name] = state.number, state.version
         if not state.has_files:
             self._empty.add(name)
+
+    def _set_properties(self, name: str, wanted: Mapping[str, str]) -> None:
+        try:
+            with self.turn():
+                delta_api.set_properties(self._spark, self.path(name), wanted)
+        except DELTA_ERRORS as error:
+            if _CONFLICT not in str(error) and _ALTERED not in str(error):
+                raise
+            raise self._fenced(name) from None
+
+    def has_retention(self, name: str, days: float) -> bool:
+        """Returns whether a table keeps its replaced files and its log for this long."""
+        return retention_properties(days).items() <= self._properties(name).items()
+
+    def set_retention(self, name: str, days: float) -> None:
+        """Sets the retention of a table that `open` does not cover. No other process may be writing to it."""
+        self._set_properties(name, retention_properties(days))
 
     def _state(self, name: str) -> TableState:
         """Reads the number before the rest, so that anything stale implies a stale number, which fences this job."""
@@ -167,9 +187,9 @@ class LineageTables:
             )
         return list(found)
 
-    def _create(self, name: str, table: Table) -> None:
+    def _create(self, name: str, table: Table, retention: dict[str, str]) -> None:
         path = self.path(name)
-        properties = _PROPERTIES | table.properties | {DOMAIN_PROPERTY: self._domain}
+        properties = _PROPERTIES | table.properties | retention | {DOMAIN_PROPERTY: self._domain}
         try:
             with self.turn():
                 delta_api.create(self._spark, path, table, properties)

@@ -13,6 +13,7 @@ from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.sinks import compaction
 from totalorder.sinks.compaction import Compactor, Due, due
 from totalorder.sinks.runner import Lineage
+from totalorder.sinks.schema import TABLES
 from totalorder.sinks.settings import LineageSettings
 from totalorder.sinks.tables import LineageTables, compact_table
 
@@ -48,6 +49,25 @@ def test_minor_compactions_rewrite_no_row_twice_and_major_ones_merge_their_files
     assert (len(table.file_uris()), len(table.to_pyarrow_table()), expired.exists()) == (1, 4, False)
     assert len(list(path.glob("*.parquet"))) == 7, "replaced files stay for time travel"
     assert table.metadata().configuration[LOG_RETENTION] == "interval 48 hours"
+
+
+@pytest.mark.long
+@pytest.mark.spark
+@pytest.mark.broker
+@pytest.mark.timeout(900)
+def test_tables_with_few_writes_get_the_chosen_retention(broker, kafka_admin, unique_name, spark, tmp_path) -> None:
+    world = busy_world(**created_topics(kafka_admin, unique_name("retention")))
+    world.logs["receipts"].clear()  # They are invented, and would violate the audits.
+    with kafka_clients.producer(broker.bootstrap_servers) as producer:
+        kafka = KafkaWorld(world, broker.bootstrap_servers, tmp_path, producer)
+        for days, names in ((2, TABLES), (90, [*TABLES, "proofs"])):
+            world.batch(("a", b"9"))
+            kafka.push()
+            settings = kafka.settings.model_copy(update={"retention_days": days, "audit": True})
+            with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
+                lineage.wait()
+            kept = {DeltaTable(tmp_path / name).metadata().configuration.get(LOG_RETENTION) for name in names}
+            assert kept == {f"interval {24 * days} hours"}
 
 
 @pytest.mark.long
