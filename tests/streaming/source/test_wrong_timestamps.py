@@ -5,6 +5,7 @@ import time
 import numpy as np
 import pytest
 from confluent_kafka import Producer
+from structlog.testing import capture_logs
 from waiting import wait_until
 
 from totalorder.jobs.reading import task
@@ -36,6 +37,7 @@ def stamped(source, begin, count):
 def test_history_after_a_record_that_is_dated_ahead_is_in_timestamp_order(
     broker, drive, new_topic, monkeypatch, wrong, divider
 ):
+    monkeypatch.setattr(division, "TIMEOUT_S", 120.0)
     if divider == "planner":
         monkeypatch.setattr(division, "split_points", lambda *_, **__: ())
     topics = [new_topic(name) for name in "abc"]
@@ -56,6 +58,28 @@ def test_history_after_a_record_that_is_dated_ahead_is_in_timestamp_order(
         producer.produce(topic, b"v", timestamp=time_ms)
     assert not producer.flush(30)
 
-    _, events = stamped(driver.cutter(), begin, len(history) + (wrong == "on a first day"))
+    with capture_logs() as logs:
+        _, events = stamped(driver.cutter(), begin, len(history) + (wrong == "on a first day"))
+    assert not [line for line in logs if line["event"] == "large offset sample not divided"]
     in_order = [event for event in events if event[1] != wrong_ms] == history
     assert in_order, "history is not in the order of time"
+
+
+def test_a_late_partition_is_reported_although_its_first_record_is_dated_ahead(broker, drive, new_topic):
+    driver, servers = drive([topic := new_topic("late")]), {"bootstrap.servers": broker.bootstrap_servers}
+    source = driver.cutter()
+    source.end_after(source.beginning(), LIMIT, 0.0)
+    wait_until(lambda: source._feed.writer.layout is not None, "the slice log")
+    source.close()
+
+    driver.admin.create_partitions({topic: 2})
+    wait_until(lambda: len(driver.admin.describe_topics([topic])[0]["partitions"]) == 2, "the partition exists")
+    producer = Producer(servers)
+    for time_ms in (int(time.time() * 1000) + 1_800_000, 1):
+        producer.produce(topic, b"v", partition=1, timestamp=time_ms)
+    assert not producer.flush(30)
+
+    source = driver.cutter()
+    with capture_logs() as logs:
+        source.end_after(source.beginning(), LIMIT, 0.0)
+    assert [line["partitions"] for line in logs if line["event"] == "partitions joined late"] == [f"{topic}[1]"]
