@@ -94,12 +94,12 @@ def shop(broker, unique_name):
         yield running
 
 
-def copy_events(shop, **options):
-    """Copy the orders to the topic `out`, through the one with the value "last". Fail at "bad", and die at "fatal"."""
+def copy_events(shop, bad=b"bad", **options):
+    """Copy the orders to the topic `out`, through the one with the value "last". Fail at `bad`, and die at "fatal"."""
 
     def handle(event, transaction):
         transaction.produce(f"{shop.domain}.out", event.value)
-        if event.value == b"bad":
+        if event.value == bad:
             raise ValueError("bad")
         if event.value == b"fatal":
             raise SystemExit
@@ -130,9 +130,15 @@ def test_the_printed_skip_works_with_kafka_positions(reset, shop):
     where = ["billing", "-d", shop.domain, "-b", shop.servers, "--position-topic"]
     assert "Check that --position-topic" in reset(*where, "no-such-topic", "--to", "earliest")[1]
     assert "repeats   3 events" in reset(*where, f"{shop.domain}.position", "--to", "earliest")[1]
-    with pytest.raises(to.HandlerFailed):
-        copy_events(shop)
-    assert values(shop.partitions()[0]) == [b"first", b"last", b"first"]
+    parked = f"{shop.domain}.parked"
+    shop.create(parked, cleanup_policy="compact")
+    copy_events(shop, park=parked)
+    assert values(shop.partitions()[0]) == [b"first", b"last"] * 2
+
+    assert reset(*where, f"{shop.domain}.position", "--to", "earliest")[0] == 0
+    copy_events(shop, bad=None, park=parked)
+    assert values(shop.partitions()[0])[4:] == [b"first", b"bad", b"last"]
+    assert shop.partitions(parked)[0][-1].value is None
 
 
 @pytest.mark.long

@@ -1,5 +1,6 @@
 """Resets on in-memory Kafka: what the service gets afterwards, and what the lineage tables say."""
 
+import json
 import sqlite3
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -25,6 +26,7 @@ from totalorder.errors import (
     Rejected,
     SequencerUnavailable,
     StateError,
+    WireError,
 )
 from totalorder.kafka.transport import Partition
 from totalorder.reset import procedure
@@ -32,7 +34,7 @@ from totalorder.reset.facts import read_subscription
 from totalorder.reset.logs import DomainLogs
 from totalorder.reset.plan import Location
 from totalorder.sequencer.wire.names import DomainTopics, is_live_nonce
-from totalorder.sequencer.wire.position import GroupLink
+from totalorder.sequencer.wire.position import GroupLink, decode_saved, encode_saved
 from totalorder.sequencer.wire.signing import Signatures, key_of
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sinks.decode import SCHEMAS
@@ -569,3 +571,14 @@ def test_a_move_back_among_unstamped_acknowledgements_unlinks_the_group(shop):
 
     assert counts(shop.reset(shop.events[1].position)) == (3, 0)
     assert shop.resume() == [2, 3, 4]
+
+
+def test_only_a_position_with_a_skipped_event_has_that_field(shop):
+    shop.stop_after(0, of=4)
+    assert b"skipped" not in encode_saved(shop.subscription().saved)
+    shop.reset(shop.places[3])
+
+    record = json.loads(encode_saved(shop.subscription().saved))
+    assert record["skipped"] == [["b", shop.transport().topic_id("b"), 0, 1]]
+    with pytest.raises(WireError, match="damaged"):
+        decode_saved(json.dumps(record | {"skipped": [["b", 0]]}).encode())

@@ -294,7 +294,7 @@ def test_deleted_events_are_reported_after_the_earlier_events_of_other_sites(sho
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["sqlite", "kafka"])
+@pytest.mark.parametrize("kind", [pytest.param("sqlite", marks=pytest.mark.long), "kafka"])
 def test_a_store_changes_between_a_domain_and_its_federation_only_by_the_advised_steps(shop, broker, tmp_path, kind):
     path, servers, domain, applied = tmp_path / "shop.db", broker.bootstrap_servers, shop.jobs["eu"].domain, []
     alone = {"topics": [shop.topics["eu"]], "domain": domain, "bootstrap_servers": servers}
