@@ -10,7 +10,7 @@ from harness.logs import by_us
 from live_delivery.domain import drain
 from waiting import wait_until
 
-from totalorder import BrokerUnavailable, Fenced
+from totalorder import BrokerUnavailable, Fenced, SqlitePositions
 from totalorder.kafka.groups import Committed
 from totalorder.subscriber.group.offsets import author_of
 
@@ -106,6 +106,29 @@ def test_a_recreated_topic_does_not_get_the_offsets_of_the_deleted_one(sim, serv
     sim.kafka.create("b", 2)
     service.close()
     assert sim.offsets() == {"a0": 10, "a1": 10, "b0": 0, "b1": 0}
+
+
+@pytest.mark.parametrize("concurrency", [None, 1])
+def test_offsets_never_pass_the_commit_of_a_batch_and_reach_it_at_a_stop(sim, tmp_path, concurrency):
+    handled, committed, ahead = [], [0], []
+
+    def handle(event, connection):
+        if not connection.total_changes:  # a new transaction
+            committed[0] = len(handled)
+        connection.execute("CREATE TABLE IF NOT EXISTS effects (value BLOB)")
+        connection.execute("INSERT INTO effects VALUES (?)", (event.value,))
+        handled.append(event.value)
+        sim.commit_round()
+        ahead.append(sum(sim.offsets().values()) - 40 - committed[0])
+        if len(handled) == 7:
+            service.stop()
+
+    sim.commit(a0=10, a1=10, b0=10, b1=10)
+    with sim.service(positions=SqlitePositions(tmp_path / "app.db")) as service:
+        sim.fill(5)
+        service.run(handle, batch_size=5, concurrency=concurrency)
+    assert max(ahead) <= 0
+    assert 7 <= len(handled) == sum(sim.offsets().values()) - 40 < 20
 
 
 def test_a_stopped_concurrent_run_leaves_no_finished_event_uncommitted(sim, service):

@@ -1,5 +1,6 @@
 """`run(batch_size=...)` on SQLite and in-memory Kafka."""
 
+import asyncio
 import sqlite3
 from collections import Counter
 from contextlib import closing, suppress
@@ -283,6 +284,21 @@ def test_the_events_that_a_previous_process_has_marked_are_skipped(ledger, mode)
     system.apply(**{"concurrency": None, "keys": None} if mode == "sequential" else {})
     assert sorted(system.effects) == list(range(15))
     assert system.rest() == []
+
+
+@pytest.mark.parametrize("mode", ["asyncio", "tasks"])
+def test_a_cancelled_batch_rolls_back_and_its_events_come_again(ledger, mode):
+    async def cancel(at, _):
+        if at == 5:
+            asyncio.current_task().cancel()
+            await asyncio.sleep(0)
+
+    system = ledger(mode, 10)
+    with pytest.raises(asyncio.CancelledError):
+        system.apply(cancel)
+    assert system.effects in ([], [0])
+    system.apply()
+    assert system.effects == list(range(10))
 
 
 @pytest.mark.parametrize("size", [0, -1, 1.5, "10", True, 10_001])

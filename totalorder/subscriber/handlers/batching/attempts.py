@@ -157,8 +157,10 @@ class BatchAttempts(Attempts):
         """Call the handlers until one fails or the batch has to end."""
         journal, clock, is_interrupted = self._journal, self._host.source.clock, self._recorder.is_interrupted
         last, size, deadline = events[-1], 0, clock() + MAX_S
+        may_be_single = self._plan.park is not None or self._suspects or self._doubts
+
         for event in events:
-            if progress.handled and self.needs_own_transaction(event):
+            if may_be_single and progress.handled and self.needs_own_transaction(event):
                 break
             if journal is not None:
                 journal.note_start(event.sequence)
@@ -170,7 +172,7 @@ class BatchAttempts(Attempts):
             size += bytes_of(event) if isinstance(event, Event) else 0
             is_last = event is last or size >= MAX_BYTES or clock() >= deadline or is_interrupted()
             try:
-                is_last = is_last or not await boundary.cross()
+                is_last = is_last or (boundary.has_state and not await boundary.cross())
             except self._connections.failures as error:
                 return self._judge(error)
 

@@ -25,8 +25,10 @@ class NotShared(Exception):
 
 
 class Boundary:
-    """Watches the handlers of one transaction. This base class suits a transaction without any state of its own."""
+    """Watches the handlers of one transaction."""
 
+    has_state = True
+    """Whether the transaction has anything besides its changes. Otherwise `cross` need not be called."""
     has_refused = False
     """Whether a handler has tried to commit."""
 
@@ -57,6 +59,7 @@ class Reasons:
 def kafka_boundary(transaction: Any) -> Iterator[Boundary]:
     """Watch a KafkaTransaction."""
     boundary = Boundary()
+    boundary.has_state = False
     transaction.commit = boundary.refuse_commit
     try:
         yield boundary
