@@ -96,7 +96,8 @@ _RESET = f"""
 UPDATE totalorder_positions SET generation = :generation, nonce = :noted, place = :place
 WHERE domain = :domain AND subscriber = :id AND ({_OLDER} OR place NOT LIKE :order)
 """  # noqa: S608
-HAS_NONCE = "(nonce = :nonce OR nonce LIKE :any_note)"
+HAS_NONCE = "(nonce = :nonce OR nonce LIKE COALESCE(:any_note, ''))"
+"""Without COALESCE, SQLite would prepare the statement again for each execution, to optimize for the pattern."""
 _HELD = f"domain = :domain AND subscriber = :id AND generation = :generation AND {HAS_NONCE}"
 _MOVE = f"UPDATE totalorder_positions SET place = :place, nonce = :noted WHERE {_HELD} AND place = :before"  # noqa: S608
 _REPAIR = """

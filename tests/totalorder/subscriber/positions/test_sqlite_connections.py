@@ -10,6 +10,7 @@ from live_delivery.domain import CutSimulation
 
 import totalorder as to
 from totalorder.subscriber.positions.sqlite_connections import SqliteConnections
+from totalorder.subscriber.positions.store import Holder
 
 
 @pytest.fixture
@@ -103,3 +104,17 @@ def test_commits_go_to_a_file_that_has_replaced_the_first(connections, path):
     connections.renew()
     with closing(sqlite3.connect(path)) as connection:
         assert connection.execute("SELECT * FROM effects").fetchall() == [("after",)]
+
+
+def test_the_position_takes_one_statement_that_is_prepared_once(path):
+    store, holder = to.SqlitePositions(path), Holder(id="s", domain="d", generation=1, nonce="n")
+    origin, statements, actions = to.Position.parse("d/log/0"), [], []
+    store.claim(holder, origin)
+    store.begin(holder, origin)
+    with closing(sqlite3.connect(path)) as connection:
+        connection.set_authorizer(lambda action, *_: actions.append(action) or sqlite3.SQLITE_OK)
+        store.write(connection, holder, origin, origin.at(1))
+        actions.clear()
+        connection.set_trace_callback(statements.append)
+        store.write(connection, holder, origin.at(1), origin.at(2))
+    assert (len(statements), actions) == (1, [])
