@@ -30,6 +30,7 @@ from totalorder.subscriber.standby import turn
 DEAD_LETTERS = Partition("parked", 0)
 POSITION_TOPIC = "s.position"
 KEYS = "uvwxyz"
+_REST_S = 0.5
 
 
 class SharedTransport(SimTransport):
@@ -64,7 +65,7 @@ class LifeDomain(GroupSimulation):
         self.rng.seed(seed)
         self.draws = random.Random(seed)
         """For the events. Unlike `rng`, it does not depend on how often threads poll."""
-        self.fetched = self.draws.choice([3, 50, 500])
+        self.fetched = self.draws.choice([8, 100, 500])
         self.lock = threading.RLock()
         self.model, self._has_filter = Model(has_store=service.positions is not None), service.where is not None
         self.numbers: dict[tuple[str, int, int], int] = {}
@@ -84,10 +85,22 @@ class LifeDomain(GroupSimulation):
         monkeypatch.setattr(turn, "HEARTBEAT_S", None)
         monkeypatch.setattr(turn, "is_database", lambda _: False)  # no standby calls sync()
         monkeypatch.setattr(turn, "start_forwarding", lambda *_: None)
+        self._sampled = -1, 0.0
         self.tick(0.1)
 
     def transport(self):
         return SharedTransport(self)
+
+    def tick(self, timeout_s):
+        """The job would take half of a life's CPU time, so it rests while nobody writes."""
+        moment, until = self._sampled
+        if self.kafka.moment == moment and self.now + timeout_s < until:
+            self.now += max(timeout_s, 0.001)
+            self.sequencer.time_ms += max(1, round(timeout_s * 1000))
+        else:
+            moment = self.kafka.moment
+            super().tick(timeout_s)
+            self._sampled = moment, self.now + _REST_S
 
     def _state_writer(self, topic, *_):
         return SimStateWriter(topic, self.committed, self.connect().request)
