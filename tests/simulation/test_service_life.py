@@ -8,7 +8,13 @@ from totalorder.subscriber.option_table import FOR_TESTS, OPTIONS, Kind
 
 pytestmark = pytest.mark.slow
 
-FOUND: dict[str, int] = {}
+FOUND = {
+    "second id": 24,
+    "rollback after a reset": 13,
+    "parked before a reset": 2,
+    "skip after a kill": 33,
+    "asyncio with lag": 16,
+}
 """Seeds that have found a fault. The mutants in tests/mutants/service_life.toml put those faults back."""
 
 
@@ -17,9 +23,14 @@ def check(seed):
         raise AssertionError(str(failure)) from failure.error
 
 
-@pytest.mark.parametrize("seed", [2, 8, 12, 14, 24])
+@pytest.mark.parametrize("seed", range(16))
 def test_a_life_keeps_the_guarantees(seed):
     check(seed)
+
+
+@pytest.mark.parametrize("fault", FOUND)
+def test_a_life_that_found_a_fault(fault):
+    check(FOUND[fault])
 
 
 def test_each_option_of_a_subscriber_is_drawn_or_left_out_for_a_reason():

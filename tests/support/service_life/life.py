@@ -1,7 +1,6 @@
 """Lives through the steps of a plan as an operator would, and checks each result against the model."""
 
 import re
-import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -11,15 +10,13 @@ import pytest
 from consumer_groups.simulated import PLACES
 
 from service_life.domain import DEAD_LETTERS, POSITION_TOPIC, LifeDomain
-from service_life.model import Violation, require
+from service_life.model import require
 from service_life.plan import Consume, Deploy, Fix, Job, Publish, Replay, Reset, SecondId, Serve, Service, Step
 from service_life.process import BadEvent, Process
 from totalorder.errors import Error, HandlerFailed, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Partition
 
 _MEMORY = Path("/dev/shm")
-_MAX_RUNS = 4
-"""How often an operator follows the advice to run the service again."""
 
 
 def live(seed: int, service: Service, steps: Sequence[Step], *, audits: bool, log: Callable[[str], object]) -> None:
@@ -104,7 +101,8 @@ class Life:
             if step.remedy == "fix":
                 del self._model.faults[number]
             else:
-                self._skip(number, command, step)
+                self._run_reset(command)
+                self._model.skip(number)
             step = replace(step, load=0)
 
     def _run(self, step: Serve) -> tuple[int, str] | None:
@@ -153,29 +151,9 @@ class Life:
         number = process.fatal if error is None else error.args[0]
         if number is None:
             return None
-        command = self._reset_command(f"--skip {self._model.events[number].location}")
-        return number, command + (f" --where {shlex.quote(self._service.where)}" if self._service.where else "")
+        return number, self._reset_command(f"--skip {self._model.events[number].location}")
 
     # --- resets -------------------------------------------------------------------------------------------------------
-
-    def _skip(self, number: int, command: str, step: Serve) -> None:
-        """Skip a bad event. If the command advises another run first, follow that."""
-        for _ in range(_MAX_RUNS):
-            try:
-                self._run_reset(command)
-            except Error as error:
-                if "Run the service until it fails again" not in error.remedy:
-                    raise
-                self._log(f"    {error}")
-            else:
-                self._model.skip(number)
-                return
-
-            failure = self._run(replace(step, end=None, load=0))
-            if failure is None:
-                return
-            number, command = failure
-        raise Violation(f"a bad event traps the service: {self._model.names([number])} cannot be skipped")
 
     def _reset(self, step: Reset) -> None:
         self._domain.start_job()

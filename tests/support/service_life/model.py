@@ -53,6 +53,7 @@ class Observed(NamedTuple):
     effects: list[Effect]
     parked: set[int]
     dead_letters: set[int]
+    is_live: bool
     is_concurrent: bool
     is_killed: bool
     is_drained: bool
@@ -67,6 +68,7 @@ class Model:
         pending: The events that must still take effect or be parked.
         repeatable: The finished events that the service may handle again.
         uncommitted: The finished events that a saved position may not cover, so a rollback may repeat them.
+        unstamped: The events that were finished in an outage of the job, and may not be confirmed yet.
         faults: The events that the current handler cannot handle.
         applied: How often the service has applied each event.
         reported: The applied events whose process could send its receipts.
@@ -79,6 +81,7 @@ class Model:
     pending: set[int] = field(default_factory=set)
     repeatable: set[int] = field(default_factory=set)
     uncommitted: set[int] = field(default_factory=set)
+    unstamped: set[int] = field(default_factory=set)
     dead_letters: set[int] = field(default_factory=set)
     faults: dict[int, str] = field(default_factory=dict)
 
@@ -105,6 +108,11 @@ class Model:
 
     def observe(self, process: Observed) -> None:
         """Check what a process did, and note what the next one may repeat."""
+        if not process.is_live and not self.has_store:  # it resumes at the last stamped position
+            self.repeatable |= self.unstamped
+            self.uncommitted |= self.unstamped
+            self.unstamped = set()
+
         self._observe_parking(process)
         self._observe_effects(process)
         applied = {effect.number for effect in process.effects}
@@ -112,6 +120,10 @@ class Model:
             both = applied & self.dead_letters
             require(not both, f"applied and still parked: {self.names(both)}")
 
+        if not process.has_stamps:
+            self.unstamped |= applied | process.parked
+        elif process.is_drained:
+            self.unstamped = set()
         if process.has_stamps and not process.is_killed:
             self.reported |= applied
         self.uncommitted = self._unsaved(self.uncommitted, applied | process.parked, process)
@@ -179,6 +191,7 @@ class Model:
         self.repeatable -= skipped
         self.discarded |= skipped | {number for number in self.uncommitted if number < first}
         self.uncommitted |= skipped
+        self.unstamped = set()
 
         if saved or (first == 0 and gap > 0 and not self.uncommitted and self.applied[gap - 1]):  # certainly backward
             self.pending |= later

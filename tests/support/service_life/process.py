@@ -98,6 +98,7 @@ class Process:
             effects=domain.take_effects() if self._service.positions else self._effects,
             parked=self._parked(),
             dead_letters=set(domain.parked()),
+            is_live=self._service.live,
             is_concurrent=self._service.concurrency is not None,
             is_killed=self.is_killed,
             is_drained=self._is_draining and not self.is_killed and self.error is None,
