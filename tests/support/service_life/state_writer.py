@@ -36,8 +36,9 @@ class SimStateWriter:
     def begin(self) -> None:
         self.is_open = True
 
-    def produce(self, _topic, value, *_) -> None:
+    def produce(self, _topic, value, *_) -> int:
         self._values.append(value)
+        return len(value)
 
     def stage(self, _state) -> None:
         self._request()
