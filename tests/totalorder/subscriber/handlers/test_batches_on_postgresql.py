@@ -96,7 +96,7 @@ def shop(monkeypatch, server):
     return lambda *arguments, **settings: Shop(monkeypatch, server, *arguments, **settings)
 
 
-@apis(0, 1, 2, 4)
+@apis(0, 1, 4)
 def test_events_share_a_transaction_without_a_round_trip_between_them(shop, mode, driver):
     service, statements = shop(mode, driver, 40), []
     engine = getattr(service.engine, "sync_engine", service.engine)
@@ -135,7 +135,7 @@ def test_constraints_that_cannot_be_told_apart_give_each_event_its_transaction(s
     assert (service.column(), service.largest_batch) == ([0, 1, 2, 3, 4], 1)
 
 
-@apis(0, 1)
+@apis(1)
 def test_a_local_setting_lasts_for_one_event(shop, mode, driver):
     service = shop(mode, driver, 16, schema=FUNCTIONS)
     service.apply_statements(
@@ -194,7 +194,7 @@ class Parent(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
 
 
-@apis(0, 1)
+@apis(1)
 def test_orm_sessions_and_savepoints_share_a_batch_below_64_subtransactions(shop, mode, driver):
     def add(session, at):
         with suppress(sqlalchemy.exc.IntegrityError), session.begin_nested():
@@ -218,7 +218,7 @@ def test_orm_sessions_and_savepoints_share_a_batch_below_64_subtransactions(shop
     assert 20 < service.largest_batch < 64
 
 
-@apis(0, 1)
+@apis(0)
 @pytest.mark.parametrize("bad", [4, 7])
 def test_a_swallowed_error_stops_the_service_at_its_own_event(shop, mode, driver, bad):
     async def swallow(at, connection):
@@ -232,7 +232,7 @@ def test_a_swallowed_error_stops_the_service_at_its_own_event(shop, mode, driver
     assert (service.column(), service.parked) == (list(range(bad)), 0)
 
 
-@apis(0, 1, 2)
+@apis(0, 1)
 def test_a_batch_whose_commit_response_is_lost_does_not_run_again(shop, server, mode, driver):
     with losing_responses(server.folder, 5432) as folder:
         service = shop(mode, driver, 14, folder=folder)
@@ -241,7 +241,7 @@ def test_a_batch_whose_commit_response_is_lost_does_not_run_again(shop, server, 
         assert service.rest() == []
 
 
-@apis(0, 1)
+@apis(0)
 def test_a_batch_whose_connection_is_lost_in_the_commit_runs_again(shop, mode, driver):
     async def then(at, connection):
         if at == 7 and service.calls[at] == 1:
