@@ -16,12 +16,14 @@ from totalorder.kafka.transport import Record
 from totalorder.upgrade.logs import Checksum
 
 RELEASES = Path(__file__).resolve().parents[2] / "fixtures" / "releases"
-FIRST, *_ = NAMES = ("0.1.0-5fa702a", "0.1.0-f912771", "0.5.0-b187d39d", "0.6.0-33e270f4")
+FIRST, *_ = NAMES = ("0.1.0-5fa702a", "0.1.0-f912771", "0.5.0-b187d39d", "0.6.0-33e270f4", "0.8.0-0a7a2ad8")
 """The releases, oldest first."""
 EARLY = NAMES[:2]
 """Those without a slice log, and without the domain of `wide`."""
-WITH_LIVE = NAMES[3:]
-"""Those with the domain of `live`."""
+WITH_LIVE = NAMES[3:4]
+"""Those with the domain of `live`. That of 0.8.0 was written without it."""
+WITH_SERVICES = NAMES[4:]
+"""Those with the domain of `services`."""
 
 
 def fixture(name, file):

@@ -14,10 +14,10 @@ from harness.spark_job import read_log
 from harness.spark_process import uncommit
 from harness.spark_shared import shared_session
 from kafka import TopicPartition
-from releases import live, scenario, wide
+from releases import live, scenario, services, wide
 from releases.killed import run_until_killed
 from releases.scenario import STAMPED, TOPICS, UNSTAMPED, publish, row, subscriber, take
-from releases.stored import EARLY, FIRST, NAMES, WITH_LIVE, StoredDomain, last_commit, saved_state_values
+from releases.stored import EARLY, FIRST, NAMES, WITH_LIVE, WITH_SERVICES, StoredDomain, last_commit, saved_state_values
 from waiting import wait_until
 
 import totalorder as to
@@ -185,6 +185,31 @@ def check_live(domain, spark):
     assert outcome.proven_g >= max(stamped)
 
 
+def check_services(domain, spark, caplog):
+    """Check that the ids with a group, after a reset and of a federation get their pending events, and no others."""
+    root, servers = domain.root, domain.servers
+    story = json.loads((root / "desk.json").read_text())
+    assert {group: services.commits(servers, group) for group in story["commits"]} == story["commits"]
+    assert story["commits"]["old-team"][0] == [11, "totalorder:desk:regrouped:11"]
+
+    where = {"domain": services.DOMAIN, "bootstrap_servers": servers}
+    settings = make_settings(topics=services.TOPICS, checkpoint_dir=str(root / services.CHECKPOINT), **where)
+    with Sequencer(settings, spark=spark):
+        services.publish(servers, range(services.STAMPED, services.STAMPED + 8))
+        new = services.keys(services.receive(servers, root, "witness", 8))
+        assert sorted(new) == list(range(services.STAMPED, services.STAMPED + 8))
+        for id_, pending in story["pending"].items():
+            assert services.keys(services.receive(servers, root, id_, len(pending + new))) == pending + new, id_
+
+    for id_, before in (("rewound", story["order"]), ("branch", story["order"][: services.TAKEN])):
+        with services.database_of(root, id_) as database:
+            seen = [number for (number,) in database.execute("SELECT number FROM seen ORDER BY rowid")]
+        assert seen == before + story["pending"][id_] + new, id_
+
+    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert [text for text in warnings if "consumer group" in text] == [], "the old commits are the ids' own"
+
+
 def schema_versions(domain):
     return {DeltaTable(domain.tables / name).metadata().configuration.get(VERSION_PROPERTY) for name in TABLES}
 
@@ -192,13 +217,12 @@ def schema_versions(domain):
 @pytest.mark.spark
 @pytest.mark.parametrize(
     "name",
-    [
-        pytest.param(name, marks=pytest.mark.long) if name in ("0.1.0-f912771", "0.5.0-b187d39d") else name
-        for name in NAMES
-    ],
+    [name if name in (FIRST, NAMES[-1]) else pytest.param(name, marks=pytest.mark.long) for name in NAMES],
 )
-def test_the_domain_of_each_release_continues(name, spark, tmp_path):
+def test_the_domain_of_each_release_continues(name, spark, tmp_path, caplog):
     with opened(name, tmp_path) as domain:
+        if name in WITH_SERVICES:  # first, because the broker expires the groups' offsets ten minutes after its start
+            check_services(domain, spark, caplog)
         if name == FIRST:
             report = upgrade(domain.settings(domain.servers), tables=str(domain.tables), spark=spark, settle_s=0.1)
             assert (report.converted, report.g, report.discarded_requests) == (True, domain.story["order"][-1][0], 1)
