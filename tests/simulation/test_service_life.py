@@ -15,7 +15,7 @@ FOUND = {
     "skip after a kill": 33,
     "asyncio with lag": 16,
 }
-"""Seeds that have found a fault. The mutants in tests/mutants/service_life.toml put those faults back."""
+"""Seeds that have found a fault. The mutants in tests/mutants/service_life.toml put most of them back."""
 
 
 def check(seed):
