@@ -14,6 +14,7 @@ from totalorder.bench.services import bank, unchanged
 from totalorder.bench.services.plan import PLANS, Figures, Measured, Row
 from totalorder.bench.services.trials import Trials
 from totalorder.demo.cdc.postgres import find_programs
+from totalorder.errors import Error
 
 _PARTITIONS = 4
 _JOB = ("--trigger-ms", "auto", *SHORT_JOB)
@@ -29,7 +30,7 @@ def run(request: Request) -> Outcome:
     if any(row.part == "bank" for row in rows):
         bank.check_available()
 
-    results = []
+    results, broken = [], []
     progress("Starting a broker and the job")
     with deployed(_PARTITIONS, bank.DOMAIN) as deployment, ExitStack() as stack:
         trials = Trials(stack, deployment, plan)
@@ -45,12 +46,16 @@ def run(request: Request) -> Outcome:
             "restart": trials.restart,
         }
         for part, own in groupby(rows, lambda row: row.part):
-            for row, found in parts[part](list(own)):
-                results.append(result_of(row, found))
-                progress("{}: {} against {}, ratio {} (must {}, goal {}) {}".format(*_cells(results[-1])))
+            try:
+                for row, found in parts[part](list(own)):
+                    results.append(result_of(row, found))
+                    progress("{}: {} against {}, ratio {} (must {}, goal {}) {}".format(*_cells(results[-1])))
+            except Error as error:  # The other parts' figures are still worth printing.
+                broken.append(f"the part {part} failed: {error}")
+                progress(broken[-1])
 
     data = {"seconds": plan.seconds, "events": plan.events, "batch_size": plan.batch_size, "rows": results}
-    return Outcome(data=data, tables=[_table(results)])
+    return Outcome(data=data, tables=[_table(results)] if results else [], broken=broken)
 
 
 def result_of(row: Row, trials: Mapping[str, Sequence[Figures]]) -> dict[str, Any]:
