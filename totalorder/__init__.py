@@ -88,7 +88,7 @@ if TYPE_CHECKING:
     )
     from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions as SqlAlchemyPositions
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 _ERRORS = (
     "AlreadyDone",

@@ -58,6 +58,7 @@ RELEASED["0.7.0"] = RELEASED["0.6.0"] | {
     "subscriber/receipts/carried.py BEFORE_GRANT_VERSION": 2,
 }
 RELEASED["0.8.0"] = RELEASED["0.7.0"]
+RELEASED["0.9.0"] = RELEASED["0.8.0"]
 
 
 def in_code():
