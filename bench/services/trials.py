@@ -139,7 +139,7 @@ class Trials:
         runners = [runner for row in rows for runner in self._runners(row).values()]
         self._subscribe([f"restart-{runner.name}" for runner in runners])
 
-        found, handled = defaultdict(list), defaultdict(list)
+        found, handled = defaultdict(list), defaultdict[Runner, list[int]](list)
         with JavaProducer(deployment.servers) as producer:
             producer.start(deployment.topics, 1, len(deployment.topics), len(deployment.topics))
             producer.finish(self._check)
