@@ -47,7 +47,7 @@ class Observed(NamedTuple):
         parked: The events for which it wrote a dead letter.
         dead_letters: The events that are on the dead-letter topic afterwards.
         is_drained: Whether it finished everything that it had received before it closed.
-        has_stamps: Whether the job ran when it ended. Its receipts wait for the stamps.
+        has_stamps: Whether the job ran all the time. Otherwise it may close before its stamps, and its receipts.
     """
 
     effects: list[Effect]

@@ -79,7 +79,7 @@ class Process:
 
     def run(self) -> Observed:
         domain, others = self.domain, set(threading.enumerate())
-        domain.connect = lambda: _Client(self)
+        domain.connect, had_job = lambda: _Client(self), domain.running
         try:
             with ExitStack() as self._resources:
                 asyncio.run(self._serve_async()) if self._service.is_async else self._serve()
@@ -102,7 +102,7 @@ class Process:
             is_concurrent=self._service.concurrency is not None,
             is_killed=self.is_killed,
             is_drained=self._is_draining and not self.is_killed and self.error is None,
-            has_stamps=domain.running,
+            has_stamps=had_job and domain.running,
         )
 
     def _await_threads(self, others: set[threading.Thread]) -> None:
