@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from totalorder.errors import Defect, Error, Fenced, HandlerFailed, SettingsError, SubscriptionEnded
@@ -149,7 +148,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         def open_at(site: str, client: KafkaSiteClient) -> DeadLetterWriter:
             writer = self._writer(topic, site, client)
             if self.options.positions is not None:
-                writer.read_parked(partial(nullcontext, SideReader(client.transport)))
+                writer.read_parked(lambda: nullcontext(SideReader(client.transport)))
             return writer
 
         self._opened = self.stream.directory.gather(self.stream.merge.lanes, open_at, self.options.start_timeout_s)

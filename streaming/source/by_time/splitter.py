@@ -187,7 +187,8 @@ class Splitter:
         return Scan(int(self.origins[index]), horizon_ms=self._horizon_ms)
 
     def _start_scans(self, indexes: list[int]) -> None:
-        self._scans |= {index: self._heads.pop(index, None) or self._new_scan(index) for index in indexes}
+        for index in indexes:
+            self._scans[index] = self._heads.pop(index) if index in self._heads else self._new_scan(index)
         self._doubted[indexes] = False
         self._hints = None
 

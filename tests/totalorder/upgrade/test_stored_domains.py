@@ -217,7 +217,10 @@ def schema_versions(domain):
 @pytest.mark.spark
 @pytest.mark.parametrize(
     "name",
-    [name if name in (FIRST, NAMES[-1]) else pytest.param(name, marks=pytest.mark.long) for name in NAMES],
+    [
+        name if name in (FIRST, WITH_LIVE[-1], NAMES[-1]) else pytest.param(name, marks=pytest.mark.long)
+        for name in NAMES
+    ],
 )
 def test_the_domain_of_each_release_continues(name, spark, tmp_path, caplog):
     with opened(name, tmp_path) as domain:

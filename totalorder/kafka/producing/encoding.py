@@ -75,7 +75,7 @@ def frame(partitions: Ints, bodies: Spans, times: Ints, max_bytes: int) -> list[
 
 def frame_few(partition: int, bodies: Sequence[bytes], times: Sequence[int]) -> Framed:
     """Makes one batch of a few records, for which a loop is faster than the calls of NumPy in `frame`."""
-    pieces = []
+    pieces: list[bytes] = []
     for offset, (body, time_ms) in enumerate(zip(bodies, times, strict=True)):
         head = b"\0" + encode_varint(time_ms - times[0]) + encode_varint(offset)
         pieces += (encode_varint(len(head) + len(body)), head, body)

@@ -32,7 +32,10 @@ class Database:
     def watching(self, connection: Any) -> Iterator[Boundary]:
         """Watch a Connection or AsyncConnection."""
         boundary = _SqlBoundary(self, connection)
-        listeners = {"before_cursor_execute": boundary.note_statement, "commit": boundary.refuse_commit}
+        listeners: dict[str, Callable[..., None]] = {
+            "before_cursor_execute": boundary.note_statement,
+            "commit": boundary.refuse_commit,
+        }
         for name, listener in listeners.items():
             event.listen(boundary.connection, name, listener)
         try:
