@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import math
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -54,6 +55,8 @@ class AsyncStream(Generic[S, Handed]):
         self._name = f"totalorder-{settings.get('id', 'reader')}"
         self._owner: WorkerThread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread = 0
+        """The id of that loop's thread."""
         self._stream: S | None = None
         self._closed = self._stopped = self._held = self._taking = False
         self._slice: asyncio.Future[EventBatch[Handed]] | None = None
@@ -82,6 +85,7 @@ class AsyncStream(Generic[S, Handed]):
         if self._owner is not None:
             raise Error(f"this {self._kind} was already started", remedy="Create a new one")
         self._owner, self._loop = WorkerThread(self._name), asyncio.get_running_loop()
+        self._thread = threading.get_ident()
         try:
             await asyncio.shield(self._owner.submit(partial(self._noting, self._begin)))
         except BaseException:
@@ -189,8 +193,9 @@ class AsyncStream(Generic[S, Handed]):
     @property
     def _is_free(self) -> bool:
         """Whether a non-blocking call may bypass the thread. A round trip to it costs as much as 20 events."""
-        is_open = self._owner is not None and not self._closed and not self._owner.busy
-        return is_open and self._loop is asyncio.get_running_loop()
+        if self._owner is None or self._loop is None or self._closed or self._owner.busy:
+            return False
+        return self._thread == threading.get_ident() and self._loop.is_running()  # get_running_loop() is a system call
 
     def _at_once(self) -> Handed | None:
         """Return the next event of the cursor, if the thread has nothing to do and nothing left for the application."""

@@ -211,6 +211,8 @@ class AsyncHost(BlockingHost):
     def __init__(self, subscriber: _AsyncOuter) -> None:
         super().__init__(subscriber._started)
         self._outer = subscriber
+        self._keep_acknowledgement = self.source.acknowledge_at_once if self.source.options.live else None
+        """It needs no check of the thread, and does not move a live subscriber's `position`."""
 
     def _only_caller(self) -> AbstractContextManager[None]:
         return self._outer._polling()
@@ -225,6 +227,8 @@ class AsyncHost(BlockingHost):
         return anext(self._outer, None)
 
     def acknowledge_at_once(self, event: Item) -> bool:
+        if self._keep_acknowledgement is not None and not self._outer._closed and self._keep_acknowledgement(event):
+            return True
         return self._outer._acknowledge_at_once(event)
 
     async def next_events(self, max_events: int) -> list[Item] | None:

@@ -407,7 +407,7 @@ class Subscriber(Hostable[Handed]):
                 event. If it raises, the error is logged and the event runs alone. By default the key is `event.key`,
                 and an event without one runs alone. So do a Lost and the callbacks.
             batch_size: With `positions`, how many waiting events may share a transaction, up to 10,000. None gives each
-                event its own. `run` never waits to fill a batch, and ends one after 0.1 s or 4 MiB of events. The
+                event its own. `run` never waits to fill a batch, and ends one after 0.25 s or 4 MiB of events. The
                 result does not depend on where batches end, but a handler may run again after another event of its
                 batch has failed (docs/guides/exactly-once.md).
 

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Iterator, Mapping
+from itertools import chain
 
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery import budget
@@ -11,6 +12,9 @@ from totalorder.subscriber.event import Event, Lost, events_of
 from totalorder.subscriber.fetch.losses import not_skipped
 from totalorder.subscriber.monitoring.monitor import Hold
 from totalorder.subscriber.position import Position
+
+_FIRST_EVENTS = 4
+"""How many events `front` builds at first. Those after it are usually taken as a block."""
 
 
 class ReadyQueue:
@@ -80,7 +84,9 @@ class ReadyQueue:
             if isinstance(item, DeliverLost):
                 self._made, self._events = Lost.of(item, self.origin), iter(())
             else:
-                self._events = events_of(item.part(self._at, len(item)), self.origin)
+                middle = min(len(item), self._at + _FIRST_EVENTS)
+                parts = (item.part(*rows) for rows in ((self._at, middle), (middle, len(item))))
+                self._events = chain.from_iterable(events_of(part, self.origin) for part in parts)
                 self._made = next(self._events)
         return self._made
 

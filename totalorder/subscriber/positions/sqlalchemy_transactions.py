@@ -8,11 +8,12 @@
   driver's own connection, such as a COPY or a `transaction()` block, commits by itself.
 """
 
-from collections.abc import Callable
-from contextlib import closing
-from typing import Any
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from typing import Any, Protocol
 
-from sqlalchemy import Connection, PoolProxiedConnection
+from sqlalchemy import Connection, PoolProxiedConnection, RootTransaction, event
 
 from totalorder.errors import SettingsError
 from totalorder.subscriber.positions.sqlalchemy_pools import ConnectionFailed
@@ -21,6 +22,32 @@ _LOCK_SQLITE = "UPDATE totalorder_positions SET nonce = nonce WHERE 0"
 """Waits for the write lock. A transaction that has read first would fail at once if another one has that lock."""
 _BEGIN_POSTGRESQL = "SHOW transaction_isolation"
 """Makes the driver send its BEGIN. It takes no snapshot, so SET TRANSACTION may still follow."""
+_EXECUTIONS = ("do_execute", "do_executemany", "do_execute_no_params")
+_LISTENING = threading.Lock()
+
+
+class Watcher(Protocol):
+    """Sees what a handler is about to do on its connection, and may raise to prevent it."""
+
+    def note_statement(self, statement: str) -> None: ...
+    def refuse_commit(self) -> None: ...
+
+
+def _show_statement(_cursor: object, statement: str, *arguments: Any) -> None:
+    """Listen to a dialect. A listener of the connection would make each statement take half as long again."""
+    connection = getattr(arguments[-1], "root_connection", None)
+    if isinstance(connection, HandlerConnection) and connection.watcher is not None:
+        connection.watcher.note_statement(statement)
+
+
+class _WatchedTransaction(RootTransaction):
+    __slots__ = ()
+    connection: "HandlerConnection"
+
+    def commit(self) -> None:
+        if self.connection.watcher is not None:
+            self.connection.watcher.refuse_commit()
+        super().commit()
 
 
 class HandlerConnection(Connection):
@@ -33,10 +60,30 @@ class HandlerConnection(Connection):
     begins_on_access = _is_committed = False
     is_driver_used = False
     """Whether anyone has asked for the driver's connection since this was last cleared."""
-    is_discarded = False
-    """Set this to keep the connection from returning to its pool."""
     is_checked = False
     """Whether `open` has ruled out autocommit. On PostgreSQL, that cannot change within the transaction."""
+
+    watcher: Watcher | None = None
+
+    @contextmanager
+    def watched_by(self, watcher: Watcher) -> Iterator[None]:
+        """Show the statements and commits of a block to `watcher`."""
+        with _LISTENING:
+            for name in _EXECUTIONS:
+                if not event.contains(self.dialect, name, _show_statement):
+                    event.listen(self.dialect, name, _show_statement)
+        if any(len(getattr(self.dialect.dispatch, name)) > 1 for name in _EXECUTIONS):  # one of them may preempt ours
+            event.listen(self, "before_cursor_execute", lambda _, *given: _show_statement(*given[:-1]))
+
+        self.watcher = watcher
+        try:
+            yield
+        finally:
+            self.watcher = None
+
+    def begin(self) -> RootTransaction:
+        """See Connection."""
+        return _WatchedTransaction(self) if self.get_transaction() is None else super().begin()
 
     def open(self) -> Callable[[], bool]:
         """Start the transaction, and return a check that it is still open. Raises SettingsError in autocommit mode."""
@@ -59,8 +106,7 @@ class HandlerConnection(Connection):
 
         After a value that it cannot encode, pg8000 takes each response of the server for that of the next statement.
         """
-        is_unusable = self.is_discarded or (self.dialect.driver == "pg8000" and not self._is_committed)
-        if is_unusable and not self.closed:
+        if self.dialect.driver == "pg8000" and not self._is_committed and not self.closed:
             self.invalidate()
         super().close()
 

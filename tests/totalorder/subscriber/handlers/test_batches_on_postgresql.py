@@ -150,6 +150,29 @@ def test_a_local_setting_lasts_for_one_event(shop, mode, driver):
     assert service.largest_batch >= 3
 
 
+def test_a_setting_is_noticed_although_a_listener_of_the_application_executes_it(shop):
+    def execute_it(cursor, statement, parameters, _):
+        cursor.execute(statement, parameters)
+        return True
+
+    service = shop("sequential", "psycopg", 6)
+    sqlalchemy.event.listen(service.engine, "do_execute", execute_it)
+    service.apply_statements({2: ["SET LOCAL app.tenant = 'ann'"]})
+    assert service.column("tenant") == [""] * 6
+    assert service.largest_batch >= 3
+
+
+def test_a_handler_cannot_commit_its_neighbours_through_the_transaction_object(shop):
+    async def commit(at, connection):
+        if at == 3:
+            connection.get_transaction().commit()
+
+    service = shop("sequential", "psycopg", 6)
+    with pytest.raises(to.SettingsError, match="ended the transaction"):
+        service.apply(commit)
+    assert [number(event) for event in service.rest()] == [3, 4, 5]
+
+
 def test_a_setting_through_the_driver_or_the_execution_options_lasts_for_one_event(shop):
     async def then(at, connection):
         assert "tenant" not in connection.get_execution_options()

@@ -22,7 +22,7 @@ from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.positions.failures import Cause, cause_of
 from totalorder.subscriber.positions.store import StoreConnections
 
-MAX_EVENTS, MAX_BYTES, MAX_S = 10_000, 4 << 20, 0.1
+MAX_EVENTS, MAX_BYTES, MAX_S = 10_000, 4 << 20, 0.25
 """The largest `batch_size`. A batch also ends with the event that reaches this many bytes or seconds."""
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from sqlalchemy import event, text
+from sqlalchemy import text
 
 from totalorder.subscriber.handlers.batching.boundaries import Boundary
 from totalorder.subscriber.handlers.batching.catalog import Catalog, read_catalog
@@ -32,17 +32,8 @@ class Database:
     def watching(self, connection: Any) -> Iterator[Boundary]:
         """Watch a Connection or AsyncConnection."""
         boundary = _SqlBoundary(self, connection)
-        listeners: dict[str, Callable[..., None]] = {
-            "before_cursor_execute": boundary.note_statement,
-            "commit": boundary.refuse_commit,
-        }
-        for name, listener in listeners.items():
-            event.listen(boundary.connection, name, listener)
-        try:
+        with boundary.connection.watched_by(boundary):
             yield boundary
-        finally:
-            for name, listener in listeners.items():
-                event.remove(boundary.connection, name, listener)
 
 
 class _SqlBoundary(Boundary):
@@ -57,7 +48,7 @@ class _SqlBoundary(Boundary):
         self._is_own, self._subtransactions = False, 0
         self._max_subtransactions = _MAX_SUBTRANSACTIONS if self.connection.dialect.name == "postgresql" else math.inf
 
-    def note_statement(self, _: object, __: object, statement: str, *___: object) -> None:
+    def note_statement(self, statement: str) -> None:
         if self._is_own:
             return
         effect = effect_of(statement, frozenset())
@@ -66,10 +57,6 @@ class _SqlBoundary(Boundary):
         if effect is Effect.STATE:
             self._database.expires_at = -math.inf  # it may change the schema
         self._statements.append(statement)
-
-    def refuse_commit(self, *_: object) -> None:
-        self.connection.is_discarded = True  # after a failed commit, SQLAlchemy sends no ROLLBACK
-        super().refuse_commit()
 
     async def cross(self) -> bool:
         statements, self._statements = self._statements, []
