@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from dataclasses import replace
 
 import pytest
 from live_delivery.domain import LiveSimulation, drain, values
@@ -153,6 +154,13 @@ def test_receipts_have_the_time_at_which_each_event_was_taken():
             sim.now += 0.0015
         sim.running = True
     assert [receipt.delivered_ms for receipt in receipts_of(sim.kafka, "s")] == times_ms
+
+
+def test_an_event_of_another_domain_is_refused_although_its_number_was_delivered(sim):
+    subscriber = resume(sim)
+    event = [next(subscriber) for _ in range(5)][2]
+    with pytest.raises(ForeignEvent):
+        subscriber.ack(event._replace(origin=replace(event.origin, domain="other")))
 
 
 # --- a service that is behind -----------------------------------------------------------------------------------------
