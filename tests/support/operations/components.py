@@ -80,7 +80,7 @@ def sequencer_metrics():
 class _Subscriber:
     _closed = False
     _guard = SimpleNamespace(failure=None)
-    _source = SimpleNamespace(name="shop", options=SimpleNamespace(id="billing"), on_tick=[])
+    _source = SimpleNamespace(name="shop", options=SimpleNamespace(id="billing"), on_tick=[], unfinished_s=lambda: 0.0)
 
     def metrics(self):
         hold = Hold(wait=Wait(kind="stamps"), for_s=1)

@@ -2,13 +2,15 @@
 
 from collections.abc import Iterable, Mapping
 from itertools import compress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.filters import EventFields, Filter
-from totalorder.subscriber.receipts.journal import DeliveryJournal
+
+if TYPE_CHECKING:  # A Reader would load the encoder of receipts.
+    from totalorder.subscriber.receipts.journal import DeliveryJournal
 
 
 class Selection:
@@ -30,7 +32,7 @@ class Selection:
         self._skipped: set[tuple[tuple[str, str, int], int]] = set()
         self._journal: DeliveryJournal | None = None
 
-    def skip(self, events: Iterable[tuple[Source, int]], journal: DeliveryJournal | None) -> None:
+    def skip(self, events: Iterable[tuple[Source, int]], journal: "DeliveryJournal | None") -> None:
         """Also drop these events. Their receipts say `inferred`, so that those of the reset keep their meaning."""
         self._skipped, self._journal = set(events), journal
 
