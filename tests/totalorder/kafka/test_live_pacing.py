@@ -122,13 +122,3 @@ def test_the_pause_is_short_only_where_a_slice_is_due(slice_due_pause_s, expecte
         link.pause(now, has_slice=has_slice)
         pauses_s.append(link.ready_at - now)
     assert pauses_s == expected_s
-
-
-def test_the_pause_is_longer_after_many_bytes_unless_their_slice_is_due():
-    link = Link(("broker", 9092), None, FetchLimits(wait_ms=0, pause_s=5, slice_due_pause_s=1, busy_pause_s=9))
-    pauses_s = []
-    for now, size, has_slice in [(0, 100, True), (10, 10_000, True), (20, 10_000, False), (30, 100, True)]:
-        link.note_response(size)
-        link.pause(now, has_slice=has_slice)
-        pauses_s.append(link.ready_at - now)
-    assert pauses_s == [5, 9, 1, 5]

@@ -14,8 +14,6 @@ from totalorder.kafka.transport import Partition
 
 _PAUSE_S, _SLICE_DUE_PAUSE_S = 0.0055, 0.003
 """See FetchLimits. The next slice takes at least a sample's interval, so fetching sooner would only cost CPU time."""
-_BUSY_PAUSE_S = 0.012
-"""At thousands of events a second, the fixed cost of each fetch competes with the handlers for the process's core."""
 
 
 class BuiltinLiveTransport(BuiltinTransport):
@@ -56,8 +54,7 @@ class BuiltinLiveTransport(BuiltinTransport):
     def _pacing(self, kafka: Mapping[str, str]) -> dict[str, Any]:
         if (fixed_ms := plain_names(kafka).get(BACKOFF)) is not None:
             return {"pause_s": int(fixed_ms) / 1000}
-        pauses = {"pause_s": _PAUSE_S, "slice_due_pause_s": _SLICE_DUE_PAUSE_S, "busy_pause_s": _BUSY_PAUSE_S}
-        return pauses | {"staggers": True}
+        return {"pause_s": _PAUSE_S, "slice_due_pause_s": _SLICE_DUE_PAUSE_S, "staggers": True}
 
     def _confirm(self, topics: Collection[str]) -> bool:
         """Trusts a recent check, and otherwise checks all active topics together."""

@@ -9,14 +9,13 @@ from totalorder.kafka.config import client_settings
 
 IDLE_MS = 500
 """How long the broker holds a fetch while no records arrive. It then responds to the first byte."""
-BUSY_BYTES = 8 << 10
 _SHORTEST_MS, _LONGEST_MS, _PARTITION_MS = 5, 200, 0.2
 _MAX_INT = (1 << 31) - 1
 
 
 @dataclass(frozen=True, kw_only=True)
 class FetchLimits:
-    """The first eight fields are the transport's choice. The others are user settings, by kafka-python's names."""
+    """The first seven fields are the transport's choice. The others are user settings, by kafka-python's names."""
 
     wait_ms: int
     min_bytes: int = 1
@@ -24,8 +23,6 @@ class FetchLimits:
     """The pause after a fetch that brought records, but few."""
     slice_due_pause_s: float | None = None
     """The pause instead, if the broker has a slice log and the fetch brought only events, whose slice is then due."""
-    busy_pause_s: float | None = None
-    """The pause instead of `pause_s`, if the fetch brought `BUSY_BYTES` or more."""
     staggers: bool = False
     """Whether a far broker gets a second fetch. See `staggering`."""
     checks_names: bool = True

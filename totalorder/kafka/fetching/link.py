@@ -8,7 +8,7 @@ from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.kafka.connection.broker import BrokerConnection, Connector
 from totalorder.kafka.connection.protocol import EPOCH_END, FETCH, Address, Api, EpochQuery, epochs_request
 from totalorder.kafka.fetching.background import Background
-from totalorder.kafka.fetching.limits import BUSY_BYTES, FetchLimits
+from totalorder.kafka.fetching.limits import FetchLimits
 from totalorder.kafka.fetching.session import BY_ID, BY_NAME, Entry, FetchSession
 from totalorder.kafka.fetching.staggering import SMALL_BYTES, Stagger
 from totalorder.kafka.topic_ids import NamedPartition
@@ -41,8 +41,6 @@ class Link:
         self.asked_at = self.ready_at = -math.inf
         """When the last request was sent, and before when no other may be."""
         self._serves_slices = False
-        self._record_bytes = 0
-        """Those of the last response."""
         self.expected_at = math.inf
         """From when the broker counts as silent."""
         self.failures, self.reason = 0, ""
@@ -66,7 +64,6 @@ class Link:
 
     def note_response(self, record_bytes: int) -> None:
         """Times the response to a fetch."""
-        self._record_bytes = record_bytes
         if self.wire is not None:
             took_s = self.wire.took_s
             has_expired = not record_bytes and took_s >= self._wait_s
@@ -80,9 +77,7 @@ class Link:
     def pause(self, now: float, *, has_slice: bool, at_most_s: float = math.inf) -> None:
         """Delays the next request after a fetch that brought few records."""
         self._serves_slices |= has_slice
-        pause_s = self._limits.busy_pause_s if self._record_bytes >= BUSY_BYTES else None
-        if self._serves_slices and not has_slice:
-            pause_s = self._limits.slice_due_pause_s
+        pause_s = self._limits.slice_due_pause_s if self._serves_slices and not has_slice else None
         self.ready_at = max(self.ready_at, now + min(at_most_s, self._limits.pause_s if pause_s is None else pause_s))
 
     def prepare(self, now: float) -> float | None:

@@ -171,7 +171,7 @@ class AsyncStream(Generic[S, Handed]):
         if self._clock() >= self._yield_at:
             await asyncio.sleep(0)
             self._yield_at = self._clock() + _TURN_S
-        return self._at_once() or next(iter(await self._take(1, timeout_s)), None)
+        return (self._at_once() if self._is_free else None) or next(iter(await self._take(1, timeout_s)), None)
 
     async def poll_batch(self, max_events: int = 1_000, timeout_s: float = 0.0) -> EventBatch[Handed]:
         """Return the next events as soon as there is one, or an empty batch on timeout."""
@@ -198,10 +198,10 @@ class AsyncStream(Generic[S, Handed]):
         return self._thread == threading.get_ident() and self._loop.is_running()  # get_running_loop() is a system call
 
     def _at_once(self) -> Handed | None:
-        """Return the next event of the cursor, if the thread has nothing to do and nothing left for the application."""
-        if self._taking or self._kept or self._slice is not None or not self._is_free:
+        """In the loop, return the cursor's next event, unless the thread is busy or has left events."""
+        if self._owner is None or self._owner.busy or self._taking or self._kept or self._slice is not None:
             return None
-        return self._started._poll_at_once() if self._clock() < self._yield_at else None
+        return self._stream._poll_at_once() if self._stream is not None and self._clock() < self._yield_at else None
 
     async def _take(
         self, max_events: int, timeout_s: float, has_moved: Callable[[], bool] | None = None

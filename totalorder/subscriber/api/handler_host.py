@@ -76,6 +76,7 @@ class BlockingHost(Host):
         """The object that the application holds."""
         self.id, self.source, self.guard = subscriber._id, subscriber._source, subscriber._guard
         self.store = None if subscriber._store is None else StoreConnections(subscriber._store)
+        self._keep_acknowledgement = self.source.acknowledge_at_once
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -138,7 +139,8 @@ class BlockingHost(Host):
         return next(self._inner, None)
 
     def acknowledge_at_once(self, event: Item) -> bool:
-        self._inner.ack(event)
+        if self._keep_acknowledgement is None or self._inner._closed or not self._keep_acknowledgement(event):
+            self._inner.ack(event)
         return True
 
     async def next_events(self, max_events: int) -> list[Item] | None:
@@ -211,8 +213,8 @@ class AsyncHost(BlockingHost):
     def __init__(self, subscriber: _AsyncOuter) -> None:
         super().__init__(subscriber._started)
         self._outer = subscriber
-        self._keep_acknowledgement = self.source.acknowledge_at_once if self.source.options.live else None
-        """It needs no check of the thread, and does not move a live subscriber's `position`."""
+        if not self.source.options.live:  # the acknowledgement would move `position`, which the subscriber caches
+            self._keep_acknowledgement = None
 
     def _only_caller(self) -> AbstractContextManager[None]:
         return self._outer._polling()

@@ -121,8 +121,8 @@ class Cursor:
         """Keep an acknowledgement for `record`, or return False if the item needs checks. Safe during `record`."""
         if not self.has_delivered(item):
             return False
-        if item.sequence > self._acknowledged:
-            self._acknowledged = item.sequence
+        if (sequence := item.sequence) > self._acknowledged:
+            self._acknowledged = sequence
         return True
 
     def take_batch(self, count: int, available: int) -> EventBatch[Any] | None:

@@ -99,8 +99,11 @@ class Attempts:
         self._first: dict[str | None, int] = {}
         """The lowest delivery number that was seen from each site. A single domain counts as the site None."""
 
-    async def attempt(self, event: Item, attempt: int, worker: int = 0) -> float | None:
-        """Make attempt number `attempt`. Returns the delay before the next, or None if it is handled or parked."""
+    async def attempt(self, event: Item, attempt: int, worker: int = 0, failed: _Failure | None = None) -> float | None:
+        """Make attempt number `attempt`. Returns the delay before the next, or None if it is handled or parked.
+
+        Without a store, `failed` is the failure of a call that the loop has made itself for this attempt.
+        """
         history = self._histories.pop(event.sequence, None) if attempt > 1 else None
         while True:
             try:
@@ -108,7 +111,7 @@ class Attempts:
                     await self._recorder.call(partial(self._park, event, worker, history))
                     return None
                 if self._store is None:
-                    failure = await self._call(attempt, event)
+                    failure = failed or await self._call(attempt, event)
                 else:
                     failure = await self._apply(self._store, event, attempt, worker, history)
             except StoreUnavailable as error:
@@ -175,23 +178,31 @@ class Attempts:
                 if self._is_async and inspect.isawaitable(given):
                     await given
                     return None
-        except Exception as error:
-            return self._judge(error, in_handler=True)
-        except asyncio.CancelledError as cancelled:
-            if self._is_async and (task := asyncio.current_task()) is not None and task.cancelling():
-                raise
-            failure = RuntimeError("the handler awaited a task or future that was cancelled")
-            failure.__cause__ = cancelled
-            return self._judge(failure, in_handler=True)
+        except (Exception, asyncio.CancelledError) as error:
+            return self.failure_of(error)
 
+        if self._is_async or given is not None:
+            self.check_result(given)
+        return None
+
+    def failure_of(self, error: Exception | asyncio.CancelledError) -> _Failure:
+        """Judge what a handler has raised. The cancellation of `run` is raised again."""
+        if isinstance(error, Exception):
+            return self._judge(error, in_handler=True)
+        if self._is_async and (task := asyncio.current_task()) is not None and task.cancelling():
+            raise error
+        failure = RuntimeError("the handler awaited a task or future that was cancelled")
+        failure.__cause__ = error
+        return self._judge(failure, in_handler=True)
+
+    def check_result(self, given: object) -> None:
+        """Raise if a handler's result, which was not awaited, shows that it is of the wrong kind."""
         if self._is_async:
             raise Error(
                 "the handler did not return an awaitable, so it blocks the event loop",
                 remedy="Define it with `async def`. For a blocking handler, use Subscriber or asyncio.to_thread",
             )
-        if given is not None:
-            _refuse_awaitable(given)
-        return None
+        _refuse_awaitable(given)
 
     async def _apply(
         self, store: StoreConnections, event: Item, attempt: int, worker: int, history: _History | None

@@ -1,12 +1,17 @@
 """The loop that implements `run` without `concurrency`: one event at a time, in the polling thread or task."""
 
+import asyncio
+import inspect
+import sys
 from collections.abc import Callable
+from types import CoroutineType
 from typing import Any, TypeVar
 
 from totalorder.subscriber.event import Event, event_label
-from totalorder.subscriber.handlers.attempts import Attempts
+from totalorder.subscriber.handlers.attempts import Attempts, _Failure
 from totalorder.subscriber.handlers.host import Host, Item
 from totalorder.subscriber.handlers.policy import FailurePolicy
+from totalorder.subscriber.monitoring.tracing import TRACING_MODULE
 
 T = TypeVar("T")
 
@@ -16,6 +21,7 @@ class SequentialLoop:
 
     def __init__(self, host: Host, handler: Callable[..., object], plan: FailurePolicy) -> None:
         self._host, self._attempts = host, Attempts(host, handler, plan, self)
+        self._handler = handler
         self._current: Item | None = None
 
     async def run(self) -> None:
@@ -24,21 +30,49 @@ class SequentialLoop:
         try:
             while event := host.take_at_once() or (await host.next_event() if host.is_async else host.next_event()):
                 self._current = event
-                attempt = 1
-                while (wait_s := await self._attempts.attempt(event, attempt)) is not None:
-                    if not await host.rest(wait_s):
-                        return
-                    attempt += 1
-
-                if host.store is None:
-                    if not host.acknowledge_at_once(event):
-                        await host.acknowledge(event)
-                elif host.source.journal is not None:
-                    host.source.journal.handled = event.sequence
-                self._current = None
+                is_plain = host.store is None and TRACING_MODULE not in sys.modules
+                if not await (self._handle_ready(event) if is_plain else self._finish(event)):
+                    return
         finally:
             if self._current is not None:
                 host.leave(self._current)
+
+    async def _finish(self, event: Item, failed: _Failure | None = None) -> bool:
+        """Attempt the event until it is handled or parked. Returns False if the subscriber stops before that."""
+        host, attempt = self._host, 1
+        while (wait_s := await self._attempts.attempt(event, attempt, failed=failed)) is not None:
+            if not await host.rest(wait_s):
+                return False
+            attempt, failed = attempt + 1, None
+
+        if host.store is None:
+            if not host.acknowledge_at_once(event):
+                await host.acknowledge(event)
+        elif host.source.journal is not None:
+            host.source.journal.handled = event.sequence
+        self._current = None
+        return True
+
+    async def _handle_ready(self, event: Item | None) -> bool:
+        """Likewise handle this event and those that are ready after it, if a first attempt is only the call."""
+        host, handler, is_async = self._host, self._handler, self._host.is_async
+        take, acknowledge = host.take_at_once, host.acknowledge_at_once
+        while event is not None:
+            try:
+                given = handler(event)
+                if is_awaited := is_async and (type(given) is CoroutineType or inspect.isawaitable(given)):
+                    await given  # type: ignore[misc]
+            except (Exception, asyncio.CancelledError) as error:
+                failed = self._attempts.failure_of(error)
+                break
+
+            if not is_awaited and (is_async or given is not None):
+                self._attempts.check_result(given)
+            if not acknowledge(event):
+                await host.acknowledge(event)
+            self._current = None  # `take` may raise
+            self._current = event = take()
+        return event is None or await self._finish(event, failed)
 
     def oldest(self) -> Item | None:
         """Return the unfinished event. Safe in any thread."""

@@ -48,16 +48,17 @@ PositionParts.__qualname__ = "Place"  # pickled live events name this module and
 
 Located = tuple[str, int, int]
 """A record's topic id, partition and offset."""
-FlatParts = tuple[int, int, int, int, str, int, int]
-"""The usual PositionParts of a stamped event, but much cheaper: g, slice time, τ, rank, and the parts of Located."""
+FlatParts = tuple[Any, ...]
+"""The usual PositionParts, but much cheaper: g, slice time, τ, rank, the parts of Located, and those of any window."""
 
 
 def expanded(parts: PositionParts | FlatParts) -> PositionParts:
     """Return either form as PositionParts."""
     if isinstance(parts, PositionParts):
         return parts
-    g, time_ms, tau, rank, topic_id, partition, offset = parts
-    return PositionParts(g, "k", (time_ms, tau, rank, partition, offset), (topic_id, partition, offset), None)
+    g, time_ms, tau, rank, topic_id, partition, offset = parts[:7]
+    key, record, window = (time_ms, tau, rank, partition, offset), (topic_id, partition, offset), parts[7:]
+    return PositionParts(g, "e" if window else "k", key, record, window or None)
 
 
 def _stamped(before: Key, g: int, record: Located, key: Key) -> PositionParts:
@@ -106,14 +107,13 @@ class LivePositions(NamedTuple):
     last_g: Ints
     keys: Ints
 
-    def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[PositionParts]:
+    def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[FlatParts]:
         """See StampedPositions."""
         g, last_g = self.g, self.last_g[rows]
         counts = np.arange(first := self.earlier + rows.start + 1, first + len(last_g))
         spans, checksums = np.maximum(counts, last_g - g).tolist(), self.checksums[rows].tolist()
-        windows = zip(spans, counts.tolist(), repeat(self.scope), checksums, repeat(self.prefix))
-        keys, records = zip(*self.keys[rows].T.tolist(), strict=True), zip(*located, strict=True)
-        return map(tuple.__new__, repeat(PositionParts), zip(repeat(g), repeat("e"), keys, records, windows))
+        window = spans, counts.tolist(), repeat(self.scope), checksums, repeat(self.prefix)
+        return zip(repeat(g), *self.keys[rows, :PARTITION].T.tolist(), *located, *window)
 
 
 class PositionIssuer:
