@@ -61,7 +61,7 @@ class SequentialLoop:
             try:
                 given = handler(event)
                 if is_awaited := is_async and (type(given) is CoroutineType or inspect.isawaitable(given)):
-                    await given  # type: ignore[misc]
+                    await given
             except (Exception, asyncio.CancelledError) as error:
                 failed = self._attempts.failure_of(error)
                 break
