@@ -325,11 +325,11 @@ def test_the_example_of_retries_and_parking(
 ) -> None:
     kafka_admin.create_topics({"mailer.parked": {"num_partitions": 1, "configs": {"cleanup.policy": "compact"}}})
     kafka_admin.wait_for_topics(["mailer.parked"])
-    with example("handlers.md", "to.Retry(times=5)", shop, tmp_path) as line:
+    with example("handlers.md", "to.Retry(times=10, exclude=to.PayloadError)", shop, tmp_path) as line:
         assert [line(), line()] == ["guide-orders 7\n", "guide-orders 8\n"]
     with pytest.raises(SystemExit):
         main(["parked", "list", "mailer.parked", "--bootstrap-servers", shop])
-    assert re.search(r"guide-orders#\d+ .*attempt 6: PayloadError: .*JSONDecodeError", capsys.readouterr().out)
+    assert re.search(r"guide-orders#\d+ .*attempt 1: PayloadError: .*JSONDecodeError", capsys.readouterr().out)
 
 
 @pytest.mark.broker

@@ -41,7 +41,19 @@ class KafkaTimeClient:
         return self._metadata.offsets_at(asked, time_ms)
 
     def timestamps(self, ranges: Sequence[tuple[Source, range]]) -> Iterator[tuple[int, Ints, Ints]]:
-        """Raises the errors of `RangeReader.read`, but skips damaged records, which their batch will report."""
+        """Raises the errors of `RangeReader.read`, but skips damaged records, which their batch will report.
+
+        It also skips offsets beyond a partition's end. The feed waits for those, and reports them.
+        """
+        ends = self._metadata.ends([at[::2] for at, _ in ranges]).tolist()
+        found = [
+            (index, at, part.start, min(part.stop, end))
+            for index, ((at, part), end) in enumerate(zip(ranges, ends, strict=True))
+        ]
+        found = [(index, at, begin, end) for index, at, begin, end in found if begin < end]
+        if not found:
+            return
+
         plan = ReadPlan(
             bootstrap_servers=self._servers,
             kafka=self._kafka,
@@ -49,13 +61,13 @@ class KafkaTimeClient:
             topic_by="topic",
             cut=0,
             topic_order=(),
-            ranges=tuple(Range(**at._asdict(), begin=part.start, end=part.stop, slices=()) for at, part in ranges),
+            ranges=tuple(Range(**at._asdict(), begin=begin, end=end, slices=()) for _, at, begin, end in found),
             silence_s=self._timeout_s,
         )
         if self._reader is None:
             self._reader = RangeReader(self._servers, self._kafka, timeout_s=self._timeout_s)
         for index, block in self._reader.read(plan, on_damage=lambda _: None):
-            yield index, block.offsets, block.timestamps
+            yield found[index][0], block.offsets, block.timestamps
 
     def release(self) -> None:
         """See `TimeClient`."""

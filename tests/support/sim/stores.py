@@ -13,7 +13,7 @@ from sim.kafka import SimCrash
 from totalorder.errors import StoreUnavailable
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, LiveEvent, Lost, SqlitePositions
-from totalorder.subscriber.positions import sqlite
+from totalorder.subscriber.positions import sqlite, sqlite_connections
 
 if TYPE_CHECKING:
     from sim.lifecycles import Slot
@@ -43,7 +43,7 @@ class Stores:
     def __init__(self, sim: "Simulation") -> None:
         self._sim, self._rng = sim, sim.rng
         self._directory = TemporaryDirectory(prefix="sim", dir=_MEMORY if _MEMORY.is_dir() else None)
-        self._patch = patch.object(sqlite, "_WAIT_S", 0.0)
+        self._patches = [patch.object(module, "WAIT_S", 0.0) for module in (sqlite, sqlite_connections)]
         """Waiting for a lock is pointless, because its holder runs in the same thread."""
         self._made: set[str] = set()
         self._open: list[sqlite3.Connection] = []
@@ -51,13 +51,15 @@ class Stores:
         """By id, the effects with the true stamps of live events; see sim/live.py."""
 
     def __enter__(self) -> "Stores":
-        self._patch.__enter__()
+        for each in self._patches:
+            each.start()
         return self
 
     def __exit__(self, *error: object) -> None:
         for connection in self._open:
             connection.close()
-        self._patch.__exit__(None, None, None)
+        for each in self._patches:
+            each.stop()
         self._directory.cleanup()
 
     def positions(self, id: str) -> SqlitePositions:  # noqa: A002
