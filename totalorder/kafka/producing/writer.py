@@ -163,7 +163,7 @@ class TransactionalWriter:
 
         if self._queued_bytes >= _QUEUE_BYTES:
             self._call(self._producer.send, _WRITING)
-        self._producer.produce(topic, (partition, key, value, encoded, time_ms or time.time_ns() // 1_000_000))
+        self._producer.produce(topic, (partition, key, value, encoded, time_ms or int(time.time() * 1000)))
         self._queued_bytes += size
         return size
 
