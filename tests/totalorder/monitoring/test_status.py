@@ -223,7 +223,7 @@ def test_a_live_subscription_is_measured_against_the_slice_log(job, observer, tm
         start_s = time.time()
         publish(job.servers, orders, 10, partition=0, timestamp_ms=round(start_s - 86_400) * 1000)
         handle(dead, 3)
-        dead._source._live.stamped.save()
+        dead._session.save()
         handle(busy, 10)
         wait_until(lambda: is_healthy(observer.status()), "the lags are saved", bound_s=90)
         status = until(observer, ["job_behind", "subscriber_slow"])
