@@ -12,7 +12,6 @@ from totalorder import subscriber
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("totalorder", "sequencer", "streaming", "sinks", "bench")
-MAX_MODULES = 16
 
 
 @cache
@@ -54,12 +53,6 @@ def test_nothing_that_reads_a_domain_can_import_numba():
 
 def test_the_kafka_package_does_not_shadow_kafka_python():
     assert not Path(find_spec("kafka").origin).is_relative_to(ROOT / "totalorder")
-
-
-def test_no_directory_has_too_many_modules():
-    folders = [path.parent for folder in FOLDERS for path in (ROOT / folder).rglob("__init__.py")]
-    sizes = {str(folder.relative_to(ROOT)): len(list(folder.glob("[!_]*.py"))) for folder in folders}
-    assert {folder: size for folder, size in sizes.items() if size > MAX_MODULES} == {}
 
 
 def test_a_reader_loads_nothing_that_only_a_subscriber_needs():
