@@ -42,11 +42,31 @@ def guarantee_rows():
     return [(guarantee, f"tests/{citation.strip('`')}", mutant) for guarantee, citation, mutant in rows]
 
 
-def test_every_guarantee_has_a_test_and_a_mutant():
+def stated_guarantees():
+    """Return the guarantees of one domain, and those of several regions."""
     page = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8").partition("\n## What is not guaranteed\n")[0]
     without_links = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", page)
-    guarantees = re.findall(r"^\*\*(.+?)\.?\*\*", without_links, re.MULTILINE)
-    mutants = tomllib.loads((ROOT / "tests/mutants/guarantees.toml").read_text(encoding="utf-8"))["mutants"]
+    parts = without_links.split("\n## Several regions\n")
+    return [re.findall(r"^\*\*(.+?)\.?\*\*", part, re.MULTILINE) for part in parts]
+
+
+def mutants_in(path):
+    return tomllib.loads(path.read_text(encoding="utf-8"))["mutants"]
+
+
+def test_every_guarantee_of_several_regions_has_a_test_and_a_mutant():
+    _, guarantees = stated_guarantees()
+    rows = table_rows("docs/internals/testing.md", "Guarantees in several regions")
+    names = {mutant["name"] for path in (ROOT / "tests/mutants").glob("*.toml") for mutant in mutants_in(path)}
+    assert {guarantee for guarantee, _citation, _mutant in rows} == set(guarantees)
+    for _guarantee, citation, mutant in rows:
+        assert_test_exists(citation)
+        assert mutant in names
+
+
+def test_every_guarantee_has_a_test_and_a_mutant():
+    guarantees, _ = stated_guarantees()
+    mutants = mutants_in(ROOT / "tests/mutants/guarantees.toml")
     assert len(guarantees) > 15
     assert guarantee_rows() == [
         (guarantee, mutant["test"], mutant["name"]) for guarantee, mutant in zip(guarantees, mutants, strict=True)
