@@ -117,12 +117,18 @@ def item_of(
 def loss_error(site: str, lost: Lost | Gap) -> EventsLost:
     """Return the error for a loss that is not skipped."""
     if isinstance(lost, Gap):
-        what = f"was sealed at {lost.through_ms}, and its slices after {lost.after_ms} cannot be read"
-    else:
-        offsets = f"offsets {lost.first_offset} to {lost.last_offset}"
-        what = f"no longer has {offsets} of {lost.kafka_topic}[{lost.partition}]"
+        return EventsLost(
+            f"Events lost: site {site!r} was sealed at {lost.through_ms}, and its slices after {lost.after_ms} cannot "
+            "be read",
+            remedy=f"All earlier events were delivered. Start again when {site!r} is reachable. If it is lost, replace "
+            "this subscriber's state with a copy from one that has passed the seal, and start once at the copy's "
+            'position (start=, --start). on_lost="skip" continues without events that others may have. See '
+            "docs/operations/seals.md",
+        )
+
+    offsets = f"offsets {lost.first_offset} to {lost.last_offset}"
     return EventsLost(
-        f"Events lost: site {site!r} {what}",
+        f"Events lost: site {site!r} no longer has {offsets} of {lost.kafka_topic}[{lost.partition}]",
         remedy='All earlier events were delivered. To continue without these, use on_lost="skip" (--on-lost skip)',
     )
 

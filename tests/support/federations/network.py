@@ -15,6 +15,7 @@ from totalorder.sites.core.merge import Item
 from totalorder.sites.core.position import Within
 from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.federation import Federation, Site
+from totalorder.sites.session.client import Pulse
 from totalorder.sites.session.runs import TimedRun
 from totalorder.sites.session.threads import Update
 from totalorder.subscriber.delivery.columns import EventColumns
@@ -40,6 +41,8 @@ class SimSite:
         self.sliced = []
         """The slice time of each sampled event, and the moment of the sample."""
         self.time_ms, self.stamped_g = START_MS, 0
+        self.job_ms, self.heartbeat_ms, self.sampled_at = START_MS, 100, 0.0
+        """The newest slice time while the site was stamping. Raise `heartbeat_ms` for slices that far apart."""
         self.members, self.positions, self.receipts = [], {}, []
 
     def publish(self, topic):
@@ -50,6 +53,7 @@ class SimSite:
         clock_ms = START_MS + round(self._network.now * 1000) + self.skew_ms
         self.time_ms = max(self.time_ms + 1, clock_ms)
         self.skew_ms += self.time_ms - clock_ms
+        self.job_ms, self.sampled_at = self.time_ms if self.is_stamping else self.job_ms, self._network.now
         self.sliced += [(self.time_ms, self._network.next_moment())] * (len(self.events) - len(self.sliced))
 
     def membership(self):
@@ -67,6 +71,12 @@ class SimSite:
 
     def newest_ms(self):
         return self.time_ms
+
+    def pulse(self):
+        return Pulse(self.time_ms, self.job_ms, self.heartbeat_ms)
+
+    def topics_after(self, time_ms):
+        return sorted({topic for topic, _ in self.events[sum(at <= time_ms for at, _ in self.sliced) :]})
 
     def read(self, subscriber, prefix):
         return self.read_all(prefix)
@@ -105,7 +115,8 @@ class Network:
         rng = self.rng
         self.now += self._tick_s * rng.uniform(0.2, 1.8)
         for site in self.sites.values():
-            if site.is_sampling and rng.random() < 0.8:
+            is_due = site.heartbeat_ms <= 100 or self.now >= site.sampled_at + site.heartbeat_ms / 1000
+            if site.is_sampling and is_due and rng.random() < 0.8:
                 other = rng.choice(list(self.sites.values()))
                 if self.follows_clocks and other.is_reachable and site.is_reachable:
                     site.time_ms = max(site.time_ms, other.time_ms - 1)

@@ -1,4 +1,4 @@
-"""`totalorder sites`: joins, seals and rejoins the sites of a federation, and shows their state."""
+"""`totalorder sites`: joins, seals, rejoins and removes the sites of a federation, and shows their state."""
 
 import json
 from collections.abc import Iterator
@@ -11,13 +11,19 @@ import typer
 from totalorder.cli.options import Json, notice_if_slow, printable
 
 if TYPE_CHECKING:
-    from totalorder.sites.admin import FederationAdmin
+    from totalorder.sites.admin import FederationAdmin, SealPlan
 
 FederationFile = Annotated[
     str, typer.Option("--federation", metavar="FILE", envvar="TOTALORDER_FEDERATION", help="The federation file.")
 ]
 Name = Annotated[str, typer.Argument(help="The name of the site.")]
 Timeout = Annotated[float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Wait this long for a site.")]
+_EFFECTS = {
+    "beyond": "stops with Contradiction: it has read an event at slice time {time_ms}, beyond the seal",
+    "short": "stops with EventsLost: it has read {site} only through slice time {time_ms}",
+    "unstamped": "waits until the job of {site} has stamped the events after slice time {time_ms}",
+    "unseen": "was not checked, because its home is unreachable. It stops if it has delivered beyond the seal",
+}
 
 
 def register(app: typer.Typer) -> None:
@@ -27,6 +33,7 @@ def register(app: typer.Typer) -> None:
     group.command("status", help="Show each site's state. Exits with 1 if a site needs attention.")(status)
     group.command("seal", help="Postpone a dead site's later events, so that subscribers stop waiting for it.")(seal)
     group.command("rejoin", help="Bring a sealed site back. Its postponed events enter the order then.")(rejoin)
+    group.command("leave", help="Seal a drained site for good, so that its cluster can be deleted.")(leave)
     app.add_typer(group, name="sites", help="Manage a federation: one order over several Kafka clusters.")
 
 
@@ -43,29 +50,40 @@ def _admin(path: str, timeout_s: float) -> Iterator["FederationAdmin"]:
         yield admin
 
 
-def join(federation: FederationFile = "sites.toml", timeout_s: Timeout = 20.0) -> None:
+def join(
+    federation: FederationFile = "sites.toml",
+    timeout_s: Timeout = 20.0,
+    sealed: Annotated[
+        bool,
+        typer.Option(
+            "--sealed",
+            help="Keep new sites out of the order until `sites rejoin`, so that all subscribers add them at one "
+            "point. In a new federation, the site with the lowest rank is not sealed.",
+        ),
+    ] = False,
+) -> None:
     """Create the membership topics and write the members."""
     from totalorder.sites.admin import create_membership_topic
 
     with _admin(federation, timeout_s) as admin:
-        new = admin.join(create_membership_topic)
+        new = admin.join(create_membership_topic, sealed=sealed)
     print(f"Joined: {', '.join(new)}" if new else "All sites are members.")
+    for site in filter(admin.membership.is_sealed, new):
+        print(f"Site {site} is sealed. Add it to all subscribers, and then run `totalorder sites rejoin {site}`.")
 
 
 def status(federation: FederationFile = "sites.toml", timeout_s: Timeout = 20.0, as_json: Json = False) -> None:
     """Print one line for each site, and its problem if it has one."""
     with _admin(federation, timeout_s) as admin:
         found = admin.status()
-    newest_ms = max((site.newest_ms for site in found if site.newest_ms is not None), default=0)
     width = max(len("SITE"), *(len(site.site) for site in found))
     if not as_json:
         print(f"{'SITE':<{width}}  RANK  STATE        NEWEST SLICE   BEHIND")
     for site in found:
-        behind_ms = None if site.newest_ms is None else newest_ms - site.newest_ms
         if as_json:
-            print(json.dumps(asdict(site) | {"behind_ms": behind_ms}))
+            print(json.dumps(asdict(site)))
             continue
-        times = "" if behind_ms is None else f"{site.newest_ms:<13}  {behind_ms:,} ms"
+        times = "" if site.behind_ms is None else f"{site.newest_ms:<13}  {site.behind_ms:,} ms"
         seal = "" if site.sealed_ms is None else f"  (sealed at {site.sealed_ms})"
         print(f"{site.site:<{width}}  {site.rank:>4}  {site.state:<11}  {times}{seal}".rstrip())
     problems = [site.problem for site in found if site.problem]
@@ -84,7 +102,7 @@ def seal(
             min=0,
             metavar="SLICE_TIME",
             help="The last slice time that keeps its place. Default: the site's newest slice, or if the site is "
-            "unreachable, the latest that a subscriber has read.",
+            "unreachable, a time that stops the fewest subscribers and keeps every event that one has read.",
         ),
     ] = None,
     absent: Annotated[
@@ -93,10 +111,36 @@ def seal(
     ] = None,
     federation: FederationFile = "sites.toml",
     timeout_s: Timeout = 20.0,
+    check: Annotated[
+        bool, typer.Option("--check", help="Change nothing, and name the ids that would stop. Exits with 1 if any.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Seal without a majority. Use it only if the other side has stopped.")
+    ] = False,
 ) -> None:
     """Write the seal at all other sites."""
     with _admin(federation, timeout_s) as admin:
-        print(f"Site {name} is sealed at slice time {admin.seal(name, at, absent=absent or ())}.")
+        with notice_if_slow(f"checking site {name} and its subscribers … (Ctrl-C stops)"):
+            plan = admin.plan_seal(name, at, absent=absent or (), force=force)
+        if not check:
+            admin.write_seal(name, plan)
+    print(f"Site {name} {'would be' if check else 'is'} sealed at slice time {plan.time_ms}.")
+    if not _report(name, plan) and check:
+        raise typer.Exit(1)
+
+
+def _report(site: str, plan: "SealPlan") -> bool:
+    """Print the seal's effects, and return whether all ids at the reachable sites are known to continue."""
+    if plan.effects is None:
+        return False
+
+    for effect in plan.effects:
+        print(f"Id {printable(effect.id.encode())} {_EFFECTS[effect.kind].format(site=site, time_ms=effect.time_ms)}.")
+    if any(effect.kind != "unseen" for effect in plan.effects):
+        print("An export that lacks events gets them with `export --catch-up-from SITE`. See docs/operations/seals.md.")
+        return False
+    print("All ids at the reachable sites continue. Readers have no id, and were not checked.")
+    return True
 
 
 def rejoin(
@@ -107,7 +151,24 @@ def rejoin(
     ] = 15.0,
     federation: FederationFile = "sites.toml",
     timeout_s: Timeout = 20.0,
+    force: Annotated[
+        bool, typer.Option("--force", help="Rejoin although an id with a fixed home does not read the site.")
+    ] = False,
 ) -> None:
     """Write the rejoin at all sites."""
     with _admin(federation, timeout_s) as admin:
-        print(f"Site {name} rejoins at slice time {admin.rejoin(name, round(delay_s * 1000))}.")
+        print(f"Site {name} rejoins at slice time {admin.rejoin(name, round(delay_s * 1000), force=force)}.")
+
+
+def leave(
+    name: Name,
+    federation: FederationFile = "sites.toml",
+    timeout_s: Timeout = 20.0,
+    force: Annotated[
+        bool, typer.Option("--force", help="Give up the site's postponed events, and the ids that still need it.")
+    ] = False,
+) -> None:
+    """Wait until the site is drained, and write its last seal."""
+    with _admin(federation, timeout_s) as admin, notice_if_slow(f"waiting until site {name} is drained …"):
+        time_ms = admin.leave(name, force=force)
+    print(f"Site {name} has left at slice time {time_ms}. Delete it from the federation file and from all topic lists.")

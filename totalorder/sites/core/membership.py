@@ -24,6 +24,7 @@ NOTICE_MS = 4_000
 
 A subscriber that has seen a site's frontier at t, and then finds no rejoin there, can deliver through t + NOTICE_MS.
 """
+BOTH_SIDES = "docs/operations/seals.md#sealed-from-both-sides"
 _MAX_BYTES = 4_096
 
 
@@ -36,11 +37,15 @@ class Member(NamedTuple):
 
 
 class Seal(NamedTuple):
-    """The site's events after `time_ms` are postponed. `number` counts the site's seals from 1."""
+    """The site's events after `time_ms` are postponed. `number` counts the site's seals from 1.
+
+    A site that leaves for good gets its last seal a second time, with `final`.
+    """
 
     site: str
     number: int
     time_ms: int
+    final: bool = False
 
 
 class Rejoin(NamedTuple):
@@ -80,7 +85,8 @@ def last_slice_time(absences: Sequence[Absence], time_ms: int) -> int:
 def encode_entry(federation: str, entry: Entry) -> bytes:
     """Return the value of a record."""
     head = {"version": VERSION, "kind": type(entry).__name__.lower(), "federation": federation}
-    return json.dumps(head | entry._asdict(), separators=(",", ":")).encode()
+    fields = {name: value for name, value in entry._asdict().items() if value is not False}
+    return json.dumps(head | fields, separators=(",", ":")).encode()
 
 
 def decode_entry(value: bytes | None) -> tuple[str, Entry]:
@@ -96,8 +102,9 @@ def decode_entry(value: bytes | None) -> tuple[str, Entry]:
             return federation, Member(site, number(found["rank"]), text(found["log"]))
         if not number(found["number"]) or number(found["time_ms"]) >= NEVER:
             raise ValueError("a number is out of range")
-        kinds: dict[str, type[Seal] | type[Rejoin]] = {"seal": Seal, "rejoin": Rejoin}
-        return federation, kinds[found["kind"]](site, found["number"], found["time_ms"])
+        values = site, found["number"], found["time_ms"]
+        kinds: dict[str, Entry] = {"seal": Seal(*values, found.get("final") is True), "rejoin": Rejoin(*values)}
+        return federation, kinds[found["kind"]]
     except (ValueError, KeyError, TypeError) as error:
         raise WireError(
             f"Invalid record in a federation's membership topic: {error!r:.200}",
@@ -141,7 +148,8 @@ class Membership:
             raise Contradiction(
                 f"Two different {type(entry).__name__.lower()}s: site {entry.site!r} has one at {known} and one at "
                 f"{entry.time_ms}, both with number {entry.number}",
-                remedy="Subscribers may have followed different orders. See docs/guides/sites.md#errors",
+                remedy="Subscribers may have followed different orders. Keep the records of one side, as "
+                f"{BOTH_SIDES} describes",
             )
         self.entries.add(entry)
 
@@ -192,6 +200,28 @@ class Membership:
     def is_sealed(self, site: str) -> bool:
         """Return whether the site's last seal has no rejoin."""
         return any(absence.rejoined_ms == NEVER for absence in self.absences(site))
+
+    def is_new(self, site: str) -> bool:
+        """Return whether the site joined sealed, and has not rejoined. None of its events is in the order yet."""
+        return self.absences(site) == (Absence(0, NEVER),)
+
+    def has_left(self, site: str) -> bool:
+        """Return whether the site is sealed for good."""
+        absences = self.absences(site)
+        return self.is_sealed(site) and Seal(site, len(absences), absences[-1].sealed_ms, final=True) in self.entries
+
+    def missing(self, site: str, entries: set[Entry]) -> list[Entry]:
+        """Return the entries that a site lacks, in the order in which to write them.
+
+        A site that joins sealed is never seen as an unsealed member, and each seal precedes its rejoin.
+        """
+
+        def place(entry: Entry) -> tuple[int, bool, bool, Entry]:
+            if isinstance(entry, Member):
+                return 0, False, False, entry
+            return entry.number if entry.time_ms else -1, isinstance(entry, Rejoin), entry.site != site, entry
+
+        return sorted(self.entries - entries, key=place)
 
 
 def _recreated(site: str) -> SettingsError:

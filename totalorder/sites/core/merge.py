@@ -18,6 +18,10 @@ from totalorder.sites.core.schedule import Phase, Schedule, all_topics, remainin
 from totalorder.sites.core.stamps import AwaitedStamp
 
 _MAX_MARKS = 64
+_REBUILD = (
+    "Replace this subscriber's state with a copy from one that did not stop, and start once at the copy's position "
+    '(start=, --start). start="now" keeps the state and skips all pending events. See docs/operations/seals.md'
+)
 
 
 class Item(NamedTuple):
@@ -100,6 +104,8 @@ class Lane:
         self.read_g = cursor.g
         """A new stream must start after this g."""
         self.absences: tuple[Absence, ...] = ()
+        self.event_ms = cursor.last_ms
+        """The slice time of the newest item that was read."""
         self.taken_ms = 0
         """The slice time of the last item that was removed."""
         self.unstamped: Item | None = None
@@ -124,6 +130,8 @@ class Lane:
             self.frontier_ms, self.newest_ms, self.size = slice_ms - 1, slice_ms, self.size + item.size
             if item.g is not None and item.g > self.read_g:
                 self.read_g = item.g
+        if self.items and not isinstance(self.items[-1][0].payload, Gap):
+            self.event_ms = self.items[-1][0].slice_ms
         self.frontier_ms = max(self.frontier_ms, frontier_ms)
         self.newest_ms = max(self.newest_ms, frontier_ms)
         if g > self.read_g:
@@ -213,6 +221,8 @@ class Merge:
         self._absences: dict[str, tuple[Absence, ...]] = {}
         self._checked_ms = 0
         """No unknown rejoin takes effect at or before this time."""
+        self._known_seals: set[tuple[str, int]] = set()
+        """The seals that were known before the running request for their site's membership records began."""
         self._ended = start.cursors
         """The cursors at the end of the last phase, from which a Reader can continue after its `until`."""
         self._base: tuple[Lane, int, FederationPosition] | None = None
@@ -237,15 +247,23 @@ class Merge:
                     raise Contradiction(
                         f"Delivered beyond a seal: site {lane.site!r} was sealed at {absences[cursor.seals].sealed_ms}"
                         f", but an event with slice time {cursor.last_ms} was already delivered",
-                        remedy="Other subscribers receive that event after the site rejoins, so their order differs. "
-                        'Start again from a position before the seal, or with start="now"',
+                        remedy=f"Other subscribers receive that event after {lane.site!r} rejoins, so their order "
+                        f"differs. {_REBUILD}",
                     )
             lane.cursor = cursor._replace(seals=max(cursor.seals, len(absences)))
 
     def checked(self, site: str, frontier_ms: int) -> None:
         """Note that the site's membership records were read, and learned, after its frontier was at `frontier_ms`."""
-        if site in self.lanes and not self.lanes[site].is_sealed:
+        if (lane := self.lanes.get(site)) is None:
+            return
+
+        if not lane.is_sealed:
             self._checked_ms = max(self._checked_ms, frontier_ms + NOTICE_MS)
+        elif all(other.is_sealed for other in self.lanes.values()):
+            # A rejoin from before this seal is among the site's records, and a later one takes effect after the seal.
+            if (site, len(lane.absences)) in self._known_seals:
+                self._checked_ms = max(self._checked_ms, lane.absences[-1].sealed_ms)
+            self._known_seals.add((site, len(lane.absences)))
 
     def check_change(self, sites: Collection[str]) -> None:
         """Raise SettingsError if topics at these sites cannot be added."""
@@ -316,8 +334,8 @@ class Merge:
             raise Contradiction(
                 f"Event arrived after its turn: site {lane.site!r} has one at time {time_ms}, but delivery has reached "
                 f"{self._key[0]}",
-                remedy="Either a rejoin was announced too late, or the start position comes from a reader with "
-                'max_wait_ms. Start again from an earlier position, or with start="now"',
+                remedy=f"Either the rejoin of {lane.site!r} was announced too late, or the start position comes from a "
+                f"reader with max_wait_ms. {_REBUILD}",
             )
         self._key = max(self._key, (time_ms, lane.rank, item.g or 0))
         if lane.cursor.last_ms != item.slice_ms and not isinstance(item.payload, Gap):

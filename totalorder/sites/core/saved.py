@@ -7,7 +7,7 @@ finds the record from any of them, and it replaces the record if the home is sea
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from totalorder.errors import SettingsError, StateError, WireError
@@ -37,14 +37,25 @@ REJOIN = Process(0, "rejoin")
 """Names the key of a copy that `sites rejoin` makes, so that it never overwrites what a process writes."""
 
 
+class SiteRead(NamedTuple):
+    """What a process has read of a site: all slices through `frontier_ms`, and no event after `event_ms`.
+
+    For the last `silent_ms`, it has had no event of the site to deliver and has received nothing from it.
+    """
+
+    frontier_ms: int
+    event_ms: int
+    silent_ms: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class Progress:
     """What a successor needs to resume.
 
     `history` is the nonce of the id's first process. `passed_ms` is None unless the id uses the unreliable service.
     Then it is the time through which events may have been delivered without waiting for all sites. `restart` is the
-    generation of the last process that replaced the id's position with an explicit start, or 0. `read_ms` says how
-    far each site has been read, from which `totalorder sites seal` chooses its time.
+    generation of the last process that replaced the id's position with an explicit start, or 0. `read_ms` and
+    `reads` say how far each site has been read, from which `totalorder sites seal` chooses its time.
     """
 
     history: str
@@ -55,6 +66,7 @@ class Progress:
     passed_ms: int | None = None
     stored: bool = False
     restart: int = 0
+    reads: Mapping[str, SiteRead] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +78,7 @@ class Saved:
     home: str
     sites: tuple[str, ...]
     progress: Progress | None
+    fixed: bool = False
 
     @property
     def age(self) -> tuple[Process, int]:
@@ -87,6 +100,8 @@ def encode_saved(saved: Saved) -> bytes:
     """Return the value of a record. Raises SettingsError if it is too large for Kafka."""
     found: dict[str, Any] = {"version": VERSION, **saved.process._asdict(), "counter": saved.counter}
     found |= {"home": saved.home, "sites": saved.sites}
+    if saved.fixed:
+        found["fixed"] = True
     if (progress := saved.progress) is not None:
         name = progress.position.federation
         found |= vars(progress) | {"position": str(progress.position), "reserved": dict(progress.reserved)}
@@ -118,6 +133,7 @@ def decode_saved(value: bytes) -> Saved:
             home=text(found["home"]),
             sites=tuple(map(text, found["sites"])),
             progress=_progress(found) if "position" in found else None,
+            fixed=found.get("fixed") is True,
         )
     except (ValueError, KeyError, TypeError, AttributeError, SettingsError) as error:
         raise WireError(
@@ -143,6 +159,7 @@ def _progress(found: Any) -> Progress:
         passed_ms=None if found["passed_ms"] is None else number(found["passed_ms"]),
         stored=found["stored"] is True,
         restart=number(found["restart"]),
+        reads={site: SiteRead._make(map(number, read)) for site, read in found.get("reads", {}).items()},
     )
 
 

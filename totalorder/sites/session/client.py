@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key
 from totalorder.sequencer.wire.slices.records import ADVANCE, SampleRecord, encode_record
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.sites.core.position import Cursor, Within
 from totalorder.sites.federation import Site
@@ -32,6 +33,14 @@ OUTAGE_S = 10.0
 _POLL_S, _LOCATE_S = 0.2, 50.0
 
 
+class Pulse(NamedTuple):
+    """The time of a site's newest slice, that of the newest one by its job or 0, and the job's `heartbeat_ms`."""
+
+    newest_ms: int
+    job_ms: int
+    heartbeat_ms: int
+
+
 class KafkaSiteClient:
     """Connects in the constructor, and belongs to one thread. A request may be repeated after BrokerUnavailable."""
 
@@ -43,7 +52,7 @@ class KafkaSiteClient:
         )
         self._counts: dict[str, int] = {}
         self._members: list[bytes | None] = []
-        self._members_end = 0
+        self._members_end = self._job_ms = 0
         self._slices, self._slices_at = SliceLog(), Partition(self._names.slices, 0)
         self._saved: dict[tuple[Partition, bytes], tuple[int, dict[bytes, bytes]]] = {}
 
@@ -137,8 +146,36 @@ class KafkaSiteClient:
             log = self._slices = SliceLog()
             log.next_offset = key.at
         for offset, value in self._slice_values(log.next_offset, end):
-            log.add(offset, value)
+            if (piece := log.add(offset, value)) is not None and not piece.is_standby:
+                self._job_ms = piece.time_ms
         return log.time_ms
+
+    def pulse(self) -> Pulse:
+        """Return what shows whether the site's job and samplers are running."""
+        newest_ms = self.newest_ms()
+        assert self._slices.layout is not None
+        return Pulse(newest_ms, self._job_ms, self._slices.layout.heartbeat_ms)
+
+    def topics_after(self, time_ms: int) -> list[str]:
+        """Return the event topics that have records after the slices through `time_ms`, sampled or not."""
+        self.newest_ms()
+        at, end, log = self._slices_at, self._slices.next_offset, SliceLog()
+        first = self.transport.beginning_offsets([at])[at]
+        key = find_key(self._slice_values, first, end, lambda key: key.time_ms <= time_ms)
+        sampled = {} if key is None else dict(zip(key.layout.sources, key.ends.tolist(), strict=True))
+        for offset, value in self._slice_values(key.at, min(end, key.at + 4 * KEY_EVERY)) if key else ():
+            if (piece := log.add(offset, value)) is not None and piece.time_ms <= time_ms:
+                sampled |= {part.source: part.end for part in piece.ranges}
+
+        assert self._slices.layout is not None
+        sources = {
+            Partition(name, number): Source(name, self.transport.topic_id(name), number)
+            for (name, _), _ in self._slices.layout.topics
+            if name != self._names.control
+            for number in range(self.transport.partitions(name))
+        }
+        ends = self.transport.end_offsets(sources) if sources else {}
+        return sorted({source.topic for part, source in sources.items() if ends[part] > sampled.get(source, 0)})
 
     def slice_times(self) -> Iterator[int]:
         """Yield the time of the newest slice after each poll of the slice log, forever."""

@@ -4,6 +4,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Collection
+from concurrent.futures import Future
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, NamedTuple
@@ -13,7 +14,8 @@ from totalorder.sequencer.wire.names import log_digest
 from totalorder.sites.core.membership import last_slice_time
 from totalorder.sites.core.merge import Lane, Merge, Tolerance
 from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition
-from totalorder.sites.core.schedule import Phase, Schedule, Topics
+from totalorder.sites.core.saved import SiteRead
+from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics
 from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory
 from totalorder.sites.session.threads import SITE_BYTES, ThreadFollower
 from totalorder.subscriber.delivery.budget import BUFFER_BYTES
@@ -24,6 +26,8 @@ from totalorder.subscriber.start import ms_of
 _LOG = logging.getLogger("totalorder.subscriber")
 _TICK_S = 0.05
 """While events are ready, periodic work is checked this often."""
+_PROBE_S = 5.0
+"""A sealed site that does not respond for this long, after the outage timeout, is unreachable."""
 
 FederationStart = FederationPosition | datetime | Literal["earliest", "now"]
 
@@ -53,6 +57,11 @@ class _Feed:
     error: Error | None = None
     warned_s: float = 0.0
     waited_s: float = 0.0
+    probe: "Future[bool] | None" = None
+    """A request whether the site, which is sealed, still has its slices. It began at `probed_at`."""
+    probed_at: float = 0.0
+    lacks_stamps: bool = False
+    """Whether it was logged that the sealed site is reachable, and that its stream does not reach the seal."""
 
 
 class MergedStream:
@@ -114,6 +123,11 @@ class MergedStream:
                 )
             self._links.wait(WAIT_S / 2)
             newest = self.newest(late, skips=skips)
+
+        for site in added if skips else ():
+            absences = self.directory.membership.absences(site)
+            if absences and not absences[0].sealed_ms and after_ms < absences[0].rejoined_ms:
+                found.pop(site, None)  # it joined sealed, and all its events enter the order later
         return Phase(after_ms, topics, tuple(self._cursor(site, found.get(site), after_ms) for site in sorted(added)))
 
     def newest(self, sites: Collection[str], *, skips: bool = True) -> dict[str, int]:
@@ -147,19 +161,23 @@ class MergedStream:
 
     def begin(self, start: FederationPosition, schedule: Schedule) -> None:
         """Start merging after a position. The directory must be connected to the schedule's sites."""
-        federation = self.directory.federation
+        federation, membership = self.directory.federation, self.directory.membership
         start.check_federation(federation.name)
-        for phase in schedule:
-            for site in phase.topics:
-                federation.site(site)
-        merge = Merge(federation.ranks, start, schedule, watched=self.watched, tolerance=self._tolerance)
+
+        # A saved schedule may name a sealed site that was deleted from the file.
+        ranks = {site: member.rank for site, member in membership.members.items() if membership.is_sealed(site)}
+        ranks |= federation.ranks
+        for site in sorted(all_topics(schedule).keys() - ranks.keys()):
+            federation.site(site)
+
+        merge = Merge(ranks, start, schedule, watched=self.watched, tolerance=self._tolerance)
         for site, lane in merge.lanes.items():
             if lane.cursor.log != log_digest(self._log(site)):
                 raise SettingsError(
                     f"Position belongs to another incarnation of site {site!r}: its domain was recreated",
                     remedy='The site has different events now. Use start="earliest" or start="now"',
                 )
-        merge.learn(self.directory.membership)
+        merge.learn(membership)
         self.merge = self.directory.merge = merge
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -192,7 +210,11 @@ class MergedStream:
             if (follower := self._feeds.pop(site).follower) is not None:
                 follower.close()
         for site, topics in wanted.items():
-            self._feeds.setdefault(site, _Feed(topics, now))
+            feed = self._feeds.setdefault(site, _Feed(topics, now))
+            try:
+                self.directory.federation.site(site)
+            except SettingsError as error:
+                feed.error = error
 
     def _fill(self, site: str, feed: _Feed, now: float) -> None:
         lane = self.merge.lanes.get(site)
@@ -205,7 +227,9 @@ class MergedStream:
             )
         try:
             while (lane is None or self._has_room(lane)) and (update := feed.follower.take()) is not None:
-                feed.moved_at = now
+                is_news = lane is None or update.frontier_ms > lane.frontier_ms or bool(update.items)
+                if is_news:
+                    feed.moved_at, feed.probe = now, None
                 if lane is not None:
                     lane.add(*update, now)
                 if site in self.merge.watched:
@@ -228,7 +252,7 @@ class MergedStream:
         for site, feed in self._feeds.items():
             lane, waited_s = self.merge.lanes.get(site), waits[site].waited_s if site in waits else 0.0
             if lane is not None and lane.is_sealed and lane.frontier_ms < lane.absences[-1].sealed_ms:
-                if now - feed.moved_at >= self.options.outage_timeout_s:
+                if now - feed.moved_at >= self.options.outage_timeout_s and self._is_lost(lane, feed, now):
                     lane.give_up(now)
             elif is_blocked and site in waits and feed.error is not None:
                 raise feed.error
@@ -246,6 +270,37 @@ class MergedStream:
                     Stalled(wait=Wait(kind="site", topic=site), for_s=feed.waited_s, stamps_s=None, over=True)
                 )
             feed.waited_s = waited_s
+
+    def _is_lost(self, lane: Lane, feed: _Feed, now: float) -> bool:
+        """Return whether the rest of a sealed site's slices cannot be read. A reachable site may only lack stamps."""
+        if feed.error is not None:
+            return True
+
+        if feed.probe is None:
+            log, sealed_ms = self._log(lane.site), lane.absences[-1].sealed_ms
+            feed.probed_at = now
+            feed.probe = self._links.call(
+                lane.site, lambda client: client.membership()[0] == log and client.newest_ms() >= sealed_ms
+            )
+        if not feed.probe.done():
+            return now - feed.probed_at >= _PROBE_S
+        if feed.probe.exception() is not None or not feed.probe.result():
+            return True
+
+        if not feed.lacks_stamps:
+            _LOG.warning("sealed site %s has events before its seal that wait for stamps. Start its job", lane.site)
+        feed.lacks_stamps = True
+        if now - feed.probed_at >= RETRY_S:
+            feed.probe = None
+        return False
+
+    def reads(self) -> dict[str, SiteRead]:
+        """Return how far each site has been read, from which `totalorder sites seal` chooses its time."""
+        now, found = self._links.now(), {}
+        for site, lane in self.merge.lanes.items():
+            silent_s = now - self._feeds[site].moved_at if site in self._feeds else 0.0
+            found[site] = SiteRead(lane.frontier_ms, lane.event_ms, 1000 * int(silent_s))
+        return found
 
     @property
     def is_stalled(self) -> bool:

@@ -333,6 +333,7 @@ class Subscription:
             passed_ms=self._passed_ms if self._is_tolerant else None,
             stored=self.stored is not None,
             restart=self.restart,
+            reads=self.stream.reads(),
         )
 
     def save(self) -> None:
