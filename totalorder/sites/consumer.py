@@ -4,6 +4,7 @@ from abc import abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import compress
 from typing import Any
 
 from totalorder.errors import Error, SettingsError
@@ -100,6 +101,9 @@ class FederationSource(StreamSource):
     def _note(self, part: SitePart) -> None:
         """Record that the application receives these items."""
 
+    def _note_filtered(self, passes: list[bool]) -> None:
+        """Record which of the next events have passed the filter."""
+
     def take(self) -> SiteItem | None:
         """See StreamSource."""
         return parts[0].made(0) if (parts := self._ready(1)) else None
@@ -142,8 +146,9 @@ class FederationSource(StreamSource):
             before = lane.size
             delivery, items, is_redelivered = self._take(lane, max_events)
             if self.selection is not None and not is_lost:
-                passed = [item for item in items if self.selection.passes(payload_of(item))]
-                items, dropped = passed, dropped + len(items) - len(passed)
+                passes = [self.selection.passes(payload_of(item)) for item in items]
+                self._note_filtered(passes)
+                items, dropped = list(compress(items, passes)), dropped + passes.count(False)
             if items:
                 found.append(self._deliver(delivery, items, is_redelivered=is_redelivered))
                 max_events, size = max_events - len(items), size + before - lane.size

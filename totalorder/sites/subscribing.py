@@ -92,6 +92,10 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         if self._receipts is not None:
             self._receipts.note(part)
 
+    def _note_filtered(self, passes: list[bool]) -> None:
+        if self._receipts is not None:
+            self._receipts.note_filtered(passes)
+
     def _acknowledged(self) -> int:
         """Return the number of the last delivery that is acknowledged and, with a store, committed."""
         return self.subscription.acknowledged if self.subscription.stored is None else self.committed_sequence()

@@ -5,7 +5,7 @@ receipts name the subscriber `<id>@<federation>`. Their nonce starts with "sites
 were tagged out_of_order. An explicit start can go back in the order, so the audits must see another subscriber from
 then on: the name gets a colon and the generation. A receipt waits for its event's acknowledgement, or for the end of
 the process. That of a live event also waits for its stamp, and is dropped if the site's stream ends before that.
-Events that a filter drops have no delivery numbers here, and no receipts.
+An event that a filter drops has no receipt, but uses up a delivery index, so that the audits do not report a gap.
 """
 
 import time
@@ -47,6 +47,7 @@ class _Receipt(NamedTuple):
     is_late: bool
     stamp: AwaitedStamp | None
     sequence: int
+    place: int
     offset: int
     n: int
     g: int
@@ -95,12 +96,24 @@ class SiteReceipts:
         self._sending: dict[str, tuple[Future[None], int]] = {}
         self._send_at = 0.0
         self._last_acknowledged = 0
+        self._dropped = 0
+        self._dropped_before: deque[int] = deque()
+        """For each event that has passed the filter and is not noted yet, the value that `_dropped` had then."""
+
+    def note_filtered(self, passes: list[bool]) -> None:
+        """Record which of the next events have passed the filter. `note` must follow for those that have."""
+        for has_passed in passes:
+            if has_passed:
+                self._dropped_before.append(self._dropped)
+            else:
+                self._dropped += 1
 
     def note(self, part: SitePart) -> None:
         """Record the delivery of some events or a loss."""
         site, first, found = part.delivery.site, part.items[0], part.items[0].payload
         self.journal.note_taken(part.first)
         if first.g is None and first.stamp is None:
+            self._dropped_before.clear()
             return
         is_late, is_lost = part.delivery.is_late, isinstance(found, Lost)
         if first.row is None:
@@ -110,7 +123,8 @@ class SiteReceipts:
             records = found.records
         for sequence, item in enumerate(part.items, part.first):
             source, offset, n = records[item.row or 0]
-            numbers = sequence, offset, n, item.g or 0
+            dropped = self._dropped_before.popleft() if self._dropped_before else self._dropped
+            numbers = sequence, sequence + dropped, offset, n, item.g or 0
             receipt = _Receipt(
                 item.topic or source.topic, source, is_late, item.stamp, *numbers, part.is_redelivered, is_lost
             )
@@ -191,7 +205,7 @@ class SiteReceipts:
         topics = {topic: at for at, topic in enumerate(dict.fromkeys(one.topic for one in receipts))}
         sources = {source: at for at, source in enumerate(dict.fromkeys(one.source for one in receipts))}
         errors = {error: at for at, error in enumerate(dict.fromkeys(["", *(one.error for one in results)]))}
-        sequence, offset, n, g, redelivered, lost = np.array([one[4:] for one in receipts], np.int64).T
+        sequence, index, offset, n, g, redelivered, lost = np.array([one[4:] for one in receipts], np.int64).T
         delivered_ms, outcome, attempts, inferred = np.array([one[1:] for one in results], np.int64).T
         return Receipts(
             domain=self._federation.site(site).domain,
@@ -201,6 +215,7 @@ class SiteReceipts:
             sources=tuple(sources),
             generation=np.full(len(rows), self._process.generation, np.int64),
             sequence=sequence,
+            index=index,
             topic=np.array([topics[one.topic] for one in receipts], np.int64),
             source=np.array([sources[one.source] for one in receipts], np.int64),
             offset=offset,

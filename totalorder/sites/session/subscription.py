@@ -247,7 +247,7 @@ class Subscription:
             self.ownership.sites = {self.ownership.home, *all_topics(self._schedule)}
             self._directory.keep({*self.ownership.sites, *self.stream.watched})
             progress = self._progress()
-        self._submit(None if progress == self._saved else progress, now)
+        self._submit(progress, now)  # also if unchanged, because its age shows `status` that the process runs
 
     def _submit(self, progress: Progress | None, now: float) -> None:
         """Start writing `progress`, if there is any, and checking for a successor."""
