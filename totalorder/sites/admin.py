@@ -11,7 +11,8 @@ from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateErro
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core import seals
 from totalorder.sites.core.membership import NEVER, NOTICE_MS, Member, Rejoin, Seal
-from totalorder.sites.core.saved import REJOIN, encode_saved, key_of, key_prefix, missed_records
+from totalorder.sites.core.moving_home import missed_records
+from totalorder.sites.core.saved import REJOIN, encode_saved, key_of, key_prefix
 from totalorder.sites.core.seals import Effect, IdState
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.health import SiteStatus, site_statuses

@@ -12,18 +12,22 @@ from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Topics, topic_names
 from totalorder.sites.events import SitePart, is_from, last_delivery
 from totalorder.sites.session.client import KafkaSiteClient
-from totalorder.sites.session.directory import WAIT_S
+from totalorder.sites.session.directory import WAIT_S, at_site
 from totalorder.sites.session.receipts import SiteReceipts
 from totalorder.sites.session.subscription import Subscription
+from totalorder.sites.session.tracker import FederationTracker
 from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
 from totalorder.subscriber.api.dead_letter import DeadLetterWriter, SideReader
-from totalorder.subscriber.api.source import Delivered, SubscriptionSource
+from totalorder.subscriber.api.domain_source import connect
+from totalorder.subscriber.api.source import Delivered
+from totalorder.subscriber.api.standby_source import StandbySource
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.monitor import Changed, Granted
 from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.refusals import check_options
-from totalorder.subscriber.validation import check_name
+from totalorder.subscriber.standby.election import Candidate
+from totalorder.subscriber.validation import check_choice, check_name, checked_topics
 
 _STAMP_WAIT_S = 10.0
 """How long a live event waits for its stamp before it is parked without one."""
@@ -33,12 +37,13 @@ _MAX_ID_CHARS = 80
 """This leaves room for the name that receipts give the id."""
 
 
-class FederationSubscriptionSource(FederationSource, SubscriptionSource):
+class FederationSubscriptionSource(FederationSource, StandbySource):
     """Delivers the events of several sites to a subscriber id, in the federation's order."""
 
     def __init__(self, options: Options, guard: CallGuard) -> None:
         options.check(Kind.FEDERATION_SUBSCRIBER)
         super().__init__(options)
+        options = self.options = replace(options, topics=options.topics and checked_topics(options.topics))
         chosen, self._guard = self._topics_of(options.topics), guard
         check_name(options.id, self.name)
         if len(options.id) > _MAX_ID_CHARS:
@@ -47,10 +52,15 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         self._check_point("initial", options.initial, "now", "earliest")
         self._nonce, self.subscription = options.nonce, Subscription(self.stream, options)
         self._drain_ms: int | None = None
+        self._tracker = FederationTracker(self.subscription, options.home)
+        check_choice("standby", options.standby, False, True)  # type: ignore[arg-type]
+        if options.standby:
+            self._await_turn_at_home(chosen)
         try:
             self.subscription.start(chosen)
         except BaseException:
             self.stream.close()
+            self._end_turn()
             raise
         self.marks = None if self.subscription.stored is None else self.subscription.stored.marks
         process = self.subscription.ownership.process, self.subscription.restart
@@ -61,6 +71,23 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         self._in_force = self.stream.merge.schedule[0].topics
         """The topics that `on_change` was last given."""
         self._report_grant()
+        self._respond_to_standbys()
+
+    def _await_turn_at_home(self, topics: Topics) -> None:
+        """The digest leaves out the sites of a bare topic name, so that replicas can change their files in turn."""
+        options, home = self.options, self._federation.site(self.subscription.ownership.home)
+        if home.name not in topics:
+            raise SettingsError(
+                f"Home has no topics: a standby's home must be one of {', '.join(topics)}, not {home.name!r}",
+                remedy="Pass the nearest of those sites as home (--home)",
+            )
+        where: dict[str, Any] = {"domain": home.domain, "bootstrap_servers": home.bootstrap_servers}
+        at_home = replace(options, federation=self._federation, kafka=home.kafka, **where)
+        me = Candidate.of(options.nonce, list(options.topics or ()), None)
+        try:
+            self._await_turn(connect(at_home), me, at_home)
+        except Error as error:
+            raise at_site(home.name, error) from None
 
     def _report_grant(self) -> None:
         generation = self.subscription.ownership.process.generation
@@ -72,6 +99,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         if self._receipts is not None:
             self._receipts.send()
         lane, merge = self.subscription.peek(), self.stream.merge
+        self._tracker.polls(reads_store=False)
         if (topics := merge.schedule[0].topics) is not self._in_force:
             if topics != self._in_force:
                 self.news.append(Changed(g=0, topics=topic_names(topics)))
@@ -83,6 +111,21 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
             if self._drain_ms <= merge.complete_ms or (lane is not None and lane.next_ms > self._drain_ms):
                 self.is_stopped = True
         return None if self.is_paused or (self.is_draining and self.is_stopped) else lane
+
+    def _ready(self, max_events: int) -> list[SitePart]:
+        if self._tracker.requests:
+            self._tracker.polls(reads_store=True)
+        return super()._ready(max_events)
+
+    @property
+    def tracker(self) -> FederationTracker:
+        """See SubscriptionSource."""
+        return self._tracker
+
+    @property
+    def progress(self) -> object:
+        """See StreamSource. It changes when a `sync` starts to wait for an acknowledgement."""
+        return self._tracker.delivered_calls
 
     def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, list[Item], bool]:
         return self.subscription.take(lane, max_events)
@@ -108,6 +151,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         """See SubscriptionSource."""
         self._notify_listeners()
         self.subscription.peek()
+        self._tracker.polls(reads_store=True)
         self.stream.wait(timeout_s)
 
     def check_successor(self) -> None:
@@ -251,4 +295,7 @@ class FederationSubscriptionSource(FederationSource, SubscriptionSource):
         if self._receipts is not None:
             with suppress(Error):
                 self._receipts.finish(waits=isinstance(failure, HandlerFailed | None))
-        self.subscription.close(saves=not isinstance(failure, Fenced | Interrupted | Defect))
+        try:
+            self.subscription.close(saves=not isinstance(failure, Fenced | Interrupted | Defect))
+        finally:
+            self._end_turn()

@@ -84,7 +84,6 @@ _ONE_CLUSTER = "A consumer group has offsets in only one cluster. Leave it out"
 _NO_OFFSETS = "A consumer group's offsets may lie inside a transaction. Leave it out, and start at the earliest event"
 _END = 'It needs the end offsets of one Kafka cluster. Use "now", which can lack the newest events, or read one domain'
 _PLAIN_TIME = "Use a plain time or a position, or read one domain from Kafka"
-_ONE_PROCESS = "List the topics, and run one process under a supervisor that restarts it"
 _RELAY_DOMAIN = "A relay serves one domain"
 
 
@@ -141,7 +140,7 @@ OPTIONS: Mapping[str, Row] = {
     "pattern": Row(
         _SUBSCRIBER | _READER | _EXPORT | _DATAFRAME,
         _sites("List the topics")
-        | _sites_export(_ONE_PROCESS)
+        | _sites_export("List the topics")
         | _relay("Name the topics, or none for all")
         | _transactions()
         | _cdc_export(),
@@ -162,7 +161,7 @@ OPTIONS: Mapping[str, Row] = {
     # The subscription.
     "id": Row(_WITH_ID, _NO_STATE),
     "positions": Row(_SUBSCRIBERS | _TRANSACTIONS, _NO_STATE),
-    "standby": Row(_WITH_GRANT, _sites() | _sites_export(_ONE_PROCESS)),
+    "standby": Row(_WITH_ID, _NO_STATE),
     "lease_s": Row(
         _SUBSCRIBER | _TRANSACTIONS,
         _sites("An id of a federation holds nothing at the sequencers, so it needs no lease"),
@@ -316,6 +315,14 @@ COMBINATIONS: tuple[Combination, ...] = (
             "A standby cannot have {start}: every takeover would start there again",
             f"Use initial= (--initial) for a new id. Otherwise apply {_START_ONCE}",
         ),
+    ),
+    Combination(
+        ("federation", "standby"),
+        Refusal(
+            "A standby of a federation needs a home: the processes of an id hold their election there",
+            "Pass the nearest site of the topics as home (--home)",
+        ),
+        unless=("home",),
     ),
     Combination(("standby", "transport"), Refusal("A standby needs a Kafka client of its own", "Omit transport")),
     Combination(

@@ -564,7 +564,7 @@ def test_a_recreated_domain_is_refused(shop):
     [
         *(({name: "x"}, f"Not available with federation=: {name}") for name in ("domain", "pattern", "control_key")),
         ({"lease_s": 5}, "Not available with federation=: lease_s"),
-        ({"standby": True}, "Not available with federation=: standby"),
+        ({"standby": True}, "A standby of a federation needs a home"),
         ({"max_wait_ms": 5, "positions": to.SqlitePositions("unused.db")}, "positions= cannot be used with"),
         ({"start": to.Position("d", "log", 1)}, "Position belongs to one domain"),
         ({"start": to.FederationPosition("other", 0, 0, 0, 0, ())}, "Position belongs to another federation"),

@@ -35,18 +35,21 @@ class DomainEnds:
         self._client.close()
         self._reader.close()
 
-    def ends(self, topics: frozenset[str], pattern: str | None, topic_by: str) -> dict[Source, int]:
+    def ends(
+        self, topics: frozenset[str], pattern: str | None, topic_by: str, also: frozenset[str] = frozenset()
+    ) -> dict[Source, int]:
         """Returns the last stable offsets of all partitions that can hold events of these pub/sub topics.
 
         `topic_by` is empty if it is unknown. Unless it is "topic", any Kafka topic of the domain can hold them.
+        The result includes the Kafka topics in `also`.
         """
-        given = topics, pattern, topic_by
+        given = topics, pattern, topic_by, also
         if self._selected[0] != given or time.monotonic() >= self._selected[1]:
             listed = TopicList(frozenset(), topic_by) if topic_by == "topic" else self._listed()
             topic_by, names = topic_by or listed.topic_by or "", listed.names - self._own
             if topic_by in ("topic", ""):
                 names = frozenset(filter(_KAFKA_NAME.fullmatch, topics if topic_by else topics | names))
-            selection = Selection(names, pattern if topic_by in ("topic", "") else None, self._own)
+            selection = Selection(names | also, pattern if topic_by in ("topic", "") else None, self._own)
             self._selected = given, math.inf if topic_by == "topic" else time.monotonic() + _RELIST_S, selection
         return self._client.current_ends(self._selected[2])
 

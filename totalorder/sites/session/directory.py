@@ -1,7 +1,8 @@
 """Keeps track of which sites are members and which are sealed, and sends requests to several sites at once."""
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
+from copy import copy
 from typing import NamedTuple, TypeVar
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
@@ -34,6 +35,8 @@ class SiteDirectory:
         self._polls: dict[str, _Poll] = {}
         self._verified: set[str] = set()
         self._failures: dict[str, Error] = {}
+        self._counts: dict[str, int] = {}
+        """The number of membership records that have been read at each site."""
 
     def connect(self, sites: Iterable[str], timeout_s: float) -> None:
         """Wait until each site is verified as a member, or is known to be sealed.
@@ -70,6 +73,13 @@ class SiteDirectory:
         is_sealed = self.membership.is_sealed
         return is_sealed(site) and not all(map(is_sealed, self._due))
 
+    def has_read(self, counts: Mapping[str, int]) -> bool:
+        """Return whether this many membership records have been read at each site. If not, read them again soon."""
+        unread = [site for site, count in counts.items() if site in self._due and count > self._counts.get(site, 0)]
+        unread = [site for site in unread if not self.is_skipped(site)]
+        self._due |= dict.fromkeys(set(unread) - self._failures.keys(), 0.0)
+        return not unread
+
     def check(self) -> None:
         """Raise the error of a site that is no longer the member that it was."""
         for site in self._due:
@@ -100,6 +110,7 @@ class SiteDirectory:
             self._failures[site] = error
             return
         entries = self._add(values)
+        self._counts[site] = len(values)
         try:
             self.membership.check_site(site, log, entries)
         except SettingsError as error:
@@ -129,8 +140,11 @@ class SiteDirectory:
         timeout_s: float,
         *,
         skips: bool = True,
+        needs: str = "",
     ) -> dict[str, T]:
         """Make a request at each site, with retries, and return the results. With `skips`, sealed sites are left out.
+
+        The site `needs` is never left out.
 
         Raises:
             BrokerUnavailable: A site did not respond in time.
@@ -140,7 +154,7 @@ class SiteDirectory:
         results: dict[str, T] = {}
         while True:
             for site in list(due):
-                if skips and self.is_skipped(site):
+                if skips and site != needs and self.is_skipped(site):
                     del due[site]
                 elif site not in running:
                     if self.links.now() >= due[site]:
@@ -160,6 +174,15 @@ class SiteDirectory:
 
     def _start(self, site: str, request: Callable[[str, KafkaSiteClient], T]) -> "Future[T]":
         return self.links.call(site, lambda client: request(site, client))
+
+
+def at_site(site: str, error: Exception) -> Exception:
+    """Return the error with the name of its site."""
+    if not isinstance(error, Error) or repr(site) in error.what:
+        return error
+    named = copy(error)
+    Error.__init__(named, f"{error.what} (site {site!r})", remedy=error.remedy)
+    return named
 
 
 def unreachable(site: str, timeout_s: float, cause: Error | None) -> BrokerUnavailable:

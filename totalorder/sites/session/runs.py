@@ -57,3 +57,13 @@ class TimedRun:
 def payload_of(item: Item) -> Any:
     """Return the Event, Lost or Gap that an item stands for."""
     return item.payload if item.row is None else item.payload.events[item.row]
+
+
+def record_of(item: Item) -> tuple[Source, int] | None:
+    """Return the Kafka partition and offset of an event, or None for a loss."""
+    if item.row is not None:
+        source, offset, _ = item.payload.records[item.row]
+        return source, offset
+    if isinstance(event := item.payload, Event):
+        return Source(event.kafka_topic, event.topic_id, event.partition), event.offset
+    return None

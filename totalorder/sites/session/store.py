@@ -17,6 +17,7 @@ from totalorder.sites.core.saved import KEY_PREFIX, Process
 from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.other_order import check_other_orders
 from totalorder.subscriber.positions.store import Holder, PositionStore, check_held
+from totalorder.subscriber.standby.forwarder import is_database
 
 MAX_CHARS = 300
 """The width of the table's column for the position."""
@@ -30,6 +31,7 @@ class StoredPosition:
 
     def __init__(self, store: PositionStore, federation: str, subscriber: str) -> None:
         self._store, self.adopts = store, store.adopt
+        self._federation, self._is_limited = federation, is_database(store)
         self._holder = Holder(id=subscriber, domain=KEY_PREFIX + federation, generation=0, nonce="")
         self._claimed: FederationPosition | None = None
         self.sequence = 0
@@ -58,10 +60,10 @@ class StoredPosition:
 
     def begin(self, position: FederationPosition, start: object = "saved") -> None:
         """Set the position from which this process starts. Raises Fenced if another one has just created the row."""
-        if self._claimed is None and not self._store.begin(self._holder, _fitting(position)):
+        if self._claimed is None and not self._store.begin(self._holder, self._fitting(position)):
             check_held(self._holder, self._store.read(self._holder))
         self.marks = Marks(self._store, self._holder)
-        move = None if self._claimed is None or self._claimed == position else (self._claimed, _fitting(position))
+        move = None if self._claimed is None or self._claimed == position else (self._claimed, self._fitting(position))
         self.marks.take_over(discards=start not in ("saved", self._claimed), move=move)
         self.done = position
 
@@ -74,7 +76,7 @@ class StoredPosition:
             )
         count = bisect_left(self._acked, sequence, key=itemgetter(0))
         before = self._acked[count - 1][1] if count else self.done
-        self._store.write(connection, self._holder, before, _fitting(position), forward=False)
+        self._store.write(connection, self._holder, before, self._fitting(position), forward=False)
         self._acked[count:] = [(sequence, position)]  # any later ones were rolled back
 
     def refresh(self) -> None:
@@ -94,28 +96,26 @@ class StoredPosition:
             return
         later = () if waits else (StoreUnavailable, NotCommitted, AlreadyDone)
         with suppress(*later):
-            self._store.move(self._holder, self.done, _fitting(position), waits=waits, forward=False)
+            self._store.move(self._holder, self.done, self._fitting(position), waits=waits, forward=False)
             self.done, self._acked = position, []
 
+    def _fitting(self, position: FederationPosition) -> FederationPosition:
+        if self._is_limited and len(str(position)) > MAX_CHARS:
+            raise SettingsError(
+                f"Too many sites for a position store: the position needs more than {MAX_CHARS} characters",
+                remedy="Store str(event.position) in a column of your own, and resume with a Reader",
+            )
+        return position
 
-def _fitting(position: FederationPosition) -> FederationPosition:
-    if len(str(position)) > MAX_CHARS:
-        raise SettingsError(
-            f"Too many sites for a position store: the position needs more than {MAX_CHARS} characters",
-            remedy="Store str(event.position) in a column of your own, and resume with a Reader",
-        )
-    return position
+    def check_room(self, sites: list[str], *, is_live: bool) -> None:
+        """Raise SettingsError if a position of these sites could outgrow the column."""
+        if self._is_limited and not has_room(self._federation, sites, is_live=is_live):
+            raise SettingsError(
+                f"Too many sites for a position store: a position of {len(sites)} sites may not fit its column",
+                remedy="Store str(event.position) in a column of your own, and resume with a Reader",
+            )
 
 
 def has_room(federation: str, sites: Iterable[str], *, is_live: bool) -> bool:
     """Return whether every position of these sites fits the column. The widths allow g up to 2^48."""
     return len(federation) + 44 + 72 * is_live + sum(len(site) + 48 for site in sites) <= MAX_CHARS
-
-
-def check_room(federation: str, sites: list[str], *, is_live: bool) -> None:
-    """Raise SettingsError if a position of these sites could outgrow the column."""
-    if not has_room(federation, sites, is_live=is_live):
-        raise SettingsError(
-            f"Too many sites for a position store: a position of {len(sites)} sites may not fit its column",
-            remedy="Store str(event.position) in a column of your own, and resume with a Reader",
-        )

@@ -3,7 +3,7 @@
 import logging
 import math
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
 from datetime import datetime
@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, Error, SequencerUnavailable, SettingsError
 from totalorder.sequencer.wire.names import log_digest
+from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core.membership import last_slice_time
 from totalorder.sites.core.merge import Lane, Merge, Tolerance
 from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition
@@ -62,6 +63,7 @@ class _Feed:
     probed_at: float = 0.0
     lacks_stamps: bool = False
     """Whether it was logged that the sealed site is reachable, and that its stream does not reach the seal."""
+    passed: Mapping[Source, int] | None = None
 
 
 class MergedStream:
@@ -231,7 +233,9 @@ class MergedStream:
                 if is_news:
                     feed.moved_at, feed.probe = now, None
                 if lane is not None:
-                    lane.add(*update, now)
+                    lane.add(update.items, update.frontier_ms, update.g, now)
+                if update.passed is not None:
+                    feed.passed = update.passed
                 if site in self.merge.watched:
                     self.merge.watched[site] = max(self.merge.watched[site], update.frontier_ms)
         except Error as error:
@@ -306,6 +310,13 @@ class MergedStream:
     def is_stalled(self) -> bool:
         """Whether a reported wait for a site has not ended."""
         return any(feed.warned_s for feed in self._feeds.values())
+
+    def passed(self, site: str) -> Mapping[Source, int]:
+        """Return the offsets below which a site's lane has received every event of its current topics."""
+        feed = self._feeds.get(site)
+        if feed is None or feed.passed is None or feed.topics != self.merge.topics.get(site):
+            return {}
+        return feed.passed
 
     def waits(self) -> list[SiteWait]:
         """Return the sites that could still send the next event."""

@@ -17,8 +17,9 @@ from totalorder.sites.core.position import AFTER_ALL, FederationPosition
 from totalorder.sites.core.saved import Progress, Reservation, Saved, position_unknown
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics, remaining
 from totalorder.sites.session.directory import RETRY_S
-from totalorder.sites.session.ownership import Ownership
-from totalorder.sites.session.store import StoredPosition, check_room
+from totalorder.sites.session.moving_home import MovingOwnership
+from totalorder.sites.session.ownership import FixedOwnership, Ownership
+from totalorder.sites.session.store import StoredPosition
 from totalorder.sites.session.stream import MergedStream
 from totalorder.subscriber.monitoring.slow_saves import SlowSaves
 from totalorder.subscriber.options import Options
@@ -51,10 +52,14 @@ class Subscription:
         federation, store = stream.directory.federation, options.positions
         self.stream, self._options = stream, options
         self.stored = None if store is None else StoredPosition(store, federation.name, options.id)
-        self._home = None if options.home is None else federation.site(options.home).name
+        home = None if options.home is None else federation.site(options.home).name
         self.set_concurrent(is_concurrent=False)
         self._directory, self._links = stream.directory, stream.directory.links
-        self.ownership = Ownership(stream.directory, options.id, options.nonce)
+        self.ownership: Ownership
+        if options.standby and home is not None:
+            self.ownership = FixedOwnership(stream.directory, options.id, options.nonce, home)
+        else:
+            self.ownership = MovingOwnership(stream.directory, options.id, options.nonce, home)
         self.last_delivered = self.acknowledged = 0
         """The numbers of the last delivery to the application and of the last acknowledged one."""
         self.restart = 0
@@ -89,7 +94,7 @@ class Subscription:
             members = self._directory.membership.members
             self.stored.check_other_orders([members[site].log for site in topics if site in members])
         after, resumes = self.stored.generation() if self.stored else 0, start == "saved"
-        former = self.ownership.take_over(topics, self._home, after=after, resumes=resumes, timeout_s=timeout_s)
+        former = self.ownership.take_over(topics, after=after, resumes=resumes, timeout_s=timeout_s)
         progress = None if former is None else former.progress
         position = self.stored.claim(self.ownership.process) if self.stored else None
         self._schedule = (Phase(0, topics),)
@@ -101,8 +106,9 @@ class Subscription:
         if resumes and progress is not None:
             position, self._schedule = self._resume_from(progress, position), progress.schedule
         elif not resumes or position is None:
-            if resumes and (skipped := sorted(topics.keys() - self.ownership.claimed)):
-                raise position_unknown(skipped[0])
+            skipped = topics.keys() - self.ownership.claimed
+            if resumes and (unknown := sorted(site for site in skipped if not self._directory.membership.is_new(site))):
+                raise position_unknown(unknown[0])
             position = self.stream.locate(topics, self._options.initial if resumes else start)
         self._position = position
         self.stream.begin(position, self._schedule)
@@ -156,8 +162,7 @@ class Subscription:
 
     def _check_room(self, topics: Topics) -> None:
         if self.stored is not None:
-            sites = sorted({*topics, *all_topics(self._schedule)})
-            check_room(self._directory.federation.name, sites, is_live=self._options.live)
+            self.stored.check_room(sorted({*topics, *all_topics(self._schedule)}), is_live=self._options.live)
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
@@ -175,7 +180,7 @@ class Subscription:
         """Replace the topics at one time for all sites. Without topics, the subscription ends then."""
         timeout_s = self._options.start_timeout_s
         self._directory.connect(topics, timeout_s)
-        self.ownership.extend(topics.keys() - self.ownership.sites, self._history, timeout_s)
+        self.ownership.extend(topics, self._history, timeout_s)
         self._append(topics)
         self._publish()
 
@@ -202,7 +207,7 @@ class Subscription:
         self._publish()
 
     def _publish(self) -> None:
-        self.ownership.sites |= all_topics(self._schedule).keys()
+        self.ownership.use(all_topics(self._schedule))
         self._saved = self._progress()
         self.ownership.publish(self._saved, self._options.start_timeout_s)
 
@@ -244,8 +249,8 @@ class Subscription:
         progress = None
         if now >= self._save_at:
             self._save_at = now + _REFRESH_S
-            self.ownership.sites = {self.ownership.home, *all_topics(self._schedule)}
-            self._directory.keep({*self.ownership.sites, *self.stream.watched})
+            self.ownership.use(sites := all_topics(self._schedule), only=True)
+            self._directory.keep({*sites, *self.ownership.sites, *self.stream.watched})
             progress = self._progress()
         self._submit(progress, now)  # also if unchanged, because its age shows `status` that the process runs
 
@@ -320,6 +325,11 @@ class Subscription:
         elif self.acknowledged == self.last_delivered:
             self._position = self.stream.merge.position()
         return self._position
+
+    @property
+    def known_acknowledged(self) -> int:
+        """The number of the last delivery that is known to be acknowledged, or committed. Safe in any thread."""
+        return self.acknowledged if self.stored is None else self.stored.sequence
 
     def _progress(self) -> Progress:
         position = self.position

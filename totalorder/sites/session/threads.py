@@ -7,7 +7,7 @@ decisions are made in the application's thread.
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from operator import attrgetter
@@ -22,6 +22,7 @@ from totalorder.sites.core.position import UNKNOWN_G, Cursor, Within
 from totalorder.sites.core.stamps import AwaitedStamps
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.client import KafkaSiteClient, reader_arguments
+from totalorder.sites.session.ends import EndsPool, SiteEnds
 from totalorder.sites.session.runs import TimedRun
 from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber.batch import bytes_of
@@ -37,11 +38,15 @@ _CLOSE_S = 5.0
 
 
 class Update(NamedTuple):
-    """The next items of a site's stream, with the arguments of `Lane.add`."""
+    """The next items of a site's stream, with the arguments of `Lane.add`.
+
+    With `passed`, the stream has sent every event below these offsets.
+    """
 
     items: Sequence[Item]
     frontier_ms: int
     g: int
+    passed: Mapping[Source, int] | None = None
 
 
 class ThreadFollower:
@@ -130,6 +135,7 @@ class KafkaLinks:
         self._news = threading.Event()
         self._requests: dict[str, _Requests] = {}
         self._followers: list[ThreadFollower] = []
+        self._ends = {site.name: EndsPool(site, self._news.set) for site in federation.sites}
         self.now = time.monotonic
 
     def call(self, site: str, request: Callable[[KafkaSiteClient], T]) -> "Future[T]":
@@ -139,6 +145,14 @@ class KafkaLinks:
         result: Future[T] = Future()
         self._requests[site].queue.put((request, result))
         return result
+
+    def ends(self, site: str, topics: frozenset[str]) -> "Future[SiteEnds]":
+        """Request the end offsets of these topics. It is retried while the site is unreachable. Safe in any thread."""
+        return self._ends[site].request(topics)
+
+    def ends_outage(self, site: str) -> BrokerUnavailable | None:
+        """Return why that request is being retried, if it is."""
+        return self._ends[site].outage
 
     def follow(
         self, site: str, log: str, topics: frozenset[str], g: int, within: Within | None, cursor: Cursor | None = None
@@ -199,7 +213,8 @@ class KafkaLinks:
                     else:
                         items.append(self._item(site, *each, stamps))
                 frontier = (reader.frontier_ms, reader.frontier.g)
-                yield Update(items, *frontier) if items or frontier != last else None
+                passed = reader.passed() if frontier[0] > last[0] else None
+                yield Update(items, *frontier, passed) if items or frontier != last else None
                 last = frontier
 
     def _item(self, site: Site, slice_ms: int, found: Event | Lost, stamps: AwaitedStamps) -> Item:
@@ -230,6 +245,8 @@ class KafkaLinks:
             follower.close()
         for requests in self._requests.values():
             requests.queue.put(None)
+        for pool in self._ends.values():
+            pool.close()
         deadline = time.monotonic() + _CLOSE_S
         for thread in (*(one.thread for one in self._requests.values()), *(one.thread for one in self._followers)):
             thread.join(max(0.0, deadline - time.monotonic()))

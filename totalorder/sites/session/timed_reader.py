@@ -1,9 +1,10 @@
 """`TimedReader`: a Reader that also gives the slice time of each event, for a merge of several sites."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
+from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.session.runs import TimedRun
 from totalorder.subscriber.api.domain_reading import DomainReadingSource
@@ -21,6 +22,24 @@ from totalorder.subscriber.start import Start
 
 Timed = TimedRun | tuple[int, Event | Lost]
 """A run, or a single item after its slice time. A single event has its stamp."""
+
+
+class _Passed(Mapping[Source, int]):
+    """A copy of the offsets that the slices have passed. Another thread may read it while `numbers` grows."""
+
+    def __init__(self, numbers: Mapping[Source, int], offsets: Ints) -> None:
+        self._numbers, self._offsets = numbers, offsets.copy()
+
+    def __getitem__(self, source: Source) -> int:
+        if (number := self._numbers[source]) >= len(self._offsets):
+            raise KeyError(source)
+        return int(self._offsets.item(number))
+
+    def __iter__(self) -> Iterator[Source]:
+        return (source for source in list(self._numbers) if source in self)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
 
 
 class _RunReading(TimedReading):
@@ -127,6 +146,11 @@ class TimedReader(EventStream[Handed]):
     def poll_runs(self, timeout_s: float, max_events: int) -> list[Timed]:
         """Like `poll_timed`, but leave the events in columns."""
         return self._await(partial(self._source.take_timed, max_events), timeout_s, lambda: self.frontier_ms) or []
+
+    def passed(self) -> Mapping[Source, int]:
+        """Return the offsets at which the slices through `frontier_ms` end. Call it when that has just advanced."""
+        partitions = self._source.live.machine.queue.partitions
+        return _Passed(partitions.numbers, partitions.passed)
 
     @property
     def position(self) -> Position:

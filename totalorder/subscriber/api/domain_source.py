@@ -21,6 +21,20 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.stamped import StampedSession
 
 
+def connect(options: Options) -> Transport:
+    """Return a Kafka client for the domain that the options name."""
+    from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
+
+    own, timeout_s = DomainTopics(domain=options.domain).own(), min(CONNECT_TIMEOUT_S, options.start_timeout_s)
+    return options.transport or transport_of(options.client)(
+        options.bootstrap_servers, options.kafka, prompt=own, connect_timeout_s=timeout_s, **_limits(options)
+    )
+
+
+def _limits(options: Options) -> dict[str, Any]:
+    return {"outage_timeout_s": options.outage_timeout_s, "max_poll_records": options.max_buffered}
+
+
 class DomainSource(StreamSource):
     """Delivers from `_delivery`, which is a stamped session or a live session above one."""
 
@@ -31,7 +45,6 @@ class DomainSource(StreamSource):
         options.check_one_domain()
         super().__init__(options)
         self._cursor = Cursor(self, self.clock)
-        self._limits = {"outage_timeout_s": options.outage_timeout_s, "max_poll_records": options.max_buffered}
         self._topic_list = (
             None if options.transport else DomainTopicList(self.name, options.bootstrap_servers, options.kafka or {})
         )
@@ -42,18 +55,12 @@ class DomainSource(StreamSource):
         self.take_at_once = take if self.selection is None else partial(self._next_passing, self.selection, take)  # type: ignore[method-assign, assignment]
 
     def _connect(self) -> Transport:
-        from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
-
-        options, own = self.options, DomainTopics(domain=self.name).own()
-        timeout_s = min(CONNECT_TIMEOUT_S, options.start_timeout_s)
-        return options.transport or transport_of(options.client)(
-            options.bootstrap_servers, options.kafka, prompt=own, connect_timeout_s=timeout_s, **self._limits
-        )
+        return connect(self.options)
 
     def _connect_live(self) -> Transport:
         """Return the second Kafka client that live delivery needs."""
-        options, connect = self.options, live_transport_of(self.options.client)
-        return options.live_transport or connect(options.bootstrap_servers, options.kafka, **self._limits)
+        options, new = self.options, live_transport_of(self.options.client)
+        return options.live_transport or new(options.bootstrap_servers, options.kafka, **_limits(options))
 
     @abstractmethod
     def _is_ready(self) -> bool:

@@ -1,7 +1,6 @@
 """The source of a Subscriber of one domain."""
 
-import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +18,8 @@ from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
 from totalorder.subscriber.api.dead_letter import DeadLetterWriter, SideReader
 from totalorder.subscriber.api.domain_source import DomainSource
 from totalorder.subscriber.api.selection import Selection
-from totalorder.subscriber.api.source import Delivered, SubscriptionSource
+from totalorder.subscriber.api.source import Delivered
+from totalorder.subscriber.api.standby_source import StandbySource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, is_rebuilt
 from totalorder.subscriber.live.events import LiveBatch, LiveEvent
@@ -33,9 +33,7 @@ from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.session import Session
 from totalorder.subscriber.standby.election import Candidate
-from totalorder.subscriber.standby.turn import Turn
 from totalorder.subscriber.start import check_start
-from totalorder.subscriber.sync.call import SyncCall
 from totalorder.subscriber.sync.subscribing import SubscriptionTracker
 from totalorder.subscriber.validation import check_group, check_lease, check_name, checked_choice
 
@@ -47,13 +45,12 @@ _SKIP_S = 0.5
 """How often a store's position passes dropped events."""
 
 
-class DomainSubscriptionSource(DomainSource, SubscriptionSource):
+class DomainSubscriptionSource(DomainSource, StandbySource):
     """A subscription at a domain's sequencer, delivered by its stamps, or with `live` before they arrive."""
 
     session: Session
     _delivery: Session | LiveSubscription
     _live: LiveSubscription | None = None
-    _turn: Turn | None = None
     _commits: "GroupCommitter | None" = None
     _skip_at = 0.0
 
@@ -65,9 +62,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         self._acknowledged = 0
         """The number of the last delivery that the application has acknowledged."""
         if options.standby:
-            me = Candidate.of(options.nonce, choice.topics, options.pattern)
-            self._turn = Turn(self._connect(), me, options, is_working=lambda: not guard.failure)
-            self._turn.wait(options.start_timeout_s)
+            self._await_turn(self._connect(), Candidate.of(options.nonce, choice.topics, options.pattern), options)
         try:
             self._start(options, choice)
         except BaseException:
@@ -107,8 +102,7 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
             if options.group_id is not None:
                 self._start_commits()
             self._warn_of_unseen()
-            if self._turn is not None:
-                self._turn.respond(self._sync_for_standbys)
+            self._respond_to_standbys()
         except BaseException:
             self._end_commits(commits=False)
             self._end_turn()
@@ -137,18 +131,6 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
         committer, self._commits = self._commits, None
         if committer is not None:
             committer.close(commits=commits)
-
-    def _sync_for_standbys(self, wake: Callable[[], object]) -> SyncCall:
-        return SyncCall(self, self._guard, self._check_failure, math.inf, wake, needs_acks=True)
-
-    def _check_failure(self) -> None:
-        if (failure := self._guard.failure) is not None:
-            raise Error(failure.what, remedy=failure.remedy)  # raising it again would extend its traceback each time
-
-    def _end_turn(self) -> None:
-        turn, self._turn = self._turn, None
-        if turn is not None:
-            turn.end()
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -285,10 +267,6 @@ class DomainSubscriptionSource(DomainSource, SubscriptionSource):
 
     def _last_returned(self) -> int:
         return self._delivery.last_delivered if self.selection is None else self.selection.returned
-
-    def note_finished(self, sequence: int) -> None:
-        """See SubscriptionSource."""
-        self._tracker.note_finished(sequence)
 
     def position_after(self, event: Event) -> Any:
         """See SubscriptionSource. With `live`, the position waits for the event's stamp."""

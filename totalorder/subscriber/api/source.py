@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
-from totalorder.errors import Error, SettingsError
+from totalorder.errors import Error
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost
@@ -21,7 +21,7 @@ from totalorder.subscriber.positions.marks import Marks
 
 if TYPE_CHECKING:  # A Reader would load a Subscriber's whole session.
     from totalorder.subscriber.receipts.journal import DeliveryJournal
-    from totalorder.subscriber.sync.subscribing import SubscriptionTracker
+    from totalorder.subscriber.sync.waiting import SubscriberTracker
 
 Delivered = Event | Lost | EventBatch[Any]
 
@@ -211,15 +211,13 @@ class SubscriptionSource(StreamSource):
         """With concurrent handlers, saves are periodic."""
 
     @property
-    def tracker(self) -> "SubscriptionTracker":
-        """What `sync` and `catch_up` wait with. Raises SettingsError if this source has none."""
-        raise SettingsError(
-            "Not available with federation=: sync(), catch_up() and caught_up",
-            remedy="Subscribe to one site's domain, or use stop(drain=True) to receive what the sites have ordered",
-        )
+    @abstractmethod
+    def tracker(self) -> "SubscriberTracker[Any]":
+        """What `sync` and `catch_up` wait with."""
 
     def note_finished(self, sequence: int) -> None:
         """Note for `sync` that all deliveries through this number have taken effect. Safe in any thread."""
+        self.tracker.note_finished(sequence)
 
     def position_after(self, event: Event) -> Any:
         """Return a position that `position` reaches when the event is acknowledged, or None. Safe in any thread."""

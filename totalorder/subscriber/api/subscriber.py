@@ -447,7 +447,8 @@ class Subscriber(Hostable[Handed]):
         Raises:
             SyncTimeout: The time is up. The message names what is pending, and the Subscriber remains usable.
             SubscriptionEnded: The Subscriber is stopped, closed or unsubscribed.
-            SettingsError: It uses `federation`, or the domain has `min_subscriptions = 2`.
+            SettingsError: The domain has `min_subscriptions = 2`.
+            StateError: With `federation`, the site `home` is sealed. The Subscriber remains usable.
             Error: The caller is a handler or callback, or the Subscriber is paused or has failed, as with Fenced.
         """
         woken = threading.Event()

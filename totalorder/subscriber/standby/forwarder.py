@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from totalorder.errors import Error, StoreUnavailable, SubscriptionEnded
 from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.names import FEDERATION_PREFIX
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.positions.store import Holder, PositionStore
 from totalorder.subscriber.standby.channel import Receiver, Sender
@@ -170,8 +171,9 @@ class Forwarder:
 
         options = self._options
         assert options.positions is not None, "only a standby with a database forwards its calls"
+        order = options.domain if options.federation is None else FEDERATION_PREFIX + options.federation.name
         try:
-            row = options.positions.read(Holder(id=options.id, domain=options.domain, generation=0, nonce=""))
+            row = options.positions.read(Holder(id=options.id, domain=order, generation=0, nonce=""))
         except StoreUnavailable as error:
             remedy = "Check that it is available, and that the active process does not use another database"
             self._note(Reason(f"its database: {error.what}", remedy))

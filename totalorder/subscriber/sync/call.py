@@ -3,12 +3,12 @@
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Protocol
+from typing import Any, Protocol
 
 from totalorder.errors import Error, SubscriptionEnded
 from totalorder.subscriber.event import Event, Lost, event_label
-from totalorder.subscriber.sync.subscribing import SubscriptionTracker
-from totalorder.subscriber.sync.tracker import CHECK_S, Reason
+from totalorder.subscriber.sync.tracker import CHECK_S
+from totalorder.subscriber.sync.waiting import Reason, SubscriberTracker
 from totalorder.subscriber.validation import check_seconds
 
 _IDLE_S = 1.0
@@ -26,7 +26,7 @@ class _Source(Protocol):
     oldest_unfinished: Callable[[], Event | Lost | None]
 
     @property
-    def tracker(self) -> SubscriptionTracker: ...
+    def tracker(self) -> SubscriberTracker[Any]: ...
     def record_taken(self) -> None: ...
 
 
@@ -82,7 +82,7 @@ class SyncCall:
         """Block until Kafka has returned the end offsets. If that fails, the call is closed."""
         with ExitStack() as failing:
             failing.callback(self.close)
-            while self._request.rest is None and not self.is_done():
+            while not self._request.has_target and not self.is_done():
                 time.sleep(self.pause_s() / 50)
             failing.pop_all()
 
@@ -120,7 +120,7 @@ class SyncCall:
         now = time.monotonic()
         waited_s = now - self._began_at
         is_stuck = now - self._unfinished_since >= min(_IDLE_S, waited_s / 2)
-        if self._unfinished is not None and is_stuck and self._request.rest is not None:
+        if self._unfinished is not None and is_stuck and self._request.has_target:
             return Reason(f"the handler of {event_label(self._unfinished)}", _STUCK)
 
         is_idle = now - self._tracker.polled_at > min(_IDLE_S, self._timeout_s)

@@ -9,11 +9,12 @@ from totalorder.subscriber.live.subscribing import LiveSubscription
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.session import Session
 from totalorder.subscriber.sync.tracker import EndTracker, Request, Scope
+from totalorder.subscriber.sync.waiting import SubscriberTracker
 
 _WATCH_S = 2.0
 
 
-class SubscriptionTracker(EndTracker):
+class SubscriptionTracker(EndTracker, SubscriberTracker[Request]):
     """Tracks how far a subscription is delivered and acknowledged. Create it before the session is started.
 
     `live` is the session's live delivery. `returned` gives the number of the last delivery that passed the filter.
@@ -24,13 +25,9 @@ class SubscriptionTracker(EndTracker):
     ) -> None:
         super().__init__(options, self._current_scope)
         self._session, self._live, self._returned, session.watcher = session, live, returned, self
-        self.polled_at = 0.0
-        """When the polling thread last called `observe`."""
         self._finished = 0
         self._watched_until = 0.0
         self._grant: Grant | None = None
-        self._has_caught_up = False
-        self._readiness: Request | None = None
 
     def take_answer(self, answer: Answer, /) -> None:
         """See Observer."""
@@ -80,7 +77,7 @@ class SubscriptionTracker(EndTracker):
             horizon.acknowledge(self._finished)
             reads_store &= session.stored is not None and horizon.has_unacknowledged
             if reads_store and not is_idle:  # otherwise a backlog would cost one query per event
-                reads_store = any(one.rest and not horizon.rest(one.rest, horizon.delivered) for one in self.requests)
+                reads_store = self.awaits_acks
         if reads_store:
             session.committed_sequence()
         with self.lock:
@@ -107,23 +104,13 @@ class SubscriptionTracker(EndTracker):
                 if self.horizon.acknowledge(sequence):
                     self.settle()
 
+    @property
+    def awaits_acks(self) -> bool:
+        """See SubscriberTracker."""
+        with self.lock:
+            return any(one.rest and not self.horizon.rest(one.rest, self.horizon.delivered) for one in self.requests)
+
     def check_subscription(self) -> None:
         """Raise SubscriptionEnded if later events will not be delivered."""
         if self._session.subscription.is_over:
             raise self._session.subscription.ended()
-
-    def note_caught_up(self) -> None:
-        """Note that a wait has succeeded."""
-        self._has_caught_up = True
-
-    @property
-    def has_caught_up(self) -> bool:
-        """Whether any wait has succeeded. The first access starts one without a timeout."""
-        with self.lock:
-            if not self._has_caught_up:
-                request = self._readiness = self._readiness or self.open(lambda: None, needs_acks=True)
-                if request.error is not None:
-                    self._readiness = None
-                    raise request.error
-                self._has_caught_up |= request.is_done
-        return self._has_caught_up

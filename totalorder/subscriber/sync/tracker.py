@@ -7,12 +7,17 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from totalorder.errors import BrokerUnavailable, SettingsError, SyncTimeout
+from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.sequencer.wire.control import Answer, Retired
 from totalorder.sequencer.wire.stamps import KafkaTopic, StampedBatch
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.observer import Observer
 from totalorder.subscriber.sync.horizon import ORDER, Horizon, Offsets
+from totalorder.subscriber.sync.waiting import (
+    Reason as Reason,
+    Waiting,
+    unacknowledged,
+)
 from totalorder.text import few
 
 if TYPE_CHECKING:
@@ -33,32 +38,21 @@ class Scope(NamedTuple):
     g: int
 
 
-class Reason(NamedTuple):
-    """What a call waits for, and what the user can do about it."""
-
-    what: str
-    remedy: str
-
-    def timed_out(self, call: str, timeout_s: float) -> SyncTimeout:
-        """Return the error for the call with this name."""
-        return SyncTimeout(f"{call} timed out after {timeout_s:g} s: it waited for {self.what}", remedy=self.remedy)
-
-
 @dataclass(eq=False, slots=True)
-class Request:
-    """One caller's wait. `wake` is called, in any thread, when it is done or has failed."""
+class Request(Waiting):
+    """A wait for the end offsets of one domain."""
 
-    needs_acks: bool
-    wake: Callable[[], object]
     rest: Offsets | None = None
     """The offsets that are still pending, or None until Kafka has returned them."""
-    error: Exception | None = None
-    progress: object = None
-    stalled_s: float = 0.0
+
+    @property
+    def has_target(self) -> bool:
+        """See Waiting."""
+        return self.rest is not None
 
     @property
     def is_done(self) -> bool:
-        """Whether nothing is pending."""
+        """See Waiting."""
         return self.rest == {}
 
 
@@ -129,9 +123,7 @@ class EndTracker(Observer):
         """Add a wait for Kafka, and return the sum of those since the pending offsets or `g` last changed."""
         with self.lock:
             progress = g, sum(end - self.horizon.delivered.get(at, 0) for at, end in (request.rest or {}).items())
-        request.stalled_s = waited_s + (request.stalled_s if progress == request.progress else 0.0)
-        request.progress = progress
-        return request.stalled_s
+        return request.add_wait(waited_s, progress)
 
     def reason(self, request: Request, idle: str = "") -> Reason:
         """Return what a request waits for. `idle` is the remedy if nobody polls."""
@@ -153,8 +145,7 @@ class EndTracker(Observer):
                 "application keeps up. A pattern must not match topics outside the domain"
             )
         else:
-            what = "the application to acknowledge the events that it has received"
-            remedy = idle or "Check for a slow handler, a missing ack() or a transaction that is not committed"
+            return unacknowledged(idle)
         return Reason(what, remedy)
 
     def close(self) -> None:
