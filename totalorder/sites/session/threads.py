@@ -148,11 +148,11 @@ class KafkaLinks:
 
     def ends(self, site: str, topics: frozenset[str]) -> "Future[SiteEnds]":
         """Request the end offsets of these topics. It is retried while the site is unreachable. Safe in any thread."""
-        return self._ends[site].request(topics)
+        return self._ends[site].request(topics) if site in self._ends else Future()  # the file may lack a sealed site
 
     def ends_outage(self, site: str) -> BrokerUnavailable | None:
         """Return why that request is being retried, if it is."""
-        return self._ends[site].outage
+        return self._ends[site].outage if site in self._ends else None
 
     def follow(
         self, site: str, log: str, topics: frozenset[str], g: int, within: Within | None, cursor: Cursor | None = None
