@@ -11,6 +11,8 @@ All workers serve requests. One of them also applies the events, and another tak
 transaction at a time. With DATABASE_URL=postgresql+psycopg://user@host/bank, payments between different accounts
 overlap. Each database needs its own SUBSCRIBER_ID, and a new one starts with the earliest event.
 In PostgreSQL, set idle_in_transaction_session_timeout to about 10 s, so that a frozen worker loses its locks.
+
+In several regions (docs/guides/sites.md), only the settings differ: DOMAIN=bank-eu TOPICS=bank.ordered EXPORT=bank-eu.
 """
 
 import asyncio
@@ -18,7 +20,7 @@ import logging
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Annotated
+from typing import Annotated, Any
 
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import KafkaError
@@ -35,6 +37,15 @@ import totalorder as to
 DATABASE_URL = os.environ.get("DATABASE_URL", "sqlite+aiosqlite:///bank.db")
 KAFKA_SERVERS = os.environ.get("KAFKA_SERVERS", "localhost:9092")
 SUBSCRIBER_ID = os.environ.get("SUBSCRIBER_ID", "ledger")
+DOMAIN = os.environ.get("DOMAIN", "bank")
+TOPICS = os.environ.get("TOPICS", "deposits,transfers").split(",")
+EXPORT = os.environ.get("EXPORT") or None  # in a region: the id of the export that writes the ordered topic
+FEDERATION = os.environ.get("FEDERATION")  # without an export: the file of the sites to read directly
+SOURCE: dict[str, Any] = (
+    {"federation": FEDERATION, "home": os.environ.get("HOME_SITE")}
+    if FEDERATION
+    else {"domain": DOMAIN, "bootstrap_servers": KAFKA_SERVERS, "export": EXPORT}
+)
 BATCH_SIZE = int(os.environ.get("BATCH_SIZE", "100"))  # how many waiting payments may share a transaction
 TIMEOUT_S = 20  # long enough for another worker to take over
 
@@ -115,10 +126,9 @@ async def book(session: AsyncSession, payment: Deposit) -> bool:
 
 def new_subscriber() -> to.AsyncSubscriber[to.TypedEvent[Deposit]]:
     return to.AsyncSubscriber(
-        ["deposits", "transfers"],
+        TOPICS,
         id=SUBSCRIBER_ID,
-        domain="bank",
-        bootstrap_servers=KAFKA_SERVERS,
+        **SOURCE,
         initial="earliest",
         live=True,
         standby=True,  # another worker takes over if this one dies

@@ -20,6 +20,7 @@ from totalorder.export.cdc import CdcFeed
 from totalorder.export.events import EventFeed
 from totalorder.export.feed import SAVED, Feed, Restart
 from totalorder.export.limits import LOG
+from totalorder.export.responses import SyncResponses
 from totalorder.export.settings import ExportSettings
 from totalorder.export.topic import OrderedTopic
 from totalorder.kafka.producing.writer import MAX_ATTEMPTS, TransactionLost
@@ -29,6 +30,8 @@ from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.cancellation import cancelled_when
 
 _POLL_S = 0.25
+_NOTICE_S = 0.005
+"""How long an open transaction may delay a service's `sync`, if services have called it lately."""
 
 
 class Export:
@@ -108,7 +111,8 @@ class Export:
             self.state = self._feed.status
             LOG.info("exporting to %s after record %d", self.topic.name, self.topic.state.sequence)
             try:
-                self._copy(subscriber)
+                with closing(SyncResponses(self.settings, self.topic, subscriber)) as responses:
+                    self._copy(subscriber, responses)
             except TransactionLost as error:
                 self._check_successor(subscriber)  # Without one, the transaction or its id has only expired.
                 self._count_expiry()
@@ -116,17 +120,20 @@ class Export:
             finally:
                 self.state = "stopping"
 
-    def _copy(self, subscriber: Subscriber[Any]) -> None:
+    def _copy(self, subscriber: Subscriber[Any], responses: SyncResponses) -> None:
         feed, topic, interval_s, due = self._feed, self.topic, self.settings.commit_interval_ms / 1000, 0.0
         while not self._is_stopped and not subscriber.finished:
             now = self.polled_at = time.monotonic()
             self.state = feed.status
-            if topic.is_open and now >= due:
+            if topic.is_open and (now >= due or responses.is_awaited):
                 feed.commit()
             topic.check_active()
             topic.send_if_due()
+            timeout_s = _POLL_S
+            if topic.is_open:
+                timeout_s = min(_NOTICE_S if responses.is_expected else _POLL_S, due - now, topic.send_at - now)
             try:
-                for batch in feed.poll(min(_POLL_S, min(due, topic.send_at) - now) if topic.is_open else _POLL_S):
+                for batch in feed.poll(timeout_s):
                     self.polled_at = time.monotonic()
                     if due <= now:
                         due = self.polled_at + interval_s

@@ -15,15 +15,22 @@ from totalorder.kafka.headers import encode_headers, encode_varint, read_varints
 from totalorder.kafka.producing.encoding import bodies_of
 from totalorder.kafka.producing.partitioning import partition_of, partitions_of
 from totalorder.kafka.producing.spans import Spans, concatenated, decimals, sized, varints
+from totalorder.subscriber.api.ordered_records import (
+    ADDED,
+    LOST as LOST,
+    OFFSET as OFFSET,
+    PARTITION as PARTITION,
+    POSITION as POSITION,
+    SEQUENCE as SEQUENCE,
+    SITE as SITE,
+    TOPIC as TOPIC,
+)
 from totalorder.subscriber.batch import EventBatch, columns_of
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.events import LiveBatch, position_text
 from totalorder.subscriber.live_position import LivePosition, RecordRef
 
-TOPIC, PARTITION, OFFSET = "totalorder.topic", "totalorder.partition", "totalorder.offset"
-POSITION, SEQUENCE, SITE, LOST = "totalorder.position", "totalorder.sequence", "totalorder.site", "totalorder.lost"
-_ADDED = TOPIC, PARTITION, OFFSET, POSITION, SEQUENCE
 VERSION = 1
 Headers = Sequence[tuple[str, bytes | None]]
 _PART_EVENTS = 100
@@ -121,14 +128,14 @@ def headers_of(event: Event, sequence: int) -> list[tuple[str, Any]]:
     """Returns the event's own headers, followed by those that the export adds."""
     own = (*event.headers, (SITE, site)) if (site := getattr(event, "site", None)) else event.headers
     values = event.kafka_topic, event.partition, event.offset, position_text(event), sequence
-    return [*own, *zip(_ADDED, map(str, values), strict=True)]
+    return [*own, *zip(ADDED, map(str, values), strict=True)]
 
 
 def _headers(batch: EventBatch[Any], own: Spans, numbers: Ints) -> list[Spans | bytes]:
     """Returns `headers_of` for a batch, as the columns that `bodies_of` takes."""
     added = {SITE: _texts(sites)} if (sites := getattr(batch, "site", None)) else {}
     values = _kafka_topics(batch), decimals(batch.partition), decimals(batch.offset), _texts(batch.position_texts())
-    added.update(zip(_ADDED, (*values, decimals(numbers)), strict=True))
+    added.update(zip(ADDED, (*values, decimals(numbers)), strict=True))
     counts, starts = read_varints(np.frombuffer(own.data, np.uint8), own.starts)
     rest = Spans(own.data, starts, own.starts + own.sizes - starts)
     columns: list[Spans | bytes] = [varints(counts + len(added)), rest]

@@ -43,6 +43,8 @@ class OrderedTopic(StateWriter):
         """The numbers of events and of transactions that this object has committed."""
         self.uncommitted = 0
         """The number of events that were written since the last commit or takeover."""
+        self.committed_end = 0
+        """An offset of partition 0 that follows all committed records. Any thread may read it."""
         self._describe_at = 0.0
 
     @property
@@ -116,7 +118,7 @@ class OrderedTopic(StateWriter):
         self._place = records.Placement(self._settings.partition_by, len(ranges))
         self._next = [offsets.stop for offsets in ranges]
         """The offset at which each partition's next transaction should start."""
-        self._counts = [0] * len(ranges)
+        self._counts, self.committed_end = [0] * len(ranges), self._next[0]
         self._committed_lasts, self.uncommitted = list(self.state.lasts), 0
         return saved
 
@@ -207,6 +209,8 @@ class OrderedTopic(StateWriter):
         if self.state.since == self.state.sequence and (self.state.origin is None or self._resets):
             self.state.origin = state.get("position")
         super().commit(state | {"export": self.state.model_dump()})
+        if self.uncommitted:
+            self.committed_end = self._next[0] - 1  # the offset of the transaction's marker
         self.committed, self.commits, self.uncommitted = self.committed + self.uncommitted, self.commits + 1, 0
         self._committed_lasts = list(self.state.lasts)
 

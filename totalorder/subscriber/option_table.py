@@ -162,6 +162,10 @@ OPTIONS: Mapping[str, Row] = {
     "id": Row(_WITH_ID, _NO_STATE),
     "positions": Row(_SUBSCRIBERS | _TRANSACTIONS, _NO_STATE),
     "standby": Row(_WITH_ID, _NO_STATE),
+    "export": Row(
+        _SUBSCRIBER,
+        _sites("Subscribe to the export's ordered topic, in the domain that reads it") | _transactions(_LEAVE_OUT),
+    ),
     "lease_s": Row(
         _SUBSCRIBER | _TRANSACTIONS,
         _sites("An id of a federation holds nothing at the sequencers, so it needs no lease"),
@@ -324,6 +328,7 @@ COMBINATIONS: tuple[Combination, ...] = (
         ),
         unless=("home",),
     ),
+    Combination(("export", "pattern"), Refusal("Not available with export=: a pattern", "Name the ordered topic")),
     Combination(("standby", "transport"), Refusal("A standby needs a Kafka client of its own", "Omit transport")),
     Combination(
         ("live", "transport"),

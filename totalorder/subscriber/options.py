@@ -61,6 +61,7 @@ class Options:
     initial: Any = "now"
     group_id: str | None = None
     standby: bool = False
+    export: str | None = None
     lease_s: int = 86_400
     save_interval_s: float = 0.0
     positions: PositionStore | None = None

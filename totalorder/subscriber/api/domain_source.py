@@ -79,7 +79,7 @@ class DomainSource(StreamSource):
         """See StreamSource."""
         if not self._is_ready():
             return None
-        first, deliver = self._delivery.last_delivered + 1, self._delivery.deliver_next
+        first, deliver = self._delivery.last_delivered + 1, self._deliver_next
         try:
             item = deliver() if self.selection is None else self._next_passing(self.selection, deliver)
         finally:
@@ -88,6 +88,9 @@ class DomainSource(StreamSource):
         if item is not None:
             self._open_cursor()
         return item
+
+    def _deliver_next(self) -> Event | Lost | None:
+        return self._delivery.deliver_next()
 
     def _next_passing(self, selection: Selection, deliver: Callable[[], Event | Lost | None]) -> Event | Lost | None:
         for _ in range(self._delivery.available):

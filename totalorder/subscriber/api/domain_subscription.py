@@ -89,7 +89,7 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
         try:
             if options.live:
                 self._delivery = self._live = LiveSubscription(self.session, self._connect_live(), self.options)
-            self._tracker = SubscriptionTracker(self.session, self._live, options, self._last_returned)
+            self._tracker = self._new_tracker()
             if self._live is not None:
                 self._live.before_rest(self._tracker.before_rest)
             self.session.start(choice)
@@ -108,6 +108,9 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
             self._end_turn()
             self._close_sessions(save=False, failure=None)
             raise
+
+    def _new_tracker(self) -> SubscriptionTracker:
+        return SubscriptionTracker(self.session, self._live, self.options, self._last_returned)
 
     def _use_cursor(self) -> None:
         super()._use_cursor()

@@ -23,6 +23,7 @@ from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
 from totalorder.subscriber.api.event_stream import ITERATE_S
 from totalorder.subscriber.api.handler_host import BlockingHost, Hostable
+from totalorder.subscriber.api.ordered_source import OrderedTopicSource
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Handed, Lost, event_label, position_of
@@ -121,6 +122,9 @@ class Subscriber(Hostable[Handed]):
         standby: Whether to wait while another process with this id and `standby=True` is active, instead of taking
             over. The constructor then returns only after that process has closed, failed or been silent for 6 s. All
             such processes need the same topics or pattern, and `start="saved"`.
+        export: The id of the export that writes the ordered topic in `topics`, or "DOMAIN/ID" if it runs in another
+            domain of this cluster (docs/guides/sync.md). `sync` then covers the writes to the export's source topics,
+            `topic` of each event is its source topic, and the export's loss markers are losses (`on_lost`).
         lease_s: The subscription ends if no process renews it for this many seconds. 0 means never.
         save_interval_s: How often to save the acknowledged position to Kafka, in seconds. With 0, every `ack` saves it,
             which takes a few milliseconds unless you use `live` or `positions`. A subscriber that stays behind for that
@@ -209,6 +213,7 @@ class Subscriber(Hostable[Handed]):
         on_lost: Literal["fail", "skip"] = "fail",
         deserializer: Callable[[Event], Any] | None = None,
         standby: bool = False,
+        export: str | None = None,
         lease_s: int = 86_400,
         save_interval_s: float = 0.0,
         receipts: bool = True,
@@ -267,7 +272,8 @@ class Subscriber(Hostable[Handed]):
         self._id, self._store = options.id, options.positions
         source: SubscriptionSource
         if options.federation is None:
-            source = DomainSubscriptionSource(options, self._guard)
+            kind = DomainSubscriptionSource if options.export is None else OrderedTopicSource
+            source = kind(options, self._guard)
         else:
             from totalorder.sites.subscribing import FederationSubscriptionSource
 

@@ -1,9 +1,12 @@
 """Reads and writes an id's `messages` on its partition of the positions topic."""
 
+from contextlib import closing
 from typing import TYPE_CHECKING
 
-from totalorder.errors import Error
+from totalorder.errors import Error, SequencerUnavailable
+from totalorder.kafka.factory import transport_of
 from totalorder.kafka.transport import Partition
+from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.standby.messages import Message, decode_message, encode_message, key_of
 
@@ -75,3 +78,18 @@ class Sender:
         if self._writer is not None:
             self._writer.close()
             self._writer = None
+
+
+def connect(options: Options) -> tuple[Receiver, Sender]:
+    """Find the partition of the options' id and domain, and return its clients."""
+    topic = DomainTopics(domain=options.domain).positions
+    connector = transport_of(options.client)
+    with closing(connector(options.bootstrap_servers, options.kafka, outage_timeout_s=_TIMEOUT_S)) as transport:
+        count = transport.partitions(topic)
+    if not count:
+        raise SequencerUnavailable(
+            f"There is no topic {topic}", remedy="Check the domain's name, and that its sequencer uses these brokers"
+        )
+
+    partition = Partition(topic, stamps_partition(options.id, count))
+    return Receiver(options, partition), Sender(options, partition)

@@ -1,4 +1,4 @@
-"""The active process's side of a standby's `sync`."""
+"""The active process's side of a forwarded `sync`."""
 
 import threading
 import time
@@ -11,12 +11,13 @@ from totalorder.errors import Error
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.standby.channel import Receiver, Sender
 from totalorder.subscriber.standby.election import Candidate
-from totalorder.subscriber.standby.messages import MAX_TEXT_CHARS, REPEAT_S, Message
+from totalorder.subscriber.standby.messages import MAX_TEXT_CHARS, REPEAT_S, Committed, Message
 from totalorder.subscriber.sync.call import SyncCall
 from totalorder.subscriber.sync.tracker import CHECK_S, Reason
 
 OpenCall = Callable[[Callable[[], object]], SyncCall]
 """Starts a `sync` without a timeout. Its argument is the call's `wake`."""
+GetCommitted = Callable[[], Committed]
 MAX_ROUNDS = 32
 """Beyond this, a new round replaces the newest one. That delays a response, but never sends it early."""
 _WARN_S = 30.0
@@ -32,9 +33,13 @@ class _Round:
 
 
 class Rounds:
-    """Decides which responses are due. `nonce` identifies this process. Not thread-safe."""
+    """Decides which responses are due. `nonce` identifies this process. Not thread-safe.
 
-    def __init__(self, nonce: str, open_call: Callable[[], SyncCall]) -> None:
+    An export gives `committed`, which is called after a round is done.
+    """
+
+    def __init__(self, nonce: str, open_call: Callable[[], SyncCall], committed: GetCommitted | None = None) -> None:
+        self._committed = committed
         self._nonce = nonce
         self._open_call = open_call
         self.pending: list[_Round] = []
@@ -53,7 +58,9 @@ class Rounds:
             return self._reports(new, Reason(f"an error to be resolved: {error.what}", error.remedy), now)
 
         if done:  # a round also covers the requests of all earlier ones
-            return [replace(each, kind="done", active=self._nonce) for each in self._remove(slice(done)).values()]
+            committed = None if self._committed is None else self._committed()
+            covered = self._remove(slice(done)).values()
+            return [replace(each, kind="done", active=self._nonce, committed=committed) for each in covered]
         if new and now - self.pending[0].began_at >= REPEAT_S / 2:
             return self._reports(new, self.pending[0].call.reason(), now)
         return []
@@ -82,15 +89,27 @@ class Rounds:
 class Responder:
     """Reads requests in one thread and responds in another, so that a response never waits for a fetch."""
 
-    def __init__(self, receiver: Receiver, sender: Sender, me: Candidate, open_call: OpenCall) -> None:
+    def __init__(
+        self,
+        receiver: Receiver,
+        sender: Sender,
+        me: Candidate,
+        open_call: OpenCall,
+        committed: GetCommitted | None = None,
+    ) -> None:
         self._digest = me.digest
         self._requests: SimpleQueue[Message] = SimpleQueue()
         self._changed = threading.Event()
         self._closed = threading.Event()
-        self._rounds = Rounds(me.nonce, lambda: open_call(self._changed.set))
+        self._rounds = Rounds(me.nonce, lambda: open_call(self._changed.set), committed)
         self._warn_at = 0.0
         threading.Thread(target=self._read, args=[receiver], name="totalorder-standby-requests", daemon=True).start()
         threading.Thread(target=self._write, args=[sender], name="totalorder-standby-responses", daemon=True).start()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request awaits its response. Safe in any thread."""
+        return bool(self._rounds.pending)
 
     def close(self) -> None:
         """End the threads. They close their connections after their current requests."""
@@ -126,4 +145,4 @@ class Responder:
     def _back_off(self, error: Error) -> None:
         if not self._closed.wait(REPEAT_S) and time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + _WARN_S
-            LOG.warning("the active process cannot respond to sync() of its standbys, and retries: %s", error)
+            LOG.warning("the active process cannot respond to sync() of other processes, and retries: %s", error)

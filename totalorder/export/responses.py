@@ -1,0 +1,59 @@
+"""`SyncResponses`: an export's side of the `sync` of the services that read its topic (docs/adr/0083)."""
+
+import math
+import time
+from collections.abc import Callable
+from typing import Any
+
+from totalorder.export.settings import ExportSettings
+from totalorder.export.sources import domains_of
+from totalorder.export.topic import OrderedTopic
+from totalorder.subscriber import Subscriber
+from totalorder.subscriber.api.event_stream import StreamInternals
+from totalorder.subscriber.options import Options
+from totalorder.subscriber.standby.channel import connect
+from totalorder.subscriber.standby.election import Candidate
+from totalorder.subscriber.standby.messages import EXPORT_DIGEST, Committed
+from totalorder.subscriber.standby.responder import Responder
+from totalorder.subscriber.sync.call import SyncCall
+
+_EXPECTED_S = 10.0
+"""For this long after a request, another one is expected."""
+
+
+class SyncResponses:
+    """Responds from other threads until `close`. Create it once the subscriber has taken over the topic."""
+
+    def __init__(self, settings: ExportSettings, topic: OrderedTopic, subscriber: Subscriber[Any]) -> None:
+        self._topic, self._subscriber = topic, subscriber
+        self._requested_at = -math.inf
+        self._responder: Responder | None = None
+
+        home = domains_of(settings).get(settings.home or "") if settings.cdc is None else None
+        if home is not None and len(topic.state.first_offsets) == 1:
+            where: dict[str, Any] = {"domain": home.domain, "bootstrap_servers": home.servers, "kafka": home.kafka}
+            clients = connect(Options(topics=None, start="saved", id=settings.id, **where))
+            me = Candidate(nonce=StreamInternals(subscriber).source.options.nonce, digest=EXPORT_DIGEST, description="")
+            self._responder = Responder(*clients, me, self._open_call, self._committed)
+
+    def _open_call(self, wake: Callable[[], object]) -> SyncCall:
+        self._requested_at = time.monotonic()
+        return self._subscriber._sync_call(math.inf, wake, needs_acks=True)  # noqa: SLF001
+
+    def _committed(self) -> Committed:
+        return Committed(topic=self._topic.name, topic_id=self._topic.state.topic_id, end=self._topic.committed_end)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a service waits for a response."""
+        return self._responder is not None and self._responder.is_busy
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether a request is likely to come soon."""
+        return time.monotonic() < self._requested_at + _EXPECTED_S
+
+    def close(self) -> None:
+        """Stops responding."""
+        if self._responder is not None:
+            self._responder.close()
