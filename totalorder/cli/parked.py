@@ -56,7 +56,7 @@ def register(app: typer.Typer) -> None:
         "replay",
         help="Publish parked events to their topics again, and remove them from the dead-letter topic. Each becomes a "
         "NEW event at the end of the order, not at its original position, and every subscriber of the topic receives "
-        "it again.",
+        "it again. An event of an ordered topic goes to the topic from which it was exported.",
         short_help="Publish parked events again, as new ones.",
     )(replay)
     group.command("drop", help="Remove parked events from the dead-letter topic without replaying them.")(drop)
@@ -118,10 +118,14 @@ def replay(
 ) -> None:
     """Removes each event once its copy is durable. A crash in between leaves it both parked and published."""
     _check_chosen(places, everything=everything)
+
+    from totalorder.cli.replay_targets import ReplayTargets
+
     with _transport(topic, bootstrap_servers, kafka, client) as transport:
+        targets = ReplayTargets(transport, to)
         for entry, parked in _with_payloads(transport, _chosen(transport, topic, places)):
-            target = _target(transport, parked, to)
-            offset = transport.send(target, parked.key, parked.value, headers=parked.headers)
+            target, headers = targets.of(parked)
+            offset = transport.send(target, parked.key, parked.value, headers=headers)
             transport.send(entry.at, entry.about.key, None)
             place = f"{target.topic}[{target.number}]@{offset}"
             print(f"{entry.where}: {_event(entry.about)} is published again, as a new event at {place}", flush=True)
@@ -260,40 +264,6 @@ def _read(record: "Record") -> "ParkedEvent | WireError | None":
         return ParkedEvent.read(record)
     except WireError as error:
         return error
-
-
-def _is_internal(transport: "Transport", topic: str) -> bool:
-    """Returns whether a topic has the name of an internal topic, and that domain's control topic may exist."""
-    from totalorder.sequencer.wire.names import DomainTopics
-
-    domain, _, kind = topic.rpartition(".")
-    if not domain or f"d.{kind}" not in DomainTopics(domain="d").own():
-        return False
-    try:
-        return bool(transport.partitions(f"{domain}.control"))
-    except Error:  # ACLs may hide it.
-        return True
-
-
-def _target(transport: "Transport", parked: "ParkedEvent", to: str | None) -> "Partition":
-    """Returns the partition to publish to. It keeps the original number, so that the key stays in its partition."""
-    from totalorder.kafka.transport import Partition
-
-    about = parked.about
-    topic = about.kafka_topic if to is None else to
-    # Otherwise anyone who can write to the dead-letter topic could make the operator write to an internal topic.
-    if _is_internal(transport, topic):
-        raise Error(
-            f"{_event(about)} stays parked: {_shown(topic)} is an internal topic of a domain",
-            remedy="Give another topic with --to, or drop the event",
-        )
-    count = transport.partitions(topic)
-    if not count:
-        raise Error(
-            f"{_event(about)} stays parked: there is no topic {_shown(topic)}",
-            remedy="Give an existing topic with --to, or drop the event",
-        )
-    return Partition(topic, about.partition % count)
 
 
 def _event(about: "DeadLetterHeader") -> str:

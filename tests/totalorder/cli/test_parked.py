@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Callable
 
 import pytest
+from ordered_topics.simulated import copy_headers
 from sim.kafka import SimKafka, SimTransport
 
 from totalorder.cli.app import main
@@ -261,3 +262,47 @@ def test_replay_stops_at_an_event_that_was_dropped_meanwhile(kafka, run, monkeyp
     code, _, err = run("replay", PARKING, "--all")
     assert (code, "nothing is parked at 1@0" in err) == (1, True)
     assert [record.key for record in kafka.ever(Partition("orders", 1))] == [b"k0"]
+
+
+def make_ordered(kafka: SimKafka, state: bytes = b'{"v":1,"export":{}}') -> None:
+    """Create the topic `ordered`, with this state in its position topic."""
+    kafka.create("ordered", 1)
+    kafka.create("ordered.position", 1)
+    kafka.append(Partition("ordered.position", 0), key=b"position", value=state)
+
+
+@pytest.mark.parametrize("to", [(), ("--to", "orders")])
+def test_an_exported_event_is_replayed_to_its_source_topic(kafka: SimKafka, run: Run, to: tuple[str, ...]) -> None:
+    make_ordered(kafka)
+    park(kafka, 4, kafka_topic="ordered", headers=copy_headers("orders", partition=2, own=[("h", b"1")]))
+    assert run("replay", PARKING, "--all", *to)[0] == 0
+    assert [(each.key, each.headers) for each in kafka.logs[Partition("orders", 0)]] == [(b"k4", (("h", b"1"),))]
+    assert not kafka.logs.get(Partition("ordered", 0))
+
+
+@pytest.mark.parametrize(
+    ("state", "source", "to", "reason"),
+    [
+        (b'{"export":{}}', "orders", ("--to", "ordered"), "ordered is an ordered topic"),
+        (b'{"export":{}}', None, (), "ordered is an ordered topic"),
+        (b'{"export":{},"cdc":{}}', "orders", (), "ordered is an ordered topic"),
+        (b'{"export":{}}', "remote", (), "there is no topic remote"),
+    ],
+)
+def test_nothing_is_replayed_to_an_ordered_topic(
+    kafka: SimKafka, run: Run, state: bytes, source: str | None, to: tuple[str, ...], reason: str
+) -> None:
+    make_ordered(kafka, state)
+    park(kafka, 4, kafka_topic="ordered", headers=copy_headers(source) if source else ())
+    code, _, err = run("replay", PARKING, "--all", *to)
+    assert (code, places(run)) == (1, ["0@0"])
+    assert f"stays parked: {reason}" in err
+    assert run("replay", PARKING, "--all", "--to", "retry")[0] == 0
+    assert kafka.logs[Partition("retry", 0)][0].headers == (copy_headers(source) if source else ())
+
+
+def test_copied_headers_and_a_position_store_do_not_make_an_ordered_topic(kafka: SimKafka, run: Run) -> None:
+    make_ordered(kafka, b'{"v":1,"id":"billing"}')
+    park(kafka, 4, kafka_topic="ordered", headers=copy_headers("orders"))
+    assert run("replay", PARKING, "--all")[0] == 0
+    assert kafka.logs[Partition("ordered", 0)][0].headers == copy_headers("orders")

@@ -1,0 +1,76 @@
+"""Chooses where `totalorder parked replay` publishes each event."""
+
+from contextlib import suppress
+from functools import cache
+from typing import Literal
+
+from totalorder.cli.options import printable
+from totalorder.errors import BrokerUnavailable, Error
+from totalorder.kafka.producing.state import KEY, MAX_STATE_BYTES
+from totalorder.kafka.scan import records_of
+from totalorder.kafka.transport import Partition, Transport
+from totalorder.sequencer.wire.names import DomainTopics
+from totalorder.sequencer.wire.safe_json import parse_json
+from totalorder.subscriber.api.dead_letter import ParkedEvent
+from totalorder.subscriber.api.ordered_records import Headers, original_of
+
+_Writer = Literal["export", "cdc export", "others", "unknown"]
+
+
+class ReplayTargets:
+    """`to` is the user's topic for all events, or None."""
+
+    def __init__(self, transport: Transport, to: str | None) -> None:
+        self._transport, self._to = transport, to
+        self._writer_of = cache(self._find_writer)
+
+    def of(self, parked: ParkedEvent) -> tuple[Partition, Headers]:
+        """Returns an event's partition and headers. It keeps the partition's number, so that the key stays in it."""
+        about, original = parked.about, original_of(parked.headers)
+        topic = about.kafka_topic if self._to is None else self._to
+        number, headers = about.partition, tuple(parked.headers)
+        # An application may have copied the export's headers to an ordinary event.
+        is_exported = original is not None and self._writer_of(about.kafka_topic) in ("export", "unknown")
+        if original is not None and is_exported and self._to in (None, original.topic):
+            topic, number, headers = original.topic, original.partition, tuple(original.headers)
+
+        # Otherwise anyone who can write to the dead-letter topic could make the operator write to an internal topic.
+        if self._is_internal(topic):
+            raise _stays(parked, f"{topic} is an internal topic of a domain", "another")
+        if not (count := self._transport.partitions(topic)):
+            raise _stays(parked, f"there is no topic {topic}", "an existing")
+        if (is_exported and topic == about.kafka_topic) or self._writer_of(topic) in ("export", "cdc export"):
+            raise _stays(parked, f"{topic} is an ordered topic, which only its export may write", "another")
+        return Partition(topic, number % count), headers
+
+    def _is_internal(self, topic: str) -> bool:
+        """Returns whether a topic has the name of an internal topic, and that domain's control topic may exist."""
+        domain, _, kind = topic.rpartition(".")
+        if not domain or f"d.{kind}" not in DomainTopics(domain="d").own():
+            return False
+        try:
+            return bool(self._transport.partitions(f"{domain}.control"))
+        except Error:  # ACLs may hide it.
+            return True
+
+    def _find_writer(self, topic: str) -> _Writer:
+        """Reads `<topic>.position`. Its name is not enough, because KafkaPositions may have such a topic too."""
+        at = Partition(f"{topic}.position", 0)
+        try:
+            record = next(records_of(self._transport, at, None), None) if self._transport.partitions(at.topic) else None
+        except BrokerUnavailable:
+            raise
+        except Error:  # ACLs may hide it.
+            return "unknown"
+
+        if record is not None and record.key == KEY:
+            with suppress(ValueError):
+                if isinstance(state := parse_json(record.value or b"", MAX_STATE_BYTES), dict) and "export" in state:
+                    return "cdc export" if "cdc" in state else "export"
+        return "others"
+
+
+def _stays(parked: ParkedEvent, reason: str, other: str) -> Error:
+    what = f"{parked.about.label} stays parked: {reason}"
+    remedy = f"Give {other} topic with --to, or drop the event"
+    return Error(printable(what.encode("utf-8", "backslashreplace")), remedy=remedy)
