@@ -207,7 +207,10 @@ class FederationAdmin:
             )
 
     def _check_majority(self, site: str, sites: tuple[str, ...], ids: dict[str, IdState] | None) -> None:
-        """Without fixed ids this only warns, because earlier releases allowed such a seal."""
+        """Earlier releases allowed any seal, so this only warns unless an id is fixed or a site joined sealed.
+
+        A site that joined later has no claims of the fixed ids, so their records alone would not do.
+        """
         if seals.is_majority(self.membership, sites):
             return
         members = seals.electorate(self.membership)
@@ -217,7 +220,8 @@ class FederationAdmin:
             remedy=f"Seal from the side with more than half of the members, or half with {members[0]!r}. If you know "
             f"that {site!r} and its subscribers have stopped, use --force",
         )
-        _refuse(error, only_warns=ids is not None and not any(one.is_fixed for one in ids.values()))
+        has_grown = any(Seal(member, 1, 0) in self.membership.entries for member in self.membership.members)
+        _refuse(error, only_warns=not (has_grown or ids is None or any(one.is_fixed for one in ids.values())))
 
     def _settled_ids(self, site: str, sites: tuple[str, ...], others: list[str]) -> dict[str, IdState]:
         """Return the ids once the running ones have saved what they read of an unreachable site."""

@@ -1,5 +1,6 @@
 """Checks what the subscribers of a federation delivered. It shares no code with the product."""
 
+import json
 import math
 from dataclasses import dataclass, field
 from itertools import combinations, pairwise
@@ -141,3 +142,23 @@ def check_saved(name, history):
         is_in_takeover = any(process > generation and start < moment for process, start in history.starts.items())
         again = [one for one in history.got if one.event == event and one.generation > generation]
         assert is_in_takeover or not again, f"{name} got {event} after saving it"
+
+
+def check_replica(name, got, facts, *, is_complete):
+    """A replica of all topics has every event that is in the order, or the first ones, and repeats none unflagged."""
+    order = sorted((event for event, fact in facts.items() if fact.key[0] < math.inf), key=lambda e: facts[e].key)
+    found = first_deliveries(got)
+    assert not unflagged_repeats(got), f"{name} repeats an event without a flag"
+    assert found == order[: len(found)], f"{name} differs from the order"
+    assert len(found) == len(order) or not is_complete, f"{name} lacks {len(order) - len(found)} events"
+
+
+def absences_of(sites):
+    """The pairs of seal and rejoin times of each site, from the raw records at all of them."""
+    records = [json.loads(value) for site in sites for value in site.members]
+    times = {(r["kind"], r["site"], r["number"]): r["time_ms"] for r in records if r["kind"] != "member"}
+    found = {}
+    for (kind, site, number), time_ms in sorted(times.items()):
+        if kind == "seal":
+            found.setdefault(site, []).append((time_ms, times.get(("rejoin", site, number), math.inf)))
+    return found

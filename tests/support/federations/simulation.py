@@ -218,13 +218,7 @@ class Run:
         return FederationAdmin(self.network.federation, SimLinks(self.network), timeout_s=3)
 
     def absences(self):
-        records = [json.loads(value) for site in self.network.sites.values() for value in site.members]
-        times = {(r["kind"], r["site"], r["number"]): r["time_ms"] for r in records if r["kind"] != "member"}
-        found = {}
-        for (kind, site, number), time_ms in sorted(times.items()):
-            if kind == "seal":
-                found.setdefault(site, []).append((time_ms, times.get(("rejoin", site, number), math.inf)))
-        return found
+        return checker.absences_of(self.network.sites.values())
 
     def note_delivery(self, application, process, event, known):
         """React to some deliveries by publishing, and remember what the process knew of the site's seals."""

@@ -6,6 +6,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -189,6 +190,33 @@ def test_seal_rejoin_status_and_read(shop, capsys):
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == [event.site for event in events]
     assert shop.command("sites", "status") == 0
     assert shop.receipts("us", "s") == {(event.sequence, event.n, event.g) for event in events if event.site == "us"}
+
+
+@pytest.mark.slow
+def test_a_site_leaves_once_it_is_drained(shop, capsys):
+    with closing(KafkaSiteClient(to.Federation.load(shop.path).site("us"))) as client:
+        before_ms = client.newest_ms()
+        with shop.subscriber("s", live=True) as subscriber:
+            shop.publish("us", "eu")
+            events = take(subscriber, 2)
+            subscriber.ack(events[-1])
+            assert client.topics_after(before_ms) == client.topics_after(0) == [shop.topics["us"]]
+            assert client.topics_after(events[-1].time_ms) == []
+            assert shop.command("sites", "status", "--timeout", str(WAIT_S)) == 0
+
+            with ThreadPoolExecutor(1) as pool:
+                leaving = pool.submit(shop.command, "sites", "leave", "us", "--timeout", str(WAIT_S))
+                while not leaving.done():
+                    assert subscriber.poll(0.1) is None
+            assert leaving.result() == 0
+    assert "Site us has left" in capsys.readouterr().out
+
+    path = Path(shop.path)
+    path.write_text(path.read_text().partition("[sites.us]")[0])
+    shop.links["us"].cut()
+    shop.publish("eu")
+    with shop.subscriber("s", shop.names[:1], live=True) as subscriber:
+        assert values(take(subscriber, 1)) == [3]
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from federations import checker
+from federations import checker, regions
 from federations.checker import Got
 from federations.simulation import simulate
 
@@ -25,6 +25,17 @@ def test_runs_pass_and_meet_every_situation():
 @pytest.mark.parametrize("first", range(0, 2_000, 100))
 def test_two_thousand_runs(first):
     assert sum(map(simulate, range(first, first + 100)), Counter())["delivered"]
+
+
+@pytest.mark.parametrize(("seed", "ending"), [(0, "cut"), (3, "lost"), (5, "left")])
+def test_replicas_agree_through_growth_and_a_cut_link_a_lost_region_or_a_departure(seed, ending):
+    assert regions.simulate(seed).keys() >= {"grown", "early rejoin", "complete", ending}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_200)
+def test_runs_of_replicas_meet_every_situation():
+    assert sum(map(regions.simulate, range(200)), Counter()).keys() >= {"short of a seal", "beyond a seal"}
 
 
 def test_a_process_that_missed_successive_seals_of_its_sites_stops():
