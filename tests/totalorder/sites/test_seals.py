@@ -223,6 +223,16 @@ def test_seals_from_both_sides_warn_and_the_advised_repair_works(two, caplog):
     assert (winner.error, loser.error) == (None, None)
 
 
+def test_two_different_seals_are_repaired_as_advised(three):
+    for site, time_ms in ((three.eu, 5), (three.ap, 6)):
+        site.announce(encode_entry("shop", Seal("us", 1, time_ms)))
+    with pytest.raises(to.Contradiction, match=r"Two different seals: site 'us'.*seals\.md#sealed-from-both-sides"):
+        three.admin()
+    three.ap.members.clear()
+    three.admin().join(no_topic)
+    assert [site.sealed_ms for site in three.admin().status()] == [None, 5, None]
+
+
 def test_a_file_that_omits_a_member_is_refused(three):
     short, records = three.file("eu", "us"), three.records()
     three.destroy(three.us)
