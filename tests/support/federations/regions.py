@@ -191,7 +191,12 @@ class Run:
             assert error is None or isinstance(error, EventsLost), error
             checker.check_replica(replica.name, replica.got, facts, is_complete=error is None)
             self.seen["complete" if error is None else "short of a seal"] += 1
-        assert expected is None or len(stopped) < len(self.replicas), "no replica is left to copy from"
+
+        if expected is not None and len(stopped) == len(self.replicas):
+            (lost,) = (site.name for site in sites if not site.is_reachable)
+            times = {facts[one.event].slice_ms for each in self.replicas for one in each.got if one.event[0] == lost}
+            assert absences[lost][-1][0] in times, "all replicas stopped, although none was within the seal's slice"
+            self.seen["part of a slice"] += 1
 
 
 def simulate(seed):

@@ -32,6 +32,10 @@ def test_replicas_agree_through_growth_and_a_cut_link_a_lost_region_or_a_departu
     assert regions.simulate(seed).keys() >= {"grown", "early rejoin", "complete", ending}
 
 
+def test_no_replica_reaches_a_seal_whose_slice_was_read_only_in_part():
+    assert regions.simulate(69)["part of a slice"]
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
 def test_runs_of_replicas_meet_every_situation():
