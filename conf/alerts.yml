@@ -1,5 +1,5 @@
 # Prometheus alert rules. Each has an entry in docs/operations/runbook.md.
-# The first eight need `totalorder status --metrics-port`, which keeps reporting while the job is down.
+# The first ten need `totalorder status --metrics-port`, which keeps reporting while the job is down.
 groups:
   - name: totalorder
     rules:
@@ -66,6 +66,26 @@ groups:
         annotations:
           summary: Subscriber {{ $labels.id }} of domain {{ $labels.domain }} is slow or stopped.
           runbook: docs/operations/runbook.md#totalordersubscriberslow
+      - alert: TotalorderFederationIdSlow
+        expr: max by (domain, federation, id) (totalorder_federation_id_slow) == 1
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            Export or subscriber {{ $labels.id }} of federation {{ $labels.federation }} is slow or stopped, as seen
+            from domain {{ $labels.domain }}.
+          runbook: docs/operations/runbook.md#totalorderfederationidslow
+      - alert: TotalorderSiteBehind
+        expr: max by (domain, federation, site) (totalorder_federation_id_waiting) == 1
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            Exports or subscribers at domain {{ $labels.domain }} wait for site {{ $labels.site }} of federation
+            {{ $labels.federation }}.
+          runbook: docs/operations/runbook.md#totalordersitebehind
       - alert: TotalorderJobBehind
         expr: max by (domain) (totalorder_domain_problem{kind="job_behind"}) == 1
         for: 1m
@@ -117,8 +137,9 @@ groups:
         annotations:
           summary: Pod {{ $labels.pod }} in namespace {{ $labels.namespace }} has been Pending for five minutes.
           runbook: docs/operations/runbook.md#totalorderpodpending
+      # A standby of an export or a replica is not ready. That is no problem while another process of its id is.
       - alert: TotalorderNotReady
-        expr: totalorder_ready == 0
+        expr: totalorder_ready == 0 unless on (domain, component, id) totalorder_ready{id!=""} == 1
         for: 5m
         labels:
           severity: warning
@@ -164,7 +185,9 @@ groups:
           summary: The sequencer of domain {{ $labels.domain }} rejects many requests.
           runbook: docs/operations/runbook.md#totalorderrequestsrejected
       - alert: TotalorderFrequentTakeovers
-        expr: max by (domain, id) (delta(totalorder_subscription_generation[10m])) > 20
+        expr: >-
+          max by (domain, id) (delta(totalorder_subscription_generation[10m])) > 20
+          or max by (domain, id) (delta(totalorder_federation_id_generation[10m])) > 20
         labels:
           severity: warning
         annotations:

@@ -4,7 +4,9 @@
 --   running subscriber is a few seconds behind, because its receipts follow the stamps. A stopped one stays silent.
 -- how: Counts the events of the subscriber's topics after its last reported one, also while its lease is expired, and
 --   those that its last reporting process left failed, unacknowledged or unstarted, or whose commit it never saw.
--- limits: Subscribers without a receipt among the audited rows or before them are left out.
+-- limits: Subscribers without a receipt among the audited rows or before them are left out. An id of a federation has
+--   no grants, so its topics are those that it has reported at this site. It is also listed for events that its filter
+--   dropped after its last delivery, and after it has unsubscribed.
 -- judges: never
 WITH changes AS (
   SELECT subscriber, kind, topics, g, lead(g, 1, 9223372036854775807) OVER changed AS until_g,
@@ -21,7 +23,7 @@ held AS (
 ),
 by_topic AS (
   SELECT subscriber, topic, max(g) AS g, max(generation) AS generation, max(unix_millis(receipt_time)) AS heard_ms,
-    bool_or(before_grant) AS started_earlier
+    bool_or(before_grant) AS started_earlier, bool_or(nonce LIKE 'sites:%' OR nonce LIKE 'sites-late:%') AS is_federated
   FROM deliveries
   GROUP BY subscriber, topic
 ),
@@ -34,6 +36,17 @@ heard AS (
   )
   GROUP BY subscriber
 ),
+-- After an explicit start, the receipts of a federation's id have a new name, which replaces the earlier ones.
+federated AS (
+  SELECT subscriber, topic
+  FROM (
+    SELECT subscriber, topic, max(generation) OVER (PARTITION BY subscriber) AS generation,
+      max(generation) OVER (PARTITION BY regexp_replace(subscriber, ':[0-9]+$', '')) AS last_generation
+    FROM by_topic
+    WHERE is_federated AND subscriber NOT IN (SELECT subscriber FROM changes)
+  )
+  WHERE generation = last_generation
+),
 -- A subscriber that started in the past is also behind by the rest of the events before its first grant.
 spans AS (
   SELECT held.subscriber, held.topic, until_g, greatest(
@@ -42,12 +55,15 @@ spans AS (
   ) AS after_g
   FROM held JOIN heard ON heard.subscriber = held.subscriber
     LEFT JOIN by_topic ON by_topic.subscriber = held.subscriber AND by_topic.topic = held.topic
+  UNION ALL
+  SELECT federated.subscriber, topic, 9223372036854775807, heard.g
+  FROM federated JOIN heard ON heard.subscriber = federated.subscriber
 ),
 unfinished AS (
   SELECT deliveries.subscriber, deliveries.g
   FROM deliveries JOIN heard ON heard.subscriber = deliveries.subscriber AND heard.generation = deliveries.generation
   WHERE (outcome IN ('failed', 'unacknowledged', 'unstarted') OR (outcome IS NULL AND NOT inferred))
-    AND deliveries.subscriber IN (SELECT subscriber FROM held)
+    AND deliveries.subscriber IN (SELECT subscriber FROM held UNION SELECT subscriber FROM federated)
 ),
 pending AS (
   SELECT subscriber, events.g, stamped_time

@@ -8,14 +8,23 @@ from typing import Any
 from totalorder.sinks.audit.query.engine import Engine
 from totalorder.sinks.audit.query.sql_text import Value
 from totalorder.sinks.trace.search import Search
-from totalorder.sinks.trace.timeline import Change, Coverage, Delivery, EventTrace, Progress, Subscribers, Trace
+from totalorder.sinks.trace.timeline import (
+    Change,
+    Coverage,
+    Delivery,
+    EventTrace,
+    Progress,
+    Subscribers,
+    Trace,
+    origin_in,
+)
 
 TABLES = "events deliveries subscriptions batches cuts complete"
 """The tables and views that the engine must have opened."""
 
 _MATCHES = "SELECT g, count(*) OVER () AS matches FROM events WHERE {condition} ORDER BY g DESC LIMIT {limit}"
 _EVENTS = """
-SELECT g, topic, kafka_topic, partition, offset, key, unix_millis(event_time) AS published_ms,
+SELECT g, topic, kafka_topic, partition, offset, key, headers, unix_millis(event_time) AS published_ms,
   unix_millis(stamped_time) AS stamped_ms
 FROM events WHERE g IN ({positions}) ORDER BY g
 """
@@ -45,7 +54,8 @@ ORDER BY generation, delivery_index
 """A faulty subscriber can report a wrong g, so the join is by location."""
 _CHANGES = "SELECT subscriber, g, topics, reason FROM subscriptions WHERE kind IN ('granted', 'ended') ORDER BY g"
 _PROGRESS = """
-SELECT subscriber, topic, max(g) AS g, unix_millis(max(receipt_time)) AS receipt_ms
+SELECT subscriber, topic, max(g) AS g, unix_millis(max(receipt_time)) AS receipt_ms, min(g) AS first_g,
+  max(generation) AS generation, bool_or(nonce LIKE 'sites:%' OR nonce LIKE 'sites-late:%') AS is_federated
 FROM deliveries GROUP BY subscriber, topic
 """
 _BATCHES = """
@@ -85,9 +95,16 @@ def _events(engine: Engine, numbers: Sequence[int], subscribers: Subscribers) ->
     events = []
     for row in _rows(engine, _EVENTS.format(positions=positions)):
         key = row.pop("key")
-        event = EventTrace(**row, key=None if key is None else bytes(key), ordered_ms=ordered_ms.get(row["g"]))
+        origin = origin_in({name: bytes(value) for name, value in _pairs(row.pop("headers")) if value is not None})
+        event = EventTrace(
+            **row, key=None if key is None else bytes(key), ordered_ms=ordered_ms.get(row["g"]), copy_of=origin
+        )
         events.append(replace(event, subscribers=subscribers.of(event, deliveries[event.g])))
     return tuple(events)
+
+
+def _pairs(headers: Iterable[Any] | None) -> Iterator[tuple[str, Any]]:
+    return ((header["key"], header["value"]) for header in headers or ())
 
 
 def _changes(engine: Engine) -> list[Change]:
@@ -100,7 +117,11 @@ def _progress(engine: Engine) -> dict[str, Progress]:
         by_subscriber[row["subscriber"]].append(row)
     return {
         name: Progress(
-            finished_g={row["topic"]: row["g"] for row in rows}, receipt_ms=max(row["receipt_ms"] for row in rows)
+            finished_g={row["topic"]: row["g"] for row in rows},
+            receipt_ms=max(row["receipt_ms"] for row in rows),
+            first_g=min(row["first_g"] for row in rows),
+            generation=max(row["generation"] for row in rows),
+            is_federated=any(row["is_federated"] for row in rows),
         )
         for name, rows in by_subscriber.items()
     }

@@ -1,5 +1,6 @@
 """The contents of a trace, and the rules for a subscriber that has not finished an event. Times are in Unix ms."""
 
+import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -8,6 +9,8 @@ from typing import Literal
 
 _UNFINISHED = ("failed", "unacknowledged", "unstarted")
 """The outcomes after which the event is still pending, so that the id's next process gets it."""
+_RESTART = re.compile(r":[0-9]+$")
+"""The end of the name that the receipts of a federation's id have after an explicit start."""
 
 State = Literal["finished", "reset", "waiting", "skipped", "unsubscribed", "unknown"]
 
@@ -49,10 +52,37 @@ class Change:
 
 @dataclass(frozen=True, kw_only=True)
 class Progress:
-    """The highest position that a subscriber has finished in each topic, and the time of its last receipt."""
+    """The highest position that a subscriber has finished in each topic, and the time of its last receipt.
+
+    `first_g` is its lowest reported position, and `generation` its highest generation.
+    """
 
     finished_g: Mapping[str, int]
     receipt_ms: int
+    first_g: int
+    generation: int
+    is_federated: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Origin:
+    """The event that an export copied to an ordered topic. `site` is None unless the export read a federation."""
+
+    site: str | None
+    topic: str
+    partition: int
+    offset: int
+
+
+def origin_in(headers: Mapping[str, bytes]) -> Origin | None:
+    """Returns the source that an export's headers name, or None if the record has no such headers."""
+    site, topic, partition, offset = (
+        headers.get(f"totalorder.{name}", b"").decode(errors="replace")
+        for name in ("site", "topic", "partition", "offset")
+    )
+    if not (topic and all(re.fullmatch("[0-9]{1,19}", number) for number in (partition, offset))):
+        return None
+    return Origin(site=site or None, topic=topic, partition=int(partition), offset=int(offset))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,6 +115,7 @@ class EventTrace:
     ordered_ms: int | None
     stamped_ms: int
     subscribers: tuple[SubscriberTrace, ...] = ()
+    copy_of: Origin | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,10 +172,15 @@ class Subscribers:
         for change in changes:
             self._changes[change.subscriber].append(change)
 
+        self._federated = [name for name, own in progress.items() if own.is_federated and name not in self._changes]
+        oldest_first = sorted(self._federated, key=lambda name: progress[name].generation)
+        self._current_names = set({_RESTART.sub("", name): name for name in oldest_first}.values())
+
     def of(self, event: EventTrace, deliveries: Sequence[Delivery]) -> tuple[SubscriberTrace, ...]:
         """Returns the state of each subscriber that reported the event or was subscribed to it, sorted by id."""
         names = {delivery.subscriber for delivery in deliveries}
         names |= {name for name in self._changes if self._was_subscribed(name, event)}
+        names |= {name for name in self._federated if self._reads(name, event)}
 
         traces = []
         for name in sorted(names):
@@ -166,6 +202,12 @@ class Subscribers:
     def _was_subscribed(self, name: str, event: EventTrace) -> bool:
         earlier = self._changes_before(name, event.g)
         return earlier > 0 and event.topic in self._changes[name][earlier - 1].topics
+
+    def _reads(self, name: str, event: EventTrace) -> bool:
+        """An id of a federation has no grants, so only its receipts show its topics and where it started."""
+        progress = self._progress[name]
+        is_replaced = name not in self._current_names and event.g > self._finished_g(name, event.topic)
+        return event.topic in progress.finished_g and event.g > progress.first_g and not is_replaced
 
     def _state(self, name: str, event: EventTrace, deliveries: Sequence[Delivery]) -> State:
         if any(delivery.is_finished for delivery in deliveries):

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from totalorder.monitoring.federation_lag import FederationIdStatus, federation_statuses
 from totalorder.monitoring.observation import Backlog, Brokers, DamageSign, Observation, OpenTransaction, Subscription
 from totalorder.sequencer.wire.slices.records import LATE_FOR_MS
 from totalorder.text import few
@@ -27,7 +28,9 @@ _NAMED = 5
 _LARGE_BATCH = 20_000
 """A smaller batch spends its time on Spark's fixed costs, which shards do not divide."""
 
-Kind = Literal["broker_down", "job_down", "job_behind", "transaction_open", "events_lost", "subscriber_slow"]
+Kind = Literal[
+    "broker_down", "job_down", "job_behind", "transaction_open", "events_lost", "site_behind", "subscriber_slow"
+]
 JobState = Literal["running", "down", "unknown"]
 DeliveryState = Literal["running", "live_only", "stopped", "unknown"]
 LimitKind = Literal["lease", "retention", "compaction", "max_unconfirmed"]
@@ -163,6 +166,7 @@ class DomainStatus:
     subscriptions: tuple[SubscriptionStatus, ...]
     control_records: int | None
     late_partitions: tuple[LateStatus, ...] = ()
+    federation_ids: tuple[FederationIdStatus, ...] = ()
 
 
 def assess(now: Observation, before: Observation | None = None, max_lag_s: float = MAX_LAG_S) -> DomainStatus:
@@ -179,6 +183,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
     earlier = {each.id: each.backlog for each in before.subscriptions} if before else {}
     subscriptions = [_subscription(each, earlier.get(each.id), now, max_lag_s) for each in now.subscriptions]
     subscriptions.sort(key=_worst_first)
+    federation_ids = federation_statuses(now, max_lag_s)
     is_behind = _is_behind(now.backlog, before.backlog if before else None, now, max_lag_s)
     problems = (
         *_broker_problems(now),
@@ -186,6 +191,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
         *_job_problems(job, delivery, _lag_remedy(now, before), is_behind=is_behind),
         *_transaction_problems(transactions),
         *_loss_problems(job, subscriptions),
+        *_federation_problems(federation_ids),
         *_subscriber_problems(subscriptions),
     )
     return DomainStatus(
@@ -201,6 +207,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
         subscriptions=tuple(subscriptions),
         control_records=now.control_records,
         late_partitions=tuple(_late_partitions(job, now)),
+        federation_ids=federation_ids,
     )
 
 
@@ -479,6 +486,29 @@ def _loss_problems(job: JobStatus, subscriptions: list[SubscriptionStatus]) -> I
             f"them{more}",
             remedy='Increase the retention. To continue without them, start the subscriber with on_lost="skip". If it '
             f"is abandoned, run `totalorder subscriptions end {first.id}`",
+        )
+
+
+def _federation_problems(ids: tuple[FederationIdStatus, ...]) -> Iterator[Problem]:
+    waiting = [each for each in ids if each.state == "waiting"]
+    for site in dict.fromkeys(each.slowest_site for each in waiting):
+        held = [each for each in waiting if each.slowest_site == site]
+        yield Problem(
+            kind="site_behind",
+            what=f"Site {site} holds back {few([each.id for each in held], _NAMED)} of federation "
+            f"{held[0].federation}, by up to {duration(held[0].lag_s)}",
+            remedy=f"Check the job of {site} and the link to it with `totalorder sites status`. If it will stay down, "
+            "seal it",
+        )
+
+    if slow := [each for each in ids if each.state in ("slow", "stopped")]:
+        first, more = slow[0], f", and {len(slow) - 1:,} more are slow or stopped" if slow[1:] else ""
+        lag = "has finished no event" if first.lag_s is None else f"is {duration(first.lag_s)} behind"
+        yield Problem(
+            kind="subscriber_slow",
+            what=f"An export or subscriber of federation {first.federation} is {first.state}: {first.id} {lag}{more}",
+            remedy=f"Check its process. If it is abandoned, `totalorder subscriptions end {first.id}` prints the "
+            "command that ends it",
         )
 
 

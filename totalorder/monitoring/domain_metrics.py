@@ -76,6 +76,19 @@ def _subscription_metrics(families: Families, status: DomainStatus) -> Iterator[
         yield families.gauge(f"subscription_{name}", text, {each.id: getattr(each, field) for each in shown}, "id")
 
 
+def _federation_metrics(families: Families, status: DomainStatus) -> Iterator[Metric]:
+    gauge, labels = families.gauge, ("federation", "id")
+    shown = {(each.federation, each.id): each for each in status.federation_ids[:MAX_SUBSCRIPTIONS]}
+    lags = {key: each.lag_s for key, each in shown.items()}
+    yield gauge("federation_id_lag_seconds", "How far this site's newest slice is past its position.", lags, *labels)
+    slow = {key: each.state in ("slow", "stopped") for key, each in shown.items() if each.state != "unknown"}
+    yield gauge("federation_id_slow", "1 if `totalorder status` reports it as slow or stopped.", slow, *labels)
+    waits = {(*key, each.slowest_site): each.state == "waiting" for key, each in shown.items() if each.slowest_site}
+    yield gauge("federation_id_waiting", "For its slowest site: 1 if it lags because of it.", waits, *labels, "site")
+    generations = {key: each.generation for key, each in shown.items()}
+    yield gauge("federation_id_generation", "Rises with each new process of the id.", generations, *labels)
+
+
 class StatusMetrics:
     """The component for `totalorder status`. Its loop sets `status`."""
 
@@ -96,3 +109,4 @@ class StatusMetrics:
         if status is not None and status.kafka_responds:
             yield from _delivery_metrics(self.families, status.delivery)
             yield from _subscription_metrics(self.families, status)
+            yield from _federation_metrics(self.families, status)

@@ -108,6 +108,32 @@ class Subscription:
 
 
 @dataclass(frozen=True, kw_only=True)
+class FederationProgress:
+    """What an id of a federation saved at `saved_ms`.
+
+    Attributes:
+        complete_ms: The time in the federation's order through which it has finished every event.
+        read_ms: The slice time through which it has read each site.
+    """
+
+    generation: int
+    home: str
+    topics: tuple[str, ...]
+    saved_ms: int
+    complete_ms: int
+    read_ms: Mapping[str, int]
+
+
+@dataclass(frozen=True, kw_only=True)
+class FederationId:
+    """A subscriber or an export of a federation. `progress` is None if this release cannot decode its record."""
+
+    federation: str
+    id: str
+    progress: FederationProgress | None
+
+
+@dataclass(frozen=True, kw_only=True)
 class Expiry:
     """When Kafka may remove a topic's oldest record that the job needs. The time is None if ACLs hide the configs."""
 
@@ -152,6 +178,9 @@ class Observation:
     """The partitions that the slice log lists as having joined late."""
     transactions: tuple[OpenTransaction, ...] = ()
     subscriptions: tuple[Subscription, ...] = ()
+    federation_ids: tuple[FederationId, ...] = ()
+    slice_ms: int | None = None
+    """The time of the newest slice. It is read only if there are ids of a federation."""
     damage: tuple[DamageSign, ...] = ()
     control_records: int | None = None
     cut_events: int = 0

@@ -9,7 +9,7 @@ Ages come from the times in the domain's own topics wherever possible, because p
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -25,6 +25,7 @@ from totalorder.monitoring.observation import (
     BacklogSlices,
     Brokers,
     DamageSign,
+    FederationId,
     Frontier,
     Heartbeat,
     Observation,
@@ -51,6 +52,9 @@ _NAMED_TRANSACTIONS = 5
 _TAIL = 16
 _CLOCK_BEHIND_MS = 2_000
 
+FederationDecoder = Callable[[Mapping[bytes, tuple[bytes, int]], str], Iterable[FederationId]]
+"""Finds the ids of federations, given the records of the positions topic and the id of the stamps topic."""
+
 
 class DomainObserver:
     """Observes one domain repeatedly. It is not thread-safe.
@@ -59,6 +63,7 @@ class DomainObserver:
         probe: The connection to Kafka, which `close` closes.
         domain: The domain's name.
         subscriptions: Whether to include the subscriptions and signs of damage. It needs permission to read positions.
+        federation_ids: With this, the subscriptions include the ids of federations, whose format is in a higher layer.
         max_lag_s: See `assess`.
         wall_clock: The time in seconds since the Unix epoch.
     """
@@ -69,11 +74,13 @@ class DomainObserver:
         domain: str,
         *,
         subscriptions: bool = True,
+        federation_ids: FederationDecoder = lambda *_: (),
         max_lag_s: float = MAX_LAG_S,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self._probe, self._names, self._wall_clock = probe, DomainTopics(domain=domain), wall_clock
         self._with_subscriptions, self._max_lag_s = subscriptions, max_lag_s
+        self._federation_ids = federation_ids
         self._table, self._table_id = SubscriptionTable(), ""
         self._read_to: Offsets = {}
         self._previous: Observation | None = None
@@ -170,6 +177,8 @@ class DomainObserver:
         facts["transactions"] = self._transactions(ends, highs)
         if self._with_subscriptions:
             facts["subscriptions"] = self._subscriptions(topics, stamped, ends, slices)
+            if found := tuple(self._federation_ids(self._table.positions, self._own[names.stamps].topic_id)):
+                facts["federation_ids"], facts["slice_ms"] = found, slices.newest_ms()
             now = Observation(domain=names.domain, **facts)
             facts["damage"] = tuple(self._damage(now, topics, stamped or {}, highs))
             if now.backlog is not None and assess(now, self._previous).job.state == "down":

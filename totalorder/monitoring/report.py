@@ -14,6 +14,7 @@ from totalorder.monitoring.assessment import (
     duration,
     producer_of,
 )
+from totalorder.monitoring.federation_lag import FederationIdStatus
 from totalorder.text import few, utc_text
 
 MAX_ROWS = 20
@@ -58,7 +59,9 @@ def status_lines(status: DomainStatus) -> Iterator[str]:
     yield from _table(("OPEN TRANSACTION IN", "OFFSET", "BLOCKED", "AGE", "PRODUCER"), transactions)
     headings = ("SUBSCRIPTION", "STATE", "POSITION", "LAG", "LAG TIME", "SAVED", "LEASE", "GENERATION", "TOPICS")
     yield from _table(headings, [_subscription(each) for each in status.subscriptions])
-    if not status.subscriptions:
+    columns = ("FEDERATION ID", "STATE", "LAG TIME", "SLOWEST SITE", "SAVED", "HOME", "GENERATION", "TOPICS")
+    yield from _table(columns, list(map(_federation_id, status.federation_ids)))
+    if not status.subscriptions and not status.federation_ids:
         yield from ("", "No subscriptions.")
 
 
@@ -103,7 +106,6 @@ def _order(job: JobStatus) -> str:
 
 def _subscription(each: SubscriptionStatus) -> tuple[str, ...]:
     lease = "no limit" if each.lease_left_s is None else f"{duration(each.lease_left_s)} left"
-    topics = few(each.topics, 3)
     is_expired = each.state == "expired"
     return (
         each.id,
@@ -114,8 +116,26 @@ def _subscription(each: SubscriptionStatus) -> tuple[str, ...]:
         "never" if each.saved_age_s is None else f"{duration(each.saved_age_s)} ago",
         "-" if is_expired else lease,
         str(each.generation),
-        topics if len(topics) <= _MAX_TOPICS_CHARS else f"{topics[: _MAX_TOPICS_CHARS - 1]}…",
+        _topics(each.topics),
     )
+
+
+def _federation_id(each: FederationIdStatus) -> tuple[str, ...]:
+    return (
+        each.id,
+        each.state,
+        duration(each.lag_s),
+        each.slowest_site or "-",
+        "?" if each.saved_age_s is None else f"{duration(each.saved_age_s)} ago",
+        each.home or "?",
+        _number(each.generation),
+        _topics(each.topics),
+    )
+
+
+def _topics(names: Sequence[str]) -> str:
+    topics = few(names, 3)
+    return topics if len(topics) <= _MAX_TOPICS_CHARS else f"{topics[: _MAX_TOPICS_CHARS - 1]}…"
 
 
 def _number(value: int | None) -> str:

@@ -44,10 +44,19 @@ class SliceSearch:
 
     def ends(self) -> dict[Source, int]:
         """Returns the offset up to which each partition is ordered."""
+        log = self._newest()
+        return {} if log.layout is None else dict(zip(log.layout.sources, log.ends.tolist(), strict=True))
+
+    def newest_ms(self) -> int | None:
+        """Returns the time of the newest slice, or None if the log has none."""
+        log = self._newest()
+        return None if log.layout is None else log.time_ms
+
+    def _newest(self) -> SliceLog:
         log = SliceLog()
         for record in self._records(self.newest_key.at, self._end) if self.newest_key else ():
             log.add(record.offset, record.value)
-        return {} if log.layout is None else dict(zip(log.layout.sources, log.ends.tolist(), strict=True))
+        return log
 
     def span_before(self, waiting: Mapping[Source, int]) -> Span | None:
         """Returns the log from the last key record before these offsets, or None if it has no such record."""

@@ -62,6 +62,11 @@ class SubscriptionTable:
         elif key is not None:
             self._saves.pop(key, None)
 
+    @property
+    def positions(self) -> Mapping[bytes, tuple[bytes, int]]:
+        """The current value and timestamp of each key in the positions topic."""
+        return self._saves
+
     def link(self, id: str) -> Link | None:  # noqa: A002
         """Returns the newest grant or end of an id."""
         return self._links[id][0] if id in self._links else None

@@ -17,7 +17,16 @@ from totalorder.monitoring.assessment import assess
 from totalorder.monitoring.domain_metrics import StatusMetrics
 from totalorder.monitoring.jobs import LineageMetrics, SamplerMetrics, SequencerMetrics
 from totalorder.monitoring.nodes import EdgeMetrics, RelayMetrics
-from totalorder.monitoring.observation import Backlog, Brokers, Frontier, Heartbeat, Observation, Subscription
+from totalorder.monitoring.observation import (
+    Backlog,
+    Brokers,
+    FederationId,
+    FederationProgress,
+    Frontier,
+    Heartbeat,
+    Observation,
+    Subscription,
+)
 from totalorder.monitoring.server import registry_of
 from totalorder.monitoring.subscribers import SubscriberCollector
 from totalorder.subscriber.monitoring.metrics import Metrics
@@ -117,7 +126,9 @@ def all_metrics():
     found |= _scraped(applier)
     lost = StatusMetrics("shop")
     late = subscription("late", replace(backlog(5, 5, 0), lost=1))
-    lost.status = assess(observation(subscriptions=(late,), heartbeat=Heartbeat(job=None)))
+    progress = FederationProgress(generation=1, home="eu", topics=(), saved_ms=1, complete_ms=1, read_ms={"us": 1})
+    sites = {"federation_ids": (FederationId(federation="bank", id="bank-eu", progress=progress),), "slice_ms": 1}
+    lost.status = assess(observation(subscriptions=(late,), heartbeat=Heartbeat(job=None), **sites))
     export = ExportMetrics(Export(ExportSettings(id="billing", to="out")), SubscriberCollector(), "shop")
     for component in (sequencer_metrics()[0], status_metrics(1), lost, lineage, sampler, edge, export):
         found |= _scraped(component)

@@ -30,6 +30,15 @@ CASES = {
     "TransactionOpen": {'totalorder_domain_problem{kind="transaction_open"}': (0, "1x20")},
     "UnreadEventsDeleted": {'totalorder_domain_problem{kind="events_lost"}': (0, "1x20")},
     "SubscriberSlow": {'totalorder_subscription_slow{id="a"}': (0, "1x20")},
+    "FederationIdSlow": {
+        'totalorder_federation_id_slow{federation="bank",id="bank-eu"}': (0, "1x20"),
+        'totalorder_federation_id_waiting{federation="bank",id="bank-eu",site="us"}': (0, "0x20"),
+    },
+    "SiteBehind": {
+        'totalorder_federation_id_slow{federation="bank",id="bank-eu"}': (0, "0x20"),
+        'totalorder_federation_id_waiting{federation="bank",id="bank-eu",site="ap"}': (0, "stale"),
+        'totalorder_federation_id_waiting{federation="bank",id="bank-eu",site="us"}': ("_", "1x20"),
+    },
     "JobBehind": {'totalorder_domain_problem{kind="job_behind"}': (0, "1x20")},
     "ProcessDown": {'up{job="totalorder"}': (1, "0x20"), 'up{job="other"}': (0, "0x20")},
     "ProcessMissing": {
@@ -78,6 +87,15 @@ MORE_CASES = [
     ("ProcessMissing", {'totalorder_info{component="sequencer"}': (1, "stale")}),
     ("EventsLost", {'totalorder_subscriber_losses_total{id="skipped-before-the-first-scrape"}': ("_", "9x20")}),
     ("EventsLost", {"totalorder_sequencer_losses_total": ("_", "1x20")}),
+    ("FrequentTakeovers", {'totalorder_federation_id_generation{federation="bank",id="a"}': (100, "100+5x20")}),
+    (
+        "NotReady",
+        {
+            'totalorder_ready{component="export",id="a",instance="active"}': (1, "0x20"),
+            'totalorder_ready{component="export",id="a",instance="standby"}': (0, "stale"),
+            'totalorder_ready{component="export",id="b",instance="active"}': (1, "1x20"),
+        },
+    ),
     ("ProcessMissing", {UP: (1, "stale")}),
     ("SubscriberSlow", LIVE_ONLY | CASES["SubscriberSlow"]),
     ("SamplesFarApart", LIVE_ONLY | {"totalorder_sampler_silent_partitions": ("_", "2x20")}),

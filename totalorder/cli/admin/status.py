@@ -64,8 +64,10 @@ def run(
 
     from totalorder.kafka.kafka_python.probe import KafkaProbe
     from totalorder.monitoring.observer import DomainObserver
+    from totalorder.sites.status import federation_ids
 
-    observer = DomainObserver(KafkaProbe(bootstrap_servers, settings), domain, max_lag_s=max_lag_s)
+    probe = KafkaProbe(bootstrap_servers, settings)
+    observer = DomainObserver(probe, domain, federation_ids=federation_ids, max_lag_s=max_lag_s)
     with closing(observer), ExitStack() as stack:
         if not watch and metrics_port is None:
             with notice_if_slow(f"Checking domain {domain} on {bootstrap_servers} …"):

@@ -1,6 +1,7 @@
 """`totalorder subscriptions`: moves a stopped subscriber, or ends a subscription that no process will resume."""
 
 import secrets
+import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -30,7 +31,9 @@ from totalorder.errors import Error, Rejected, SequencerUnavailable, SettingsErr
 from totalorder.text import did_you_mean, few, utc_text
 
 if TYPE_CHECKING:
+    from totalorder.cli.admin.federation_ids import Action
     from totalorder.kafka.transport import Transport
+    from totalorder.monitoring.subscriptions import SubscriptionTable
     from totalorder.reset.procedure import Result
     from totalorder.sequencer.wire.control import Ended, Link
     from totalorder.sequencer.wire.names import DomainTopics
@@ -132,6 +135,8 @@ def reset(
     target = Location.parse(skip[0]) if skip else place_of("--to", to or "", "earliest", "now")
     connect = partial(BuiltinTransport, bootstrap_servers, settings, prompt=DomainTopics(domain=domain).own())
     run = procedure.check if check else partial(procedure.reset, force=force)
+    with notice_if_slow(f"Reading the positions of domain {domain} …"), closing(connect()) as transport:
+        _check_not_federated(transport, DomainTopics(domain=domain), id, "reset")
 
     opened: AbstractContextManager[PositionStore | None] = open_store(database)
     if position_topic is not None:
@@ -241,6 +246,7 @@ def end(
     names, signatures = DomainTopics(domain=domain), read_signatures(control_key_file, domain)
     with closing(BuiltinTransport(bootstrap_servers, settings)) as transport:
         with notice_if_slow(f"Waiting for the sequencer of domain {domain} …"):
+            _check_not_federated(transport, names, id, "end")
             ended, grants_end = _newest_change(transport, names, id)
             if not isinstance(ended, Ended) or ended.reason == "expired":
                 signer = signatures.signer(id) if signatures else None
@@ -252,8 +258,22 @@ def end(
         print(f"Ended the subscription {id} at position {ended.g}.")
 
 
-def _newest_change(transport: "Transport", names: "DomainTopics", id_: str) -> tuple["Link", int]:
-    """Returns an id's newest grant or end, and the offset of the grants topic up to which it was read."""
+def _check_not_federated(transport: "Transport", names: "DomainTopics", id_: str, action: "Action") -> None:
+    """Raises Error for an id of a federation. It only warns if the domain has a subscription with that id too."""
+    from totalorder.cli.admin.federation_ids import refusal
+    from totalorder.sequencer.wire.control import Ended
+
+    if (error := refusal(transport, names, id_, action)) is None:
+        return
+    link = _read_grants(transport, names)[0].link(id_)
+    if link is None or (isinstance(link, Ended) and link.reason != "expired"):
+        raise error
+    note = f"A federation has an id {id_} too. This command affects only the subscription of domain {names.domain}."
+    print(note, file=sys.stderr)
+
+
+def _read_grants(transport: "Transport", names: "DomainTopics") -> tuple["SubscriptionTable", int]:
+    """Returns the subscriptions, and the offset of the grants topic up to which it was read."""
     from totalorder.kafka.scan import records_of
     from totalorder.kafka.transport import Partition
     from totalorder.monitoring.subscriptions import SubscriptionTable
@@ -267,6 +287,12 @@ def _newest_change(transport: "Transport", names: "DomainTopics", id_: str) -> t
     for record in records_of(transport, Partition(names.grants, 0), None):
         table.add_response(record.value, record.timestamp_ms)
         end_offset = record.offset + 1
+    return table, end_offset
+
+
+def _newest_change(transport: "Transport", names: "DomainTopics", id_: str) -> tuple["Link", int]:
+    """Returns an id's newest grant or end, and the offset of the grants topic up to which it was read."""
+    table, end_offset = _read_grants(transport, names)
     link = table.link(id_)
     if link is None:
         raise Error(

@@ -51,6 +51,9 @@ def _event_lines(event: EventTrace) -> Iterator[str]:
     if event.key is not None:
         title += f", key {_key_text(event.key)}"
     yield title
+    if (origin := event.copy_of) is not None:
+        site = "" if origin.site is None else f" at site {_text(origin.site)}"
+        yield f"  a copy of {_text(origin.topic)}, partition {origin.partition}, offset {origin.offset}{site}"
 
     steps = [
         (event.published_ms, "published"),
