@@ -128,7 +128,7 @@ groups:
       - alert: TotalorderPodPending
         expr: >-
           max by (namespace, pod) (
-            kube_pod_status_phase{phase="Pending", pod=~".+-(sequencer|lineage|sampler|status|relay)-[-a-z0-9]+"}
+            kube_pod_status_phase{phase="Pending", pod=~".+-(sequencer|lineage|sampler|status|relay|export)-[-a-z0-9]+"}
           ) == 1
           and on (namespace) up{job="totalorder"}
         for: 5m

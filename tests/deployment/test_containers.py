@@ -192,6 +192,42 @@ def test_the_chart_runs_each_export_with_standbys(tmp_path):
 
 
 @pytest.mark.slow
+def test_the_chart_runs_a_region_of_a_federation(tmp_path):
+    bank = {"to": "bank.ordered", "topics": ["deposits"], "federated": True, "federationSecret": "own"}
+    exports = {"exports": {"bank-eu": bank, "local": {"to": "local", "topics": ["orders"]}}}
+    values = VALUES | exports | {"federation": {"secret": "sites", "site": "eu"}, "repair": {"enabled": True}}
+    assert helm(tmp_path, values, "lint", "--strict").returncode == 0
+
+    pods = rendered(tmp_path, values)[0]
+    secrets = {
+        name: volume["secret"]["secretName"]
+        for name, pod in pods.items()
+        for volume in pod["volumes"]
+        if volume["name"] == "federation"
+    }
+    assert secrets == {"sequencer": "sites", "sampler": "sites", "export-bank-eu": "own"}
+    for name, pod in pods.items():
+        (container,) = pod["containers"]
+        assert any(word.startswith("--federation=") for word in container["args"]) == (name in secrets)
+    for name in secrets:
+        (container,) = pods[name]["containers"]
+        flags = parsed(container["args"])
+        assert flags["home" if name == "export-bank-eu" else "site"] == "eu"
+        assert str(Path(flags["federation"]).parent) in {mount["mountPath"] for mount in container["volumeMounts"]}
+
+    arguments = pods["export-bank-eu"]["containers"][0]["args"]
+    assert {"--standby", "--bootstrap-servers=kafka:9092"} <= set(arguments)
+    assert not any(word.startswith("--domain") for word in arguments)
+    assert objects_of(tmp_path, values, "Deployment")["shop-export-bank-eu"]["replicas"] == 2
+    for wrong, text in (
+        (VALUES | exports, "because exports.bank-eu is federated"),
+        (VALUES | {"federation": {"secret": "sites"}}, "Set both federation.secret and federation.site"),
+        (values | {"exports": {"x": {"to": "x", "pattern": ".*", "federated": True}}}, "A federated export needs"),
+    ):
+        assert text in helm(tmp_path, wrong, "template").stderr
+
+
+@pytest.mark.slow
 def test_the_chart_keeps_samplers_off_the_sequencers_node(tmp_path):
     def rules(sampler):
         return rendered(tmp_path, VALUES | {"sampler": sampler})[0]["sampler"]["affinity"]["podAntiAffinity"]

@@ -15,6 +15,15 @@ bootstrapServers: kafka:9092
 # client settings, one KEY=VALUE per line. Give a component a `kafkaSecret` of its own to use another principal.
 kafkaSecret: ""
 
+# Makes this domain a site of a federation (docs/guides/sites.md). The sequencer and the samplers then follow the other
+# sites' clocks, and an export can read all sites.
+federation:
+  # The name of a Secret with the file sites.toml and the files that it names. It is mounted at /etc/totalorder/federation.
+  # Give a component a `federationSecret` of its own to use other principals.
+  secret: ""
+  # This site's name in that file.
+  site: ""
+
 # The pods' service account, for example for an AWS role. Without `create` or `name`, they use the namespace's default.
 # Give a component a `serviceAccountName` of its own to use another one.
 serviceAccount:
@@ -103,6 +112,8 @@ exports: {}
 #    to: billing.events
 #    # Give either topics or pattern.
 #    topics: [orders, payments]
+#    # Read these topics at all sites of `federation`, with this site as the home, instead of only in this domain.
+#    federated: false
 #    replicas: 2
 #    # The name of a Secret with the file control-key, if the domain requires signatures.
 #    keysSecret: ""

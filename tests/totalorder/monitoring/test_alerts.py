@@ -96,6 +96,10 @@ MORE_CASES = [
             'totalorder_ready{component="export",id="b",instance="active"}': (1, "1x20"),
         },
     ),
+    (
+        "PodPending",
+        {'kube_pod_status_phase{phase="Pending",namespace="shop",pod="eu-export-bank-eu-5d8-x2"}': ("_", "1x20")},
+    ),
     ("ProcessMissing", {UP: (1, "stale")}),
     ("SubscriberSlow", LIVE_ONLY | CASES["SubscriberSlow"]),
     ("SamplesFarApart", LIVE_ONLY | {"totalorder_sampler_silent_partitions": ("_", "2x20")}),

@@ -47,6 +47,12 @@ A repair passes the name of the job whose settings and volume it uses as "job". 
 {{- $component := .component | default (index $values (.job | default .name)) }}
 {{- $job := include "totalorder.name" (dict "root" .root "name" (.job | default .name)) }}
 {{- $kafkaSecret := $component.kafkaSecret | default $values.kafkaSecret }}
+{{- $federation := $values.federation | default dict }}
+{{- if ne (empty $federation.secret) (empty $federation.site) }}
+{{- fail "Set both federation.secret and federation.site, or neither." }}
+{{- end }}
+{{- $followsClocks := and $federation.secret (has .name (list "sequencer" "sampler")) }}
+{{- $federationSecret := and (or $followsClocks $component.federated) ($component.federationSecret | default $federation.secret) }}
 {{- $preStopSeconds := ternary (dig "preStopSeconds" 10 $component | int) 0 (eq .name "relay") }}
 {{- $isJob := hasKey $component "storage" -}}
 metadata:
@@ -86,7 +92,13 @@ spec:
         {{- range .args }}
         - {{ quote . }}
         {{- end }}
+        {{- if $federationSecret }}
+        - --federation=/etc/totalorder/federation/sites.toml
+        - {{ print (ternary "--site=" "--home=" (not $component.federated)) $federation.site | quote }}
+        {{- end }}
+        {{- if not $component.federated }}
         - {{ print "--domain=" $values.domain | quote }}
+        {{- end }}
         - {{ print "--bootstrap-servers=" $values.bootstrapServers | quote }}
         {{- if not .job }}
         - --metrics-port={{ $values.metricsPort }}
@@ -144,6 +156,9 @@ spec:
         {{- if $kafkaSecret }}
         - {name: kafka, mountPath: /etc/totalorder/kafka, readOnly: true}
         {{- end }}
+        {{- if $federationSecret }}
+        - {name: federation, mountPath: /etc/totalorder/federation, readOnly: true}
+        {{- end }}
         {{- if $component.toKafkaSecret }}
         - {name: to-kafka, mountPath: /etc/totalorder/to-kafka, readOnly: true}
         {{- end }}
@@ -163,7 +178,7 @@ spec:
       persistentVolumeClaim:
         claimName: data-{{ $job }}-0
     {{- end }}
-    {{- range $volume, $secret := dict "kafka" $kafkaSecret "keys" $component.keysSecret "to-kafka" $component.toKafkaSecret }}
+    {{- range $volume, $secret := dict "kafka" $kafkaSecret "keys" $component.keysSecret "to-kafka" $component.toKafkaSecret "federation" $federationSecret }}
     {{- if $secret }}
     - name: {{ $volume }}
       secret:

@@ -6,6 +6,12 @@
 {{- if eq (empty $given.topics) (empty $given.pattern) }}
 {{- fail (printf "Set either exports.%s.topics or exports.%s.pattern." $id $id) }}
 {{- end }}
+{{- if and $given.federated (not ($.Values.federation | default dict).secret) }}
+{{- fail (printf "Set federation.secret and federation.site, because exports.%s is federated." $id) }}
+{{- end }}
+{{- if and $given.federated (or $given.pattern $given.keysSecret) }}
+{{- fail (printf "Remove pattern and keysSecret from exports.%s. A federated export needs topics, and signs nothing." $id) }}
+{{- end }}
 {{- $args = concat $args ($given.topics | default (list (print "--pattern=" $given.pattern))) }}
 {{- if $given.keysSecret }}
 {{- $args = append $args "--control-key-file=/etc/totalorder/keys/control-key" }}
