@@ -81,7 +81,7 @@ def test_a_stopped_id_does_not_look_like_an_idle_one(sites):
 
     status = sites.status(sites.eu)
 
-    assert [problem.kind for problem in status.problems] == ["subscriber_slow"], "a stopped id is not reported"
+    assert [problem.kind for problem in status.problems] == ["subscriber_slow"]
     (found,) = asdict(status)["federation_ids"]
     assert (found["id"], found["federation"], found["state"], found["home"]) == ("s", "shop", "stopped", "eu")
     assert LONG_S - 1 < found["lag_s"] < LONG_S + 10

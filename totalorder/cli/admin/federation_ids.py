@@ -38,15 +38,15 @@ def refusal_of(records: Mapping[bytes, bytes | None], id_: str, action: Action) 
         return None
     return Error(
         f"Cannot {action} {id_!r} with this command: it is an id of federation {federation!r}",
-        remedy=_how_to_reset(id_) if action == "reset" else _how_to_end(id_, saved),
+        remedy=_how_to_reset() if action == "reset" else _how_to_end(id_, saved),
     )
 
 
-def _how_to_reset(id_: str) -> str:
+def _how_to_reset() -> str:
     return (
-        'Stop the service, and start it once with start="earliest", "now", a time or an event\'s position. For an '
-        f"export, run its command once with `--reset --start POINT`. A service that reads the ordered topic of {id_!r} "
-        "has its own id, which this command can reset"
+        'Stop its processes, and run one of them once without standby and with start="earliest", "now", a time or an '
+        "event's position. For an export, run its command once with `--reset --start POINT`. A service that reads an "
+        "export's ordered topic has its own id, which this command can reset"
     )
 
 
@@ -57,6 +57,6 @@ def _how_to_end(id_: str, saved: Saved) -> str:
     # Any one of its topics serves, because the subscription ends at once.
     topics = topic_names(saved.progress.schedule[-1].topics)
     topic = next((name for name in topics if name.startswith(f"{saved.home}/")), topics[0])
-    home = ["--home", saved.home, "--standby"] * saved.fixed
+    home = ["--home", saved.home] * saved.fixed
     words = ["totalorder", "subscribe", topic, "--id", id_, "--federation", "sites.toml", *home]
     return f"Stop its processes, and run `{shlex.join(words)} --new --timeout 0 --end` with your federation file"
