@@ -13,8 +13,9 @@ from totalorder.sinks.audit.query.sql_text import Value
 from totalorder.sinks.audit.window import Window
 from totalorder.sinks.schema import TABLES
 
-Verdict = Literal["holds", "violated", "empty", "information"]
-"""The outcome of an audit. "empty" means that there was nothing to check."""
+Verdict = Literal["holds", "violated", "empty", "incomplete", "information"]
+"""The outcome of an audit. "empty" means that there was nothing to check. Only an audit across sites can be
+"incomplete": it found no violation, but lacked some of the evidence."""
 
 _INTEGER_PARAMETERS = {"n"}
 """The parameters of the built-in reports that are integers."""

@@ -9,6 +9,7 @@ subscriber reads its sites directly and merges them, so a subscriber of one site
 - `session/` connects the core to Kafka, with threads for each site, because any site may be unreachable.
 - `reading` and `subscribing` have the sources of `Reader(federation=...)` and `Subscriber(federation=...)`.
 - `admin` implements `totalorder sites`, `clocks` keeps the samplers' clocks together, and `audit` checks the lineage.
+- `coverage` decides what that audit could not check, and `status` finds a federation's ids for `totalorder status`.
 
 See docs/guides/sites.md and docs/adr/0040-sites.md.
 """

@@ -24,12 +24,13 @@ from totalorder.cli.jobs.tables import (
 from totalorder.cli.options import Json, escape_controls, json_line, notice_if_slow, pairs
 from totalorder.errors import SettingsError
 from totalorder.text import few
-from totalorder.user_input import expand_home, user_path
+from totalorder.user_input import user_path
 
 if TYPE_CHECKING:
     from totalorder.sinks.audit.definitions import Audit
     from totalorder.sinks.audit.evidence import Evidence
     from totalorder.sinks.audit.verdicts import AuditRunner, Result
+    from totalorder.sites.coverage import TableFacts
 
 Parameters = Annotated[
     list[str] | None,
@@ -39,6 +40,7 @@ _SHOWN = {
     "holds": "[green]holds[/]",
     "violated": "[bold red]VIOLATED[/]",
     "empty": "[yellow]empty[/]",
+    "incomplete": "[yellow]incomplete[/]",
     "information": "[dim]information[/]",
 }
 _GAP = 2
@@ -52,7 +54,8 @@ _POSITION = re.compile(r"[0-9]{1,18}")
 _HELP = """Check the ordering guarantees using only the lineage tables.
 
 Each audit is an SQL query that returns violations. An audit with no rows to check is reported as "empty". The exit code
-is 0 if no audit is violated, 1 if any is, and 2 if the audits cannot be run as requested.
+is 0 if no audit is violated, 1 if any is, and 2 if the audits cannot be run as requested. With --federation, an audit
+that lacks some evidence is "incomplete", and the output lists what was not checked.
 """
 
 
@@ -114,6 +117,14 @@ def run(
             "--engine", help="With auto, built-in reports, and audits of up to ten million rows, run without Spark."
         ),
     ] = "auto",
+    allow_gaps: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--allow-gaps",
+            metavar="ID",
+            help="With --federation: this id leaves out events on purpose, so its gaps are no violation. Repeatable.",
+        ),
+    ] = None,
     config: Config = None,
 ) -> None:
     """Runs the selected audits. Audits with parameters run only when they are named."""
@@ -131,7 +142,9 @@ def run(
         if tables is not None or only or sql or param or html is not None:
             raise SettingsError("--federation cannot be combined with --tables, --only, --sql, --param or --html")
         _, conf = located(config, "unused", spark)  # The federation file has the roots.
-        raise typer.Exit(_audit_sites(federation, conf, max_rows, as_json=as_json))
+        raise typer.Exit(_audit_sites(federation, conf, allow_gaps or (), max_rows, as_json=as_json))
+    if allow_gaps:
+        raise SettingsError("--allow-gaps needs --federation", remedy="Leave it out")
     tables, conf = located(config, tables, spark)
     # Validate as much as possible before starting Spark, which takes seconds.
     values = parameters(param)
@@ -269,36 +282,25 @@ def time_of(flag: str, text: str) -> datetime:
     )
 
 
-def _audit_sites(path: str, spark: Mapping[str, str], max_rows: int, *, as_json: bool) -> int:
+def _audit_sites(
+    path: str, spark: Mapping[str, str], allow_gaps: Sequence[str], max_rows: int, *, as_json: bool
+) -> int:
     """Runs the audits across sites, and returns the exit code."""
-    from totalorder.sinks.audit.auditor import check_root, violated
-    from totalorder.sites import audit
-    from totalorder.sites.federation import Federation
+    from totalorder.cli.jobs.audit_sites import federation_auditor
+    from totalorder.sinks.audit.verdicts import violated
+    from totalorder.sites.audit import AUDITS
 
-    federation = Federation.load(path)
-    roots = {site: expand_home(root) for site, root in audit.lineage_roots(federation).items()}
-    for root in roots.values():
-        check_root(root)
-    with notice_if_slow("Reading the seals …"):
-        absences = audit.read_absences(federation)
-    # The session needs the file system libraries if any root is a URI.
-    with lazy_session(max(roots.values(), key=lambda root: "://" in root), spark) as (_, started):
-        session = started()
-        tables = {site: audit.open_tables(session, root) for site, root in roots.items()}
-        auditor = audit.FederationAuditor(session, federation.ranks, tables, absences)
-        screen, results = _Lines() if as_json else _Board([one.title for one in audit.AUDITS]), []
-        for one in audit.AUDITS:
+    with federation_auditor(path, spark, allow_gaps) as auditor:
+        screen, results = _Lines() if as_json else _Board([one.title for one in AUDITS]), []
+        for one in AUDITS:
             with screen.running(one.title):
                 results.append(auditor.ask(one, max_rows=max_rows))
             screen.show(results[-1])
-        if isinstance(screen, _Board):
-            screen.show_violations()
-            print(
-                f"\n{auditor.unplaced:,} deliveries of subscribers of several sites have no slice time in the tables."
-            )
-        else:
-            print(json_line({"without_slice_time": auditor.unplaced}))
-    return 1 if violated(results) else 0
+        screen.end_sites(auditor.facts, [each.what for each in auditor.unchecked])
+
+    if violated(results):
+        return 1
+    return 2 if auditor.facts.unreadable else 0
 
 
 def _check_report(html: Path | None) -> None:
@@ -339,6 +341,14 @@ class _Lines:
         """Prints the last line, which states how much the results cover."""
         window = {"judged_after_g": after_g, "not_compared": not_compared} if after_g or not_compared else {}
         self._print(judged_through_g=known[0], newest_g=known[1], not_judged=not_judged, **window)
+
+    def end_sites(self, facts: "TableFacts", not_checked: Sequence[str]) -> None:
+        """Prints the last line of the audits across sites."""
+        self._print(
+            without_slice_time=sum(each.events for each in facts.missing if each.kind == "unplaced"),
+            tables_end_ms={site: end.slice_ms for site, end in facts.ends.items()},
+            not_checked=not_checked,
+        )
 
     def _print(self, **values: Any) -> None:
         print(json_line(values), flush=True)
@@ -381,7 +391,7 @@ class _Board:
         if not_compared:
             what = escape(escape_controls(few(not_compared, _MAX_NAMES)))
             self._console.print(f"\nnot checked (earlier rows are deleted): {what}")
-        self.show_violations()
+        self._show_violations()
         through_g, newest_g = known
         incomplete_note = f"; positions up to {newest_g:,} are not complete yet" if newest_g > through_g else ""
         if after_g and through_g <= after_g:
@@ -390,7 +400,20 @@ class _Board:
             start = f" from g {after_g + 1:,}" if after_g else ""
             self._console.print(f"\nThe order was checked{start} through g {through_g:,}{incomplete_note}.")
 
-    def show_violations(self) -> None:
+    def end_sites(self, facts: "TableFacts", not_checked: Sequence[str]) -> None:
+        """Prints the returned rows, what the audits across sites could not check, and how far they checked."""
+        from totalorder.sites.coverage import time_text
+
+        self._show_violations()
+        if not_checked:
+            print("\nnot checked:")
+            print("\n".join(f"  {escape_controls(what)}" for what in not_checked))
+        print()
+        for site, (slice_ms, _) in facts.ends.items():
+            extent = "no events" if slice_ms is None else f"events through {time_text(slice_ms)}"
+            print(f"The tables of site {site} have {extent}.")
+
+    def _show_violations(self) -> None:
         """Prints the rows that the audits returned."""
         from rich.markup import escape
 
