@@ -135,8 +135,6 @@ def reset(
     target = Location.parse(skip[0]) if skip else place_of("--to", to or "", "earliest", "now")
     connect = partial(BuiltinTransport, bootstrap_servers, settings, prompt=DomainTopics(domain=domain).own())
     run = procedure.check if check else partial(procedure.reset, force=force)
-    with notice_if_slow(f"Reading the positions of domain {domain} …"), closing(connect()) as transport:
-        _check_not_federated(transport, DomainTopics(domain=domain), id, "reset")
 
     opened: AbstractContextManager[PositionStore | None] = open_store(database)
     if position_topic is not None:
@@ -155,6 +153,8 @@ def reset(
             control_key=read_keys(control_key_file)[0] if control_key_file else None,
             start_timeout_s=timeout_s,
         )
+        with closing(connect()) as transport:
+            _check_not_federated(transport, DomainTopics(domain=domain), id, "reset")
         result = run(connect, options, target)
 
     if as_json:
