@@ -10,18 +10,23 @@ from totalorder.export import records
 from totalorder.export.feed import BATCH_EVENTS, SAVED, Batch, Restart, subscriber_options
 from totalorder.export.integrity import NEW_TOPIC
 from totalorder.export.settings import ExportSettings
-from totalorder.export.sources import check_sources, is_live, parse_any_position
+from totalorder.export.sources import check_sources, parse_any_position
 from totalorder.export.topic import OrderedTopic
 from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.kafka.transport import NeedsRepair
 from totalorder.sequencer.wire.slices.records import topic_ref
+from totalorder.sites.consumer import FederationSource
 from totalorder.subscriber import LivePosition, Position, Subscriber, parse_position
 from totalorder.subscriber.api.event_stream import StreamInternals
 from totalorder.subscriber.api.selection import Selection
+from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.live_position import LiveMismatch, RecordRef, confirmed_of, scope_of
 from totalorder.subscriber.monitoring.monitor import Changed
 from totalorder.subscriber.positions.kafka import KafkaPositions, KafkaTransaction
 from totalorder.subscriber.positions.store import Holder, Storable
+
+_SLICE_S = 1.0
+"""How long a commit waits for the rest of a slice. The site's thread normally has it already."""
 
 
 class _ExportPositions(KafkaPositions):
@@ -181,7 +186,7 @@ class EventFeed:
                 home=settings.home,
                 on_lost=settings.on_lost,
                 on_change=self._changed,
-                live=is_live(settings),
+                live=settings.live,
                 positions=store,
                 start=store.start,
                 initial=initial,
@@ -241,7 +246,7 @@ class EventFeed:
 
     def poll(self, timeout_s: float) -> Iterator[Batch]:
         """See Feed."""
-        if batch := self._subscriber.poll_batch(BATCH_EVENTS, timeout_s):
+        for batch in self._batches(timeout_s):
             transaction, state = self._store.current or self._store.transaction(), self._topic.state
             chosen: Batch = batch if self._selection is None else self._selection.of_batch(batch)
             if state.ahead:
@@ -250,6 +255,22 @@ class EventFeed:
             yield chosen
             self._subscriber.ack(batch, within=transaction)
             self._writing = None
+
+    def _batches(self, timeout_s: float) -> Iterator[EventBatch[Any]]:
+        """Yields a batch and, in a federation, the rest of its last slice unless that exceeds another batch.
+
+        A successor could resume within a slice only once that site's job has stamped it.
+        """
+        subscriber, room = self._subscriber, BATCH_EVENTS
+        source = StreamInternals(subscriber).source
+        batch = subscriber.poll_batch(BATCH_EVENTS, timeout_s)
+        while batch:
+            yield batch
+            rest = source.rest_of_slice if isinstance(source, FederationSource) else 0
+            if not 0 < rest <= room:
+                return
+            batch = subscriber.poll_batch(rest, _SLICE_S)
+            room -= rest
 
     def commit(self) -> None:
         """See Feed."""

@@ -12,6 +12,7 @@ from totalorder.errors import (
     Error,
     Fenced,
     LimitExceeded,
+    SequencerUnavailable,
     SettingsError,
     StateError,
     SubscriptionEnded,
@@ -30,6 +31,7 @@ from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.cancellation import cancelled_when
 
 _POLL_S = 0.25
+_RETRY_S = 1.0
 _NOTICE_S = 0.005
 """How long an open transaction may delay a service's `sync`, if services have called it lately."""
 
@@ -44,7 +46,7 @@ class Export:
         on_start: Called with each Subscriber before it is polled.
 
     Attributes:
-        state: "starting", "standby", "ok", "waiting for a snapshot" or "stopping".
+        state: "starting", "standby", "ok", "waiting for a snapshot", "waiting for a site" or "stopping".
         polled_at: The monotonic time of the last poll or batch.
     """
 
@@ -90,9 +92,26 @@ class Export:
                         raise
                     LOG.warning("%s again: %s", "starting" if is_race else "standing by", error.what)
                     self._feed.prepare()  # another process may have applied the start
+                except (BrokerUnavailable, SequencerUnavailable) as error:
+                    if self._resets or self.settings.federation is None:
+                        raise
+                    self._wait_for_sites(error)
                 except SubscriptionEnded:
                     if not self._is_stopped:
                         raise
+
+    def _wait_for_sites(self, error: Error) -> None:
+        """A federation's export outlasts an outage. No other process could deliver anything in its place."""
+        while not self._is_stopped:
+            self.state = "waiting for a site"
+            LOG.warning("cannot read the federation, and keeps trying: %s", error)
+            time.sleep(_RETRY_S)
+            try:
+                self._feed.prepare()  # the start may have been applied
+            except BrokerUnavailable as again:
+                error = again
+            else:
+                return
 
     def _check_start(self) -> None:
         if self._resets and self._start == SAVED and self.topic.read() is None:

@@ -58,9 +58,9 @@ class ExportSettings(BaseSettings):
     commit_interval_ms: int = Field(default=100, ge=0, le=10_000)
     """How long a transaction collects records. It adds to the latency of `read_committed` consumers."""
     live: bool = True
-    """Whether events are exported before their stamps. An export of more than three sites always waits for them."""
+    """Whether events are exported before their stamps."""
     standby: bool = False
-    """Whether to wait while another process with this id and setting is active. Not available with `federation`."""
+    """Whether to wait while another process with this id and setting is active. With `federation`, it needs `home`."""
     start_timeout_s: float = Field(default=60.0, gt=0, le=86_400)
     """Seconds to wait for the sequencer's grant."""
     receipts: bool = True
@@ -72,7 +72,7 @@ class ExportSettings(BaseSettings):
     federation: str | None = None
     """A federation file, whose sites are read instead of `domain`."""
     home: str | None = None
-    """With `federation`: the site that stores the subscription."""
+    """With `federation`: the site that stores the subscription. Services at that site can `sync` through it."""
     control_key_file: str | None = None
     """A file whose first line is the key for signing requests, if the domain requires signatures."""
     to_bootstrap_servers: str | None = None
@@ -170,7 +170,7 @@ def load_export_settings(config: Path | None, flags: Mapping[str, Any], *, verif
 def _check_options(settings: ExportSettings, *, verifies: bool) -> None:
     """The Subscriber refuses `home`, and a federation's `group` and `start`, because `--verify` accepts them."""
     from totalorder.subscriber.option_table import Kind  # `--help` imports this module, and must not load the library
-    from totalorder.subscriber.refusals import check_options
+    from totalorder.subscriber.refusals import check_features, check_options
 
     kind = Kind.EXPORT if settings.federation is None else Kind.FEDERATION_EXPORT
     flags = {
@@ -191,3 +191,5 @@ def _check_options(settings: ExportSettings, *, verifies: bool) -> None:
             "a point in the order": settings.start not in (None, "earliest", "saved") and f"--start {settings.start}",
         }
     check_options(kind, {name: flag for name, flag in flags.items() if flag})
+    if kind is Kind.FEDERATION_EXPORT and settings.standby and settings.home is None and not verifies:
+        check_features({"federation": "--federation", "standby": "--standby"})

@@ -10,7 +10,6 @@ from totalorder.kafka.producing.inspector import TopicInspector
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.federation import Federation
-from totalorder.sites.session.store import has_room
 from totalorder.subscriber import parse_position
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.validation import check_name, checked_choice
@@ -19,14 +18,6 @@ from totalorder.subscriber.validation import check_name, checked_choice
 def parse_any_position(text: str) -> Any:
     """Parses the position of a domain or of a federation."""
     return FederationPosition.parse(text) if "@" in text else parse_position(text)
-
-
-def is_live(settings: ExportSettings) -> bool:
-    """Returns whether to export before the stamps. A live position of more than three sites would be too long."""
-    if settings.federation is None or not settings.live:
-        return settings.live
-    federation = Federation.load(settings.federation)
-    return has_room(federation.name, federation.topics_by_site(settings.topics), is_live=True)
 
 
 class SourceDomain(NamedTuple):

@@ -4,7 +4,6 @@ from collections.abc import Collection
 
 from totalorder.export.limits import LOG
 from totalorder.export.settings import ExportSettings
-from totalorder.export.sources import is_live
 from totalorder.kafka.config import IGNORED, JAVA_ONLY, plain_names
 from totalorder.kafka.producing.writer import TUNABLE
 
@@ -25,7 +24,6 @@ def warn_of_unused(settings: ExportSettings, given: Collection[str], mode: str |
         (not has_sites, ("home",), "without --federation"),
         (has_sites, ("domain", "control_key_file"), "with --federation"),
         (has_sites and settings.to_bootstrap_servers, _SOURCE, "with --federation and --to-bootstrap-servers"),
-        (settings.live and not is_live(settings), ("live",), "with this many sites"),
     ):
         for name in (name for name in names if applies and name in given):
             LOG.warning("--%s has no effect %s", _FLAGS.get(name, name.replace("_", "-")), when)

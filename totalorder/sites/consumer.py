@@ -1,6 +1,7 @@
 """What the sources of a federation's Reader and Subscriber share: the merged stream, delivery and metrics."""
 
 from abc import abstractmethod
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -169,6 +170,15 @@ class FederationSource(StreamSource):
     def topics(self) -> tuple[str, ...]:
         """See StreamSource. The names include their sites, as in "eu/orders"."""
         return topic_names(self.stream.merge.schedule[0].topics)
+
+    @property
+    def rest_of_slice(self) -> int:
+        """The number of items, at least, before delivery leaves a slice of which it has returned unstamped events."""
+        for lane in self.stream.merge.lanes.values():
+            if lane.unstamped is not None:
+                slice_ms = lane.unstamped.slice_ms
+                return max(1, bisect_right(lane.items, slice_ms, key=lambda entry: entry[0].slice_ms))
+        return 0
 
     @property
     def finished(self) -> bool:

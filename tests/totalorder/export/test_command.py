@@ -48,7 +48,7 @@ def test_another_cluster_does_not_get_the_login_of_the_source(tmp_path):
         ("--cdc shop --id x --to out --exclude-table audit", "has no schema"),
         ("a --id x --to out --replication-factor 0", "or at least 1"),
         ("a --id x --to out --start tomorrow", "is unknown"),
-        ("a --id x --to out --federation f --standby", "Not available with --federation"),
+        ("a --id x --to out --federation f --standby", "A standby of a federation needs a home"),
         ("a --id x --to out --to-kafka transaction.timeout.ms=100", "transaction.timeout.ms"),
     ],
 )
