@@ -119,6 +119,15 @@ def test_the_pause_is_short_only_where_a_slice_is_due(slice_due_pause_s, expecte
     link = Link(("broker", 9092), None, FetchLimits(wait_ms=0, pause_s=5, slice_due_pause_s=slice_due_pause_s))
     pauses_s = []
     for now, has_slice in [(0, False), (10, True), (20, False), (30, True)]:
-        link.pause(now, has_slice=has_slice)
+        link.pause(now, 1, has_slice=has_slice)
         pauses_s.append(link.ready_at - now)
     assert pauses_s == expected_s
+
+
+def test_the_pause_is_long_only_after_a_slice_with_many_events():
+    limits = FetchLimits(wait_ms=0, pause_s=5, slice_due_pause_s=1, busy_pause_s=9)
+    pauses_s = [
+        limits.pause_after(records, has_slice=has_slice, is_slice_due=True)
+        for records, has_slice in [(3, True), (100, True), (100, False)]
+    ]
+    assert pauses_s == [5, 9, 1]

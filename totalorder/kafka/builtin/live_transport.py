@@ -14,6 +14,8 @@ from totalorder.kafka.transport import Partition
 
 _PAUSE_S, _SLICE_DUE_PAUSE_S = 0.0055, 0.003
 """See FetchLimits. The next slice takes at least a sample's interval, so fetching sooner would only cost CPU time."""
+_BUSY_PAUSE_S = 0.011
+"""A fetch and its slices cost as much CPU time as 150 events. A busy reader halves that for 3 ms more latency."""
 
 
 class BuiltinLiveTransport(BuiltinTransport):
@@ -54,7 +56,8 @@ class BuiltinLiveTransport(BuiltinTransport):
     def _pacing(self, kafka: Mapping[str, str]) -> dict[str, Any]:
         if (fixed_ms := plain_names(kafka).get(BACKOFF)) is not None:
             return {"pause_s": int(fixed_ms) / 1000}
-        return {"pause_s": _PAUSE_S, "slice_due_pause_s": _SLICE_DUE_PAUSE_S, "staggers": True}
+        pauses = {"pause_s": _PAUSE_S, "slice_due_pause_s": _SLICE_DUE_PAUSE_S, "busy_pause_s": _BUSY_PAUSE_S}
+        return {**pauses, "staggers": True}
 
     def _confirm(self, topics: Collection[str]) -> bool:
         """Trusts a recent check, and otherwise checks all active topics together."""

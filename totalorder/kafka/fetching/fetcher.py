@@ -288,11 +288,12 @@ class Fetcher:
             self._make_room(link, first.end - first.begin)
         elif self._behind:
             self._widen_skipped(link, filled, self._response_bytes - len(answer))
-        if not self._keep(answer, served) and len(answer) < MANY_BYTES:
-            self._pause(link, now, has_slice=any(reply.at.topic.endswith(_SLICE_LOG) for reply in served))
+        records, has_more = self._keep(answer, served)
+        if not has_more and len(answer) < MANY_BYTES:
+            self._pause(link, now, records, has_slice=any(reply.at.topic.endswith(_SLICE_LOG) for reply in served))
 
-    def _pause(self, link: Link, now: float, *, has_slice: bool) -> None:
-        link.pause(now, has_slice=has_slice)
+    def _pause(self, link: Link, now: float, records: int, *, has_slice: bool) -> None:
+        link.pause(now, records, has_slice=has_slice)
 
     def _is_served(self, link: Link, reply: Reply, now: float) -> bool:
         """Returns whether the reply has batches to decode, and handles it otherwise."""
@@ -327,10 +328,10 @@ class Fetcher:
             self._behind.discard(at)
         return False
 
-    def _keep(self, answer: memoryview, replies: list[Reply]) -> bool:
-        """Decodes and buffers the replies. Returns whether the broker has more."""
+    def _keep(self, answer: memoryview, replies: list[Reply]) -> tuple[int, bool]:
+        """Decodes and buffers the replies. Returns the number of records, and whether the broker has more."""
         parts = [new_tuple(Part, (reply.begin, reply.end, reply.entry.offset, reply.aborted)) for reply in replies]
-        size, has_more = 0, False
+        records, size, has_more = 0, 0, False
         for number, decoded in enumerate(decode(answer, parts, checks_names=self.limits.checks_names)):
             reply, damage_end = replies[number], 0
             if decoded.fault:
@@ -354,6 +355,7 @@ class Fetcher:
                     self.buffers.holes_below[flow.partition] = offset
                 self.has_passed_gap |= block is None
             if block is not None:
+                records += block.count
                 size += len(block.data)
             if fault:
                 self._refuse(flow, fault, damage_end)
@@ -364,7 +366,7 @@ class Fetcher:
                 self._behind.discard(reply.at)
         if size > MANY_BYTES:  # Ask for no more than will be decompressed.
             self._budget = min(self.limits.fetch_max_bytes, UNPACKED_BYTES // 2 * len(answer) // size)
-        return has_more
+        return records, has_more
 
     def _isolate(self, answer: bytes, part: Part) -> tuple[Decoded, int]:
         """Returns the intact start of a part that has a fault, and the offset after the damage."""

@@ -10,12 +10,14 @@ from totalorder.kafka.config import client_settings
 IDLE_MS = 500
 """How long the broker holds a fetch while no records arrive. It then responds to the first byte."""
 _SHORTEST_MS, _LONGEST_MS, _PARTITION_MS = 5, 200, 0.2
+_BUSY_RECORDS = 32
+"""A reader of about 5,000 events/s gets so many with each fetch."""
 _MAX_INT = (1 << 31) - 1
 
 
 @dataclass(frozen=True, kw_only=True)
 class FetchLimits:
-    """The first seven fields are the transport's choice. The others are user settings, by kafka-python's names."""
+    """The first eight fields are the transport's choice. The others are user settings, by kafka-python's names."""
 
     wait_ms: int
     min_bytes: int = 1
@@ -23,6 +25,8 @@ class FetchLimits:
     """The pause after a fetch that brought records, but few."""
     slice_due_pause_s: float | None = None
     """The pause instead, if the broker has a slice log and the fetch brought only events, whose slice is then due."""
+    busy_pause_s: float | None = None
+    """The pause instead, if the fetch brought a slice and many events."""
     staggers: bool = False
     """Whether a far broker gets a second fetch. See `staggering`."""
     checks_names: bool = True
@@ -56,6 +60,12 @@ class FetchLimits:
                     remedy="Correct the value.",
                 )
         return cls(**(defaults | given))
+
+    def pause_after(self, records: int, *, has_slice: bool, is_slice_due: bool) -> float:
+        """Returns the pause after a fetch. `is_slice_due` is whether the slices of its events come from this broker."""
+        if not has_slice:
+            return self.slice_due_pause_s if is_slice_due and self.slice_due_pause_s is not None else self.pause_s
+        return self.busy_pause_s if records >= _BUSY_RECORDS and self.busy_pause_s is not None else self.pause_s
 
     def hold(self, partitions: int, *, is_idle: bool, unchanged_s: float) -> tuple[int, int]:
         """Returns for how many milliseconds the broker may hold a fetch, and how many bytes end that wait.

@@ -74,11 +74,11 @@ class Link:
         """Delays the next request, because the broker would respond to it at once in the same way."""
         self.ready_at = max(self.ready_at, now + _REFUSED_S)
 
-    def pause(self, now: float, *, has_slice: bool, at_most_s: float = math.inf) -> None:
-        """Delays the next request after a fetch that brought few records."""
+    def pause(self, now: float, records: int, *, has_slice: bool, at_most_s: float = math.inf) -> None:
+        """Delays the next request after a fetch that brought all the records that the broker had."""
         self._serves_slices |= has_slice
-        pause_s = self._limits.slice_due_pause_s if self._serves_slices and not has_slice else None
-        self.ready_at = max(self.ready_at, now + min(at_most_s, self._limits.pause_s if pause_s is None else pause_s))
+        pause_s = self._limits.pause_after(records, has_slice=has_slice, is_slice_due=self._serves_slices)
+        self.ready_at = max(self.ready_at, now + min(at_most_s, pause_s))
 
     def prepare(self, now: float) -> float | None:
         """Connects if necessary. Returns None if a request can be sent, and otherwise when to call again."""

@@ -115,7 +115,7 @@ class RestingFetcher(Fetcher):
         self._list_connections()
         return due_at
 
-    def _pause(self, link: Link, now: float, *, has_slice: bool) -> None:
+    def _pause(self, link: Link, now: float, records: int, *, has_slice: bool) -> None:
         if has_slice:
             self._delay.note_slices()
         elif self.resting is not None:
@@ -123,4 +123,4 @@ class RestingFetcher(Fetcher):
             link.ready_at = max(link.ready_at, self._slice_due_at)
 
         is_hurried = has_slice and now < self._woken_at + _HURRY_S
-        link.pause(now, has_slice=has_slice, at_most_s=_MOMENT_S if is_hurried else math.inf)
+        link.pause(now, records, has_slice=has_slice, at_most_s=_MOMENT_S if is_hurried else math.inf)

@@ -61,6 +61,8 @@ class AsyncStream(Generic[S, Handed]):
         self._closed = self._stopped = self._held = self._taking = False
         self._slice: asyncio.Future[EventBatch[Handed]] | None = None
         """The poll that the thread is running, or has finished for a cancelled call."""
+        self._polled = asyncio.Event()
+        """Set when that poll has finished."""
         self._yield_at = -math.inf
         self._kept: deque[EventBatch[Handed]] = deque()
         """Events that the thread has taken and the application has not received yet."""
@@ -252,9 +254,10 @@ class AsyncStream(Generic[S, Handed]):
         """Poll once in the thread. If cancelled, leave the result (events or an error) for the next call."""
         if self._slice is None:
             self._before_slice()
-            self._slice = self._submit(partial(self._started._poll_batch, max_events, timeout_s, progress=progress))
-        if not self._slice.done():
-            await asyncio.wait([self._slice])
+            poll = partial(self._started._poll_batch, max_events, timeout_s, progress=progress)
+            self._polled.clear()
+            self._slice = self._open_owner().submit(partial(self._noting, poll), self._polled.set)
+        await self._polled.wait()
         done, self._slice, self._yield_at = self._slice, None, self._clock() + _TURN_S
         return done.result()
 

@@ -117,6 +117,7 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
         options = self.options
         if options.positions is None and (options.live or options.save_interval_s):  # otherwise it is a write
             self.acknowledge_at_once = self._cursor.acknowledge
+            self.advance = self._cursor.advance if self.selection is None else None
 
     def _start_commits(self) -> None:
         from totalorder.subscriber.group.committer import GroupCommitter  # the library must not import a client

@@ -53,6 +53,8 @@ class Hostable(EventStream[Handed]):
 class _AsyncOuter(_Outer, Protocol):
     """What a host uses of an AsyncSubscriber."""
 
+    _held: bool
+
     @property
     def _started(self) -> Hostable[Any]: ...
     def _polling(self) -> AbstractContextManager[None]: ...
@@ -134,6 +136,12 @@ class BlockingHost(Host):
 
     def take_at_once(self) -> Item | None:
         return None if self.source.is_stopped else self._inner._poll_at_once()
+
+    def advancer(self) -> Callable[[], Item | None]:
+        advance, deserializer = self.source.advance, self._inner._deserializer
+        if advance is None or self._keep_acknowledgement is None:
+            return lambda: None
+        return advance if deserializer is None else lambda: with_payload(advance(), deserializer)
 
     def next_event(self) -> Any:
         return next(self._inner, None)
@@ -224,6 +232,10 @@ class AsyncHost(BlockingHost):
 
     def take_at_once(self) -> Item | None:
         return None if self._outer._stopped or self.source.is_stopped else self._outer._at_once()
+
+    def advancer(self) -> Callable[[], Item | None]:
+        advance, outer = super().advancer(), self._outer
+        return lambda: None if outer._stopped or outer._closed or outer._held else advance()
 
     def next_event(self) -> Any:
         return anext(self._outer, None)

@@ -164,6 +164,8 @@ class SubscriptionSource(StreamSource):
     is_paused = False
     acknowledge_at_once: Callable[[Any], bool] | None = None
     """Acknowledges an event that needs neither checks nor I/O. For anything else it only returns False."""
+    advance: Callable[[], Event | None] | None = None
+    """Returns the next event and acknowledges the earlier ones, if that needs no check. Otherwise it does nothing."""
 
     marks: Marks | None = None
     """The id's marks, if there is a position store."""

@@ -55,10 +55,11 @@ class WorkerThread:
         """End the thread after the calls submitted so far."""
         self._put(None)
 
-    def submit(self, work: Callable[[], T]) -> "asyncio.Future[T]":
+    def submit(self, work: Callable[[], T], then: Callable[[], None] = lambda: None) -> "asyncio.Future[T]":
         """Queue `work`, and return a future of the running loop for its result or error.
 
-        `work` runs even if nobody waits for it. Shield the future if the waiting task may be cancelled.
+        `work` runs even if nobody waits for it. Shield the future if the waiting task may be cancelled. `then` runs
+        in the loop as soon as the future is done, which is one turn before the future's own callbacks.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
@@ -69,15 +70,16 @@ class WorkerThread:
             except BaseException as error:
                 settle = partial(_fail, future, error)
             with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
-                loop.call_soon_threadsafe(self._settle, settle)
+                loop.call_soon_threadsafe(self._settle, settle, then)
 
         self.busy += 1
         self._put(job)
         return future
 
-    def _settle(self, settle: Callable[[], None]) -> None:
+    def _settle(self, settle: Callable[[], None], then: Callable[[], None]) -> None:
         self.busy -= 1
         settle()
+        then()
 
 
 def _fail(future: "asyncio.Future[T]", error: BaseException) -> None:

@@ -11,6 +11,7 @@ It does no I/O, so an event loop may use it while the polling thread is idle.
 
 import math
 from collections.abc import Callable, Iterator
+from operator import length_hint
 from typing import Any, NamedTuple, Protocol
 
 from totalorder.subscriber.batch import EventBatch
@@ -40,6 +41,8 @@ class Block(NamedTuple):
 class Blocks(Protocol):
     """What a cursor uses of its source."""
 
+    is_stopped: bool
+
     def next_block(self, max_events: int) -> Block | None:
         """Return the next events, or None if there are none or the next item needs a checked delivery."""
 
@@ -51,16 +54,15 @@ class Blocks(Protocol):
 
 
 class Cursor:
-    """Only one thread at a time may call it. `clock` returns seconds.
+    """Only one thread at a time may call it, apart from `acknowledge` and `advance`. `clock` returns seconds.
 
     Attributes:
         is_held: Whether delivery is paused. Any thread may set it.
-        last: The delivery number of the last event that was taken.
     """
 
     __slots__ = (
         *("_acknowledged", "_applied", "_before", "_block", "_clock", "_end", "_events", "_max_events", "_origin"),
-        *("_recorded", "_source", "_timed_until", "_until", "is_held", "last"),
+        *("_offered", "_recorded", "_source", "_timed_until", "_until", "is_held"),
     )
 
     def __init__(self, source: Blocks, clock: Callable[[], float]) -> None:
@@ -71,18 +73,25 @@ class Cursor:
         self._origin: Position | None = None
 
         self._block: Block | None = None
-        self._events: Iterator[Any] | None = None
-        """The rest of the block, once `take` has needed it."""
+        self._events: Iterator[Event] = iter(())
+        """The built events that are not taken. A list's iterator gives each to one thread, and counts the rest."""
+        self._offered = 0
+        """The delivery number of the last event that was taken or is among those."""
         self._max_events = _MIN_EVENTS
-        self.last = self._recorded = 0
+        self._recorded = 0
         self._before = self._end = 0
         """The delivery numbers before the block's first event, and of its last."""
         self._acknowledged = self._applied = 0
 
+    @property
+    def last(self) -> int:
+        """The delivery number of the last event that was taken."""
+        return self._offered - length_hint(self._events)
+
     def open(self, last: int, origin: Position | None, due_at: float) -> None:
         """Permit the events after delivery number `last`, until the session's next periodic work at `due_at`."""
         assert self._block is None, "a checked delivery was made while a block was open"
-        self.last = self._recorded = self._end = last
+        self._offered = self._recorded = self._end = last
         self._origin, self._until = origin, min(due_at, self._clock() + OPEN_S)
 
     def expire(self) -> None:
@@ -95,14 +104,25 @@ class Cursor:
         """Return the next event. None means that a checked delivery is next, not that there is no event."""
         if self.is_held or (self._clock() >= self._timed_until and not self._note_time()):
             return None
-        if self.last == self._end and not self._next_block():
+        if (event := next(self._events, None)) is not None:
+            return event
+        if self._offered == self._end and not self._next_block():
             return None
-        if self._events is None:
-            assert self._block is not None
-            self._events = iter(self._block.batch(range(self.last - self._before, self._block.size)))
 
-        event: Event = next(self._events)
-        self.last += 1
+        assert self._block is not None
+        self._events = iter(list(self._block.batch(range(self._offered - self._before, self._block.size))))
+        self._offered = self._end
+        return next(self._events)
+
+    def advance(self) -> Event | None:
+        """Return the next event if it is built and needs no new time, and then acknowledge all earlier ones.
+
+        It needs no call guard, because it takes the event in one step, either before a `close` or not at all.
+        """
+        if self.is_held or self._source.is_stopped or self._clock() >= self._timed_until:
+            return None
+        if (event := next(self._events, None)) is not None:
+            self._acknowledged = event.sequence - 1
         return event
 
     def _note_time(self) -> bool:
@@ -129,14 +149,15 @@ class Cursor:
         """Return exactly `count` events, if several such batches can share a block. See `take` for None."""
         if self.is_held or not self._note_time():
             return None
-        if self.last == self._end and available > 2 * count:
+        self._withdraw()
+        if self._offered == self._end and available > 2 * count:
             self._next_block(_BATCHES * count)
-        if self._block is None or self.last + count > self._end:
+        if self._block is None or self._offered + count > self._end:
             return None
 
-        start = self.last - self._before
-        batch, self._events = self._block.batch(range(start, start + count)), None
-        self.last += count
+        start = self._offered - self._before
+        batch = self._block.batch(range(start, start + count))
+        self._offered += count
         return batch
 
     # --- for each block -----------------------------------------------------------------------------------------------
@@ -145,23 +166,29 @@ class Cursor:
         self._end_block()
         if (block := self._source.next_block(max_events or self._max_events)) is None:
             return False
-        self._block, self._before, self._end = block, self.last, self.last + block.size
+        self._block, self._before, self._end = block, self._offered, self._offered + block.size
         return True
 
+    def _withdraw(self) -> None:
+        """Discard the built events that are not taken."""
+        self._offered -= len(list(self._events))
+
     def _end_block(self) -> None:
+        self._withdraw()
         self.record()
         if self._block is not None:
-            taken = self.last - self._before
+            taken = self._offered - self._before
             least = self._max_events if taken == self._block.size else _MIN_EVENTS
             self._max_events = min(_MAX_EVENTS, max(least, 2 * taken))
-            self._block, self._events, self._end = None, None, self.last
+            self._block, self._end = None, self._offered
 
     def record(self) -> None:
         """Pass the taken events and the acknowledgement to the session. More may be taken afterwards."""
-        rows, acknowledged = range(self._recorded - self._before, self.last - self._before), self._acknowledged
+        acknowledged, last = self._acknowledged, self.last  # in this order, because `advance` may be running
+        rows = range(self._recorded - self._before, last - self._before)
         if not rows and acknowledged == self._applied:
             return
-        is_new, self._applied, self._recorded = acknowledged > self._applied, acknowledged, self.last
+        is_new, self._applied, self._recorded = acknowledged > self._applied, acknowledged, last
 
         if rows:
             assert self._block is not None, "events were taken without a block"

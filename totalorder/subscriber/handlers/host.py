@@ -118,6 +118,9 @@ class Host(Protocol):
     def acknowledge_at_once(self, event: Item) -> bool:
         """Acknowledge an event without a store. Returns False instead if `acknowledge` must be awaited."""
 
+    def advancer(self) -> Callable[[], Item | None]:
+        """Return a function that takes the next event and acknowledges the last, or else only returns None."""
+
     def next_event(self) -> Any:
         """Return the next event, or None at the end. With `is_async`, await the result."""
 

@@ -21,7 +21,7 @@ class SequentialLoop:
 
     def __init__(self, host: Host, handler: Callable[..., object], plan: FailurePolicy) -> None:
         self._host, self._attempts = host, Attempts(host, handler, plan, self)
-        self._handler = handler
+        self._handler, self._advance = handler, host.advancer()
         self._current: Item | None = None
 
     async def run(self) -> None:
@@ -56,7 +56,7 @@ class SequentialLoop:
     async def _handle_ready(self, event: Item | None) -> bool:
         """Likewise handle this event and those that are ready after it, if a first attempt is only the call."""
         host, handler, is_async = self._host, self._handler, self._host.is_async
-        take, acknowledge = host.take_at_once, host.acknowledge_at_once
+        advance = self._advance
         while event is not None:
             try:
                 given = handler(event)
@@ -68,10 +68,12 @@ class SequentialLoop:
 
             if not is_awaited and (is_async or given is not None):
                 self._attempts.check_result(given)
-            if not acknowledge(event):
-                await host.acknowledge(event)
-            self._current = None  # `take` may raise
-            self._current = event = take()
+            if (following := advance()) is None:
+                if not host.acknowledge_at_once(event):
+                    await host.acknowledge(event)
+                self._current = None  # the next call may raise
+                following = host.take_at_once()
+            self._current = event = following
         return event is None or await self._finish(event, failed)
 
     def oldest(self) -> Item | None:

@@ -2,13 +2,14 @@
 
 import asyncio
 import random
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 from live_delivery.domain import LiveSimulation, drain, values
 from sim.receipts import receipts_of
 
-from totalorder.errors import Error, ForeignEvent
+from totalorder.errors import Error, ForeignEvent, HandlerFailed
 from totalorder.subscriber.api.worker_thread import WorkerThread
 from totalorder.subscriber.live.session import LiveSession
 
@@ -163,6 +164,39 @@ def test_an_event_of_another_domain_is_refused_although_its_number_was_delivered
         subscriber.ack(event._replace(origin=replace(event.origin, domain="other")))
 
 
+@pytest.mark.parametrize("count", [5, 21, 110])
+@pytest.mark.parametrize("end", ["stop", "failure"])
+def test_run_acknowledges_exactly_the_events_that_its_handler_has_finished(sim, count, end):
+    seen = []
+
+    def handle(event):
+        if len(seen) == count:
+            raise ValueError("no")
+        seen.append(event)
+        if end == "stop" and len(seen) == count:
+            subscriber.stop()
+
+    with resume(sim) as subscriber, pytest.raises(HandlerFailed) if end == "failure" else nullcontext():
+        subscriber.run(handle, signals=False)
+    assert values([*seen, *drain(resume(sim))]) == sim.stamped_values()
+    assert len(seen) == count
+
+
+def test_a_call_from_a_handler_ends_the_block_without_repeating_its_rest(sim):
+    seen = []
+
+    def handle(event):
+        seen.append(event)
+        if len(seen) % 10 == 0:
+            subscriber.save()
+        if len(seen) == 200:
+            subscriber.stop()
+
+    with resume(sim) as subscriber:
+        subscriber.run(handle, signals=False)
+    assert values(seen) == sim.stamped_values()
+
+
 # --- a service that is behind -----------------------------------------------------------------------------------------
 
 
@@ -221,7 +255,7 @@ def test_a_service_that_is_behind_does_not_save_for_each_event(sim, read):
 def test_an_asyncio_service_that_is_behind_neither_saves_nor_changes_threads_for_each_event(sim, read, monkeypatch):
     before, seen, calls = writes_of(sim), [], []
     submit = WorkerThread.submit
-    monkeypatch.setattr(WorkerThread, "submit", lambda thread, work: calls.append(work) or submit(thread, work))
+    monkeypatch.setattr(WorkerThread, "submit", lambda *arguments: calls.append(arguments) or submit(*arguments))
 
     async def main():
         async with sim.async_subscriber("ab", live=True, live_transport=sim.transport()) as subscriber:
