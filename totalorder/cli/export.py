@@ -74,9 +74,14 @@ def run(
         _option(
             "--start",
             "Where a new export starts. published:TIME is a time of publication, and a plain time that of the stamps. "
-            "An export that has a saved position resumes there instead.  [default: now]",
+            "stored:ID is the position of that service in --database. An export that has a saved position resumes "
+            "there instead.  [default: now]",
             "now|earliest|saved|POSITION|TIME",
         ),
+    ] = None,
+    database: Annotated[
+        str | None,
+        _option("--database", "With --start stored:ID: a SQLite file or a SQLAlchemy URL.", "FILE|URL"),
     ] = None,
     group: Annotated[
         str | None,
@@ -114,6 +119,24 @@ def run(
     reset: Annotated[
         bool, _option("--reset", "Move the export to --start, accept the topic as it is, and exit.")
     ] = False,
+    catch_up_from: Annotated[
+        str | None,
+        _option(
+            "--catch-up-from",
+            "With --federation: append the records that this region's export has written beyond this one's, continue "
+            "at its position, and exit. It also fills a new topic.",
+            "SITE[/TOPIC]",
+        ),
+    ] = None,
+    peers: Annotated[
+        list[str] | None,
+        _option(
+            "--peer",
+            "With --federation: another region's ordered topic. --verify compares with it instead of the sites. "
+            "Repeatable.",
+            "SITE[/TOPIC]",
+        ),
+    ] = None,
     config: ConfigFile = None,
     federation: Federation = None,
     home: Home = None,
@@ -150,11 +173,12 @@ def run(
     ] = None,
     **shared: Any,
 ) -> None:
-    """Loads the settings, with flags taking precedence, and exports, verifies or resets."""
-    given = given_flags(locals(), without=("config", "verify", "reset", "replication_factor"))
+    """Loads the settings, with flags taking precedence, and exports, verifies, resets or catches up."""
+    given = given_flags(locals(), without=("config", "verify", "reset", "catch_up_from", "replication_factor"))
     given |= {
         "topics": topics or None,
         "skip": skip or None,
+        "peers": peers or None,
         "exclude_tables": exclude_tables or None,
         "replication_factor": replication_factor,
         "to_kafka": kafka_settings(to_kafka) or None,
@@ -162,6 +186,8 @@ def run(
     }
     if reset and (verify or start is None):
         raise SettingsError("--reset needs --start, and excludes --verify", remedy="Say where the export continues")
+    if catch_up_from is not None and (verify or reset):
+        raise SettingsError("--catch-up-from excludes --verify and --reset", remedy="Run them one after the other")
     from totalorder.export.settings import load_export_settings
     from totalorder.export.unused import warn_of_unused
 
@@ -169,7 +195,11 @@ def run(
     with _logging(settings.log_format):
         flags = {name for name, value in given.items() if value is not None}
         warn_of_unused(settings, flags, "--verify" if verify else "--reset" if reset else None)
-        if verify:
+        if catch_up_from is not None:
+            _catch_up(settings, catch_up_from)
+        elif verify and settings.peers:
+            _verify_peers(settings)
+        elif verify:
             _verify(settings)
         else:
             _export(settings, resets=reset)
@@ -213,14 +243,61 @@ def _verify(settings: "ExportSettings") -> None:
         print(f"Topics with records, of which none was compared: {', '.join(verdict.unseen)}")
 
 
+def _verify_peers(settings: "ExportSettings") -> None:
+    from totalorder.export.regions import verify_peers
+
+    for peer, found in verify_peers(settings):
+        partly = " as far as it was compared" if found.earlier or found.only_here or found.only_there else ""
+        print(f"{settings.to} matches {peer}{partly}. Equal in both: {_numbers(found.equal)}.")
+        if found.markers:
+            print(f"Loss markers: {found.markers:,}")
+        for numbers, reason in (
+            (found.earlier, "one of the topics starts later"),
+            (found.only_here, f"{peer} does not have them yet"),
+            (found.only_there, f"{settings.to} does not have them yet"),
+        ):
+            if numbers:
+                print(f"Not compared, because {reason}: {_numbers(numbers)}")
+    print("The topics were not compared with the sites' events. For that, leave out --peer.")
+
+
+def _numbers(numbers: range) -> str:
+    return f"record {numbers[0]}" if len(numbers) == 1 else f"records {numbers[0]} to {numbers[-1]}"
+
+
+def _catch_up(settings: "ExportSettings", source: str) -> None:
+    from totalorder.export.catch_up import catch_up
+
+    if settings.federation is None:
+        raise SettingsError("--catch-up-from needs --federation", remedy="Give the file that lists the peer's site")
+    done = catch_up(settings, source, _start_of(settings))
+    copied = f"Copied {_numbers(done.copied)}" if done.copied else "There were no records to copy"
+    print(f"{copied} from {source}. {settings.to} continues after record {done.copied.stop - 1}.")
+    for site in done.unreached:
+        print(f"{source} has not reached the seal of {site} either, so the export still needs to read that site.")
+
+
+def _start_of(settings: "ExportSettings") -> Any:
+    from totalorder.export.stored import STORED, Stored
+
+    if settings.start is None:
+        return None
+    if not settings.start.startswith(STORED):
+        return place_of("--start", settings.start, "now", "earliest", "saved")
+    if settings.database is None:
+        raise SettingsError(f"--start {settings.start} needs --database", remedy="Give the service's file or URL")
+    return Stored(settings.start.removeprefix(STORED), settings.database)
+
+
 def _export(settings: "ExportSettings", *, resets: bool) -> None:
+    from totalorder.export.growth import resolved_start
     from totalorder.export.loop import Export
     from totalorder.export.monitoring import ExportMetrics
     from totalorder.monitoring.server import serving
     from totalorder.monitoring.subscribers import SubscriberCollector
     from totalorder.sites.federation import Federation as Sites
 
-    start = None if settings.start is None else place_of("--start", settings.start, "now", "earliest", "saved")
+    start = resolved_start(settings, _start_of(settings), resets=resets)
     subscribers = SubscriberCollector()
     export = Export(settings, start, resets=resets, on_start=subscribers.add)
 

@@ -6,11 +6,9 @@ import time
 from collections.abc import Mapping
 
 from totalorder.errors import Error
-from totalorder.export import records
 from totalorder.export.state import TopicState
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE
 from totalorder.kafka.producing.inspector import TopicInfo, TopicInspector
-from totalorder.subscriber.event import Event, event_label
 
 LOG = logging.getLogger("totalorder.export")
 _RETENTION, _SIZE, _DIFFERENCE = "retention.ms", "max.message.bytes", "message.timestamp.difference.max.ms"
@@ -81,22 +79,21 @@ class TargetLimits:
     def _lowest(self, names: tuple[str, ...]) -> tuple[float, str]:
         return min((_number(self._info.configs.get(name) or "-1"), name) for name in names)
 
-    def bad_time(self, event: Event, *, is_old: bool) -> Unwritable:
-        """Returns the error for an event outside `times`."""
+    def bad_time(self, label: str, time_ms: int) -> Unwritable:
+        """Returns the error for an event or record outside `times`."""
+        is_old = time_ms < self.times()[0]
         limit_ms, config = self._lowest(_PAST if is_old else _FUTURE)
         effect, unlimited = ("delete it at once", -1) if config == _RETENTION else ("refuse it", _LONGEST_MS)
         return Unwritable(
-            f"Timestamp too {'old' if is_old else 'far ahead'}: {event_label(event)} has {event.timestamp_ms}, and "
+            f"Timestamp too {'old' if is_old else 'far ahead'}: {label} has {time_ms}, and "
             f"{self._name} would {effect}, because its {config} is {limit_ms}",
             remedy=f"Raise that config of the topic, or remove the limit with `--to-config {config}={unlimited}`",
         )
 
-    def too_large(self, event: Event) -> Unwritable:
-        """Returns the error for an event that exceeds `record_bytes`."""
-        size = len(event.key or b"") + len(event.value or b"")
-        size += sum(len(name) + len(value or b"") for name, value in records.headers_of(event, 0))
+    def too_large(self, label: str, size: int) -> Unwritable:
+        """Returns the error for an event or record that exceeds `record_bytes`."""
         return Unwritable(
-            f"Record too large: {event_label(event)} has {size} bytes with the export's headers, and {self._name} has "
+            f"Record too large: {label} has {size} bytes with the export's headers, and {self._name} has "
             f"{_SIZE}={self.record_bytes}, which includes Kafka's framing",
             remedy=f"Raise that config of the topic, for example with `--to-config {_SIZE}={size + 1_000}`",
         )

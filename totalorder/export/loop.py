@@ -21,6 +21,7 @@ from totalorder.export.cdc import CdcFeed
 from totalorder.export.events import EventFeed
 from totalorder.export.feed import SAVED, Feed, Restart
 from totalorder.export.limits import LOG
+from totalorder.export.regions import remedies_of_regions
 from totalorder.export.responses import SyncResponses
 from totalorder.export.settings import ExportSettings
 from totalorder.export.topic import OrderedTopic
@@ -77,7 +78,7 @@ class Export:
 
     def run(self) -> None:
         """Exports events until `stop`. Raises Error, after which the topic ends with a whole transaction."""
-        with closing(self.topic), cancelled_when(lambda: self._is_stopped):
+        with closing(self.topic), cancelled_when(lambda: self._is_stopped), remedies_of_regions(self.settings):
             self._feed.prepare()
             self._check_start()
             while not self._is_stopped:

@@ -15,6 +15,7 @@ from totalorder.kafka.headers import encode_headers, encode_varint, read_varints
 from totalorder.kafka.producing.encoding import bodies_of
 from totalorder.kafka.producing.partitioning import partition_of, partitions_of
 from totalorder.kafka.producing.spans import Spans, concatenated, decimals, sized, varints
+from totalorder.kafka.transport import Record
 from totalorder.subscriber.api.ordered_records import (
     ADDED,
     LOST as LOST,
@@ -88,6 +89,23 @@ def _payload(batch: EventBatch[Any]) -> tuple[Spans, Spans, Spans]:
     return Spans(data, table[KEY_AT], table[KEY_SIZE]), Spans(data, table[VALUE_AT], table[VALUE_SIZE]), headers
 
 
+def bodies_of_copies(copies: Sequence[Record]) -> Spans:
+    """Returns the bodies of records that were read from another ordered topic."""
+    keys, values = Spans.of([one.key for one in copies]), Spans.of([one.value for one in copies])
+    return bodies_of(keys, values, Spans.of([encode_headers(one.headers) for one in copies]))
+
+
+def label_of(record: Record) -> str:
+    """Names a record of an ordered topic in a message."""
+    return f"record {sequence_of(record.headers)} of {record.topic}"
+
+
+def size_of(event: Event) -> int:
+    """Returns the bytes of an event's record, without Kafka's framing."""
+    size = len(event.key or b"") + len(event.value or b"")
+    return size + sum(len(name) + len(value or b"") for name, value in headers_of(event, 0))
+
+
 def header(headers: Headers, name: str) -> bytes | None:
     """Returns the value of the last header with this name, as Java's `lastHeader` does."""
     return next((value for found, value in reversed(headers) if found == name), None)
@@ -156,11 +174,11 @@ def _texts(texts: Sequence[str]) -> Spans:
 
 
 def copies_of(batch: EventBatch[Any], bodies: Spans, topic: str) -> list[int]:
-    """Returns the rows of the events that an export has read from `topic`. Usually it need not decode any header."""
+    """Returns the rows of the events that are in `topic`, or that an export has read there. Usually it decodes none."""
     wanted = TOPIC, topic.encode()
     if encode_headers((wanted,))[1:] not in bodies.data:
         return []
-    return [row for row, headers in enumerate(batch.headers) if wanted in headers]
+    return [row for row, headers in enumerate(batch.headers) if wanted in headers or batch.kafka_topic[row] == topic]
 
 
 def marker_headers(lost: Lost, sequence: int) -> tuple[tuple[str, bytes], ...]:
@@ -185,7 +203,7 @@ def is_marker(headers: Headers) -> bool:
 
 def has_looped(event: Event, target: str) -> bool:
     """Returns whether an event was read from a topic named `target`, after an export of this order had written it."""
-    if (TOPIC, target.encode()) not in event.headers:
+    if event.kafka_topic != target and (TOPIC, target.encode()) not in event.headers:
         return False
     order = _order_of(str(event.position).encode())
     return any(name == POSITION and value and _order_of(value) == order for name, value in event.headers)

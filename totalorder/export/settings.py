@@ -45,7 +45,10 @@ class ExportSettings(BaseSettings):
     """A content filter. Only matching events are exported."""
     start: str | None = None
     """Where a new export starts: "now" (the default), "earliest", a position or a time. An export that has a saved
-    position resumes there instead, unless you give `--reset`. With that, "saved" keeps the position."""
+    position resumes there instead, unless you give `--reset`. With that, "saved" keeps the position.
+    "stored:ID" starts after the last event that the service with this id has applied to `database`."""
+    database: str | None = Field(default=None, repr=False)
+    """With `start = "stored:ID"`: the service's position store, as a SQLite file or a SQLAlchemy URL."""
     group: str | None = Field(default=None, min_length=1)
     """The Kafka consumer group that the export replaces. A new export starts at its offsets, and at `start` in
     partitions without one. The progress is committed to it. Not available with `cdc` or `federation`."""
@@ -73,6 +76,9 @@ class ExportSettings(BaseSettings):
     """A federation file, whose sites are read instead of `domain`."""
     home: str | None = None
     """With `federation`: the site that stores the subscription. Services at that site can `sync` through it."""
+    peers: Annotated[tuple[str, ...], NoDecode] = ()
+    """With `federation`: other regions' ordered topics, as SITE, or as SITE/TOPIC if the name is not that of `to`.
+    `--verify` compares with them instead of the sites. `on_lost = "skip"` skips no loss if one of them is longer."""
     control_key_file: str | None = None
     """A file whose first line is the key for signing requests, if the domain requires signatures."""
     to_bootstrap_servers: str | None = None
@@ -98,7 +104,7 @@ class ExportSettings(BaseSettings):
     to_configs: dict[str, str] = {}
     """Kafka configs of the ordered topic, such as `retention.ms`. On an existing topic, they can only raise limits."""
 
-    @field_validator("topics", "skip", "exclude_tables", mode="before")
+    @field_validator("topics", "skip", "exclude_tables", "peers", mode="before")
     @classmethod
     def _split(cls, value: object) -> object:
         return tuple(name.strip() for name in value.split(",") if name.strip()) if isinstance(value, str) else value
@@ -158,6 +164,8 @@ def load_export_settings(config: Path | None, flags: Mapping[str, Any], *, verif
     """Loads settings from a TOML file, the environment and flags, in rising priority. Raises SettingsError."""
     settings = load(ExportSettings, config, flags, command="export")
     _check_options(settings, verifies=verifies)
+    if settings.peers and settings.federation is None:
+        raise SettingsError("--peer needs --federation", remedy="Give the file that lists the peer's site")
     timeout_ms = settings.target()[1].get("transaction.timeout.ms", "")
     if timeout_ms.isdecimal() and int(timeout_ms) < 2 * settings.commit_interval_ms:
         raise SettingsError(

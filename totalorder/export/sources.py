@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from totalorder.errors import SettingsError
 from totalorder.export.settings import ExportSettings
 from totalorder.export.topic import OrderedTopic
+from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 from totalorder.kafka.producing.inspector import TopicInspector
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core.position import FederationPosition
@@ -43,8 +44,10 @@ def domains_of(settings: ExportSettings, choice: TopicFilter | None = None) -> d
 
 def check_sources(settings: ExportSettings, topic: OrderedTopic, topics: TopicFilter | None = None) -> None:
     """Raises SettingsError if the export selects its own topics, or would write to an internal topic of its domain."""
-    for domain, servers, kafka, choice in domains_of(settings, topics).values():
+    for site, (domain, servers, kafka, choice) in domains_of(settings, topics).items():
         check_name(settings.id, domain)
+        if site in ("", settings.home):  # the other sites are far away, and OrderedTopic stops at their first copy
+            _check_unread(topic, domain, servers, kafka)
         own = DomainTopics(domain=domain).own()
         for name in (name for name in (topic.name, topic.topic) if name in own or choice.selects(name)):
             with closing(TopicInspector(servers, kafka)) as source:
@@ -57,3 +60,17 @@ def check_sources(settings: ExportSettings, topic: OrderedTopic, topics: TopicFi
                 f"{name}",
                 remedy="Use another --to, or select other topics",
             )
+
+
+def _check_unread(topic: OrderedTopic, domain: str, servers: str, kafka: dict[str, str]) -> None:
+    """A copy has the key and the headers of its source, so such a domain would give it the same topic again."""
+    read = DomainTopicList(domain, servers, kafka).look_up(None)
+    if read is None or read.topic_by in (None, "topic") or topic.name not in read.names:
+        return
+    with closing(TopicInspector(servers, kafka)) as source:
+        if source.cluster_id() != topic.inspector.cluster_id():
+            return
+    raise SettingsError(
+        f"Export would read its own output: domain {domain!r} reads {topic.name}, and has topic_by={read.topic_by}",
+        remedy=f"Remove {topic.name} from its job's topics. Subscribers of {topic.name} need a second domain",
+    )

@@ -1,7 +1,7 @@
 """`OrderedTopic`: writes batches of events to an ordered topic, in transactions that also save its state."""
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,12 +11,15 @@ from totalorder.errors import SettingsError, StateError
 from totalorder.export import records
 from totalorder.export.integrity import TargetChecks
 from totalorder.export.limits import LOG, TargetLimits, Unwritable
+from totalorder.export.regions import check_may_skip
 from totalorder.export.settings import ExportSettings
 from totalorder.export.state import TopicState
+from totalorder.kafka.block import Ints
 from totalorder.kafka.kafka_python import replication
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic
 from totalorder.kafka.producing.inspector import TopicInfo
 from totalorder.kafka.producing.state import State, StateWriter, check_topic_name
+from totalorder.kafka.transport import Record
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost, event_label
 
@@ -30,15 +33,17 @@ class OrderedTopic(StateWriter):
     Args:
         settings: The export's settings.
         resets: Whether to accept the topic as it is, even if the saved state does not match it.
+        copies: Whether it gets a peer's records instead of events.
     """
 
     state: TopicState
     """It includes the open transaction. `take_over` sets it."""
 
-    def __init__(self, settings: ExportSettings, *, resets: bool = False) -> None:
+    def __init__(self, settings: ExportSettings, *, resets: bool = False, copies: bool = False) -> None:
         check_topic_name("--to", settings.to)
         super().__init__(settings.position_topic, *settings.target(), replicas=settings.replicas)
         self.name, self._settings, self._resets = settings.to, settings, resets
+        self._copies = copies
         self.committed = self.commits = 0
         """The numbers of events and of transactions that this object has committed."""
         self.uncommitted = 0
@@ -128,6 +133,12 @@ class OrderedTopic(StateWriter):
         info = self._describe(None if self._resets else state)
         ranges = self.inspector.settled_ranges(self.name, info.partitions)
         if state is not None and not self._resets:
+            if state.since > state.sequence and not self._copies:
+                raise StateError(
+                    f"Catch-up is incomplete: {self.name} ends at record {state.sequence}, and its peer changed its "
+                    f"sites or topics at record {state.since}",
+                    remedy="Run this command again with `--catch-up-from SITE`",
+                )
             self.state = state
             ranges = self.checks.check_records(state)
             if state.where != settings.where:
@@ -162,12 +173,14 @@ class OrderedTopic(StateWriter):
         """
         self.begin()
         items, state, first = records.as_batch(batch), self.state, self.state.sequence + 1
+        if items.lost:
+            check_may_skip(self._settings, state, items.lost)
         found = records.records_of(items, first, self._place)
         count, refusal = self._writable(items, found)
         if (fitting := self.count_fitting(found.body)) < count:
             if (row := found.sequence.item(fitting) - first - len(items.lost)) < 0:
                 raise Unwritable(f"Loss marker too large for {self.name}", remedy="Raise its max.message.bytes")
-            count, refusal = fitting, self._limits.too_large(items[row])
+            count, refusal = fitting, self._limits.too_large(event_label(items[row]), records.size_of(items[row]))
         self.append(self.name, partitions := found.partition[:count], found.body[:count], found.timestamp_ms[:count])
         counts = np.bincount(partitions)
         np.maximum.at(lasts := np.zeros_like(counts), partitions, found.sequence[:count])
@@ -180,28 +193,61 @@ class OrderedTopic(StateWriter):
             raise refusal
         self.send_if_due()
 
-    def _writable(self, items: EventBatch[Any], found: records.Records) -> tuple[int, Unwritable | None]:
-        """Returns the number of records before the first that must not be written, and the error for that one."""
-        times = found.timestamp_ms[(markers := len(found.sequence) - len(items)) :]
+    def write_copies(self, copies: Sequence[Record]) -> None:
+        """Adds a peer's next records unchanged to a topic with one partition. Raises like `write`, but adds none."""
+        if not copies:
+            return
+        assert records.sequence_of(copies[0].headers) == self.state.sequence + 1, "a copy continues the numbers"
+
+        bodies, times = records.bodies_of_copies(copies), np.array([one.timestamp_ms for one in copies], np.int64)
+        self._retain(times)
+        oldest_ms, newest_ms = self._limits.times()
+        for row in (((times < oldest_ms) | (times > newest_ms)) & (times != -1)).nonzero()[0][:1].tolist():
+            raise self._limits.bad_time(records.label_of(copies[row]), times.item(row))
+        if (row := self.count_fitting(bodies)) < len(copies):
+            raise self._limits.too_large(records.label_of(copies[row]), bodies.sizes.item(row))
+
+        self.append(self.name, np.zeros(len(copies), np.int64), bodies, times)
+        self.state.sequence += len(copies)
+        self.state.lasts[0] = self.state.sequence
+        self._counts[0] += len(copies)
+        self.uncommitted += len(copies)
+
+    def _retain(self, times: Ints) -> None:
+        """Raises the topic's retention if it would delete a record with one of these timestamps at once."""
         first_ms = int(times[times > 0].min()) if (times > 0).any() else None
         if first_ms is not None and first_ms < self._limits.times()[0]:
             self._describe(self.state)  # the user may just have set the retention
             self._limits.retain(first_ms, self.state)
+
+    def _writable(self, items: EventBatch[Any], found: records.Records) -> tuple[int, Unwritable | None]:
+        """Returns the number of records before the first that must not be written, and the error for that one."""
+        times = found.timestamp_ms[(markers := len(found.sequence) - len(items)) :]
+        self._retain(times)
         oldest_ms, newest_ms = self._limits.times()
         is_untimely = ((times < oldest_ms) | (times > newest_ms)) & (times != -1)
         copies = records.copies_of(items, found.body, self.name)
         for row in sorted([*is_untimely.nonzero()[0][:1].tolist(), *copies]):
             at, event = markers + row, items[row]
             if is_untimely[row]:
-                return at, self._limits.bad_time(event, is_old=times.item(row) < oldest_ms)
+                return at, self._limits.bad_time(event_label(event), event.timestamp_ms)
             if records.has_looped(event, self.name):
-                return at, Unwritable(
-                    f"Exports feed each other: {event_label(event)} is a copy of a record that was exported to "
-                    f"{self.name}",
-                    remedy=f"Remove {event.kafka_topic} from this export's topics, and run it once with "
-                    "`--reset --start saved`",
-                )
+                return at, self._looped(event)
         return len(found.sequence), None
+
+    def _looped(self, event: Event) -> Unwritable:
+        if event.topic != event.kafka_topic:
+            return Unwritable(
+                f"Export has read an ordered topic: {event_label(event)} is a copy, which its domain has stamped as "
+                "a new event, because topics go by key or header there",
+                remedy=f"Remove {event.kafka_topic} from that job's topics. To skip the copies that are stamped "
+                f"""already, add `--where '_headers."{records.SEQUENCE}" IS NULL'`""",
+            )
+        return Unwritable(
+            f"Exports feed each other: {event_label(event)} is a copy of a record that was exported to {self.name}",
+            remedy=f"Remove {event.kafka_topic} from this export's topics, and run it once with "
+            "`--reset --start saved`",
+        )
 
     def commit(self, state: State | None = None) -> None:
         """See StateWriter. `state["position"]`, if there is one, is where a Reader would continue."""

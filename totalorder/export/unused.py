@@ -10,7 +10,7 @@ from totalorder.kafka.producing.writer import TUNABLE
 _RUNNING = ("commit_interval_ms", "standby", "metrics_port", "metrics_host")
 _WRITING = ("start", "on_lost", "live", "to_configs", "replication_factor", "receipts", "control_key_file", "home")
 _SOURCE = ("bootstrap_servers", "kafka", "kafka_config")
-_FLAGS = {"to_configs": "to-config", "start_timeout_s": "start-timeout"}
+_FLAGS = {"to_configs": "to-config", "start_timeout_s": "start-timeout", "peers": "peer"}
 
 
 def warn_of_unused(settings: ExportSettings, given: Collection[str], mode: str | None) -> None:
@@ -21,6 +21,8 @@ def warn_of_unused(settings: ExportSettings, given: Collection[str], mode: str |
         (mode == "--verify", (*_RUNNING, *_WRITING, "start_timeout_s", "group"), "with --verify"),
         (mode == "--verify", ("where", "partitions", "partition_by"), "with --verify, which uses the export's value"),
         (not mode and settings.metrics_port is None, ("metrics_host",), "without --metrics-port"),
+        (mode != "--verify" and settings.on_lost != "skip", ("peers",), "without --verify or --on-lost skip"),
+        (not (settings.start or "").startswith("stored:"), ("database",), "without --start stored:ID"),
         (not has_sites, ("home",), "without --federation"),
         (has_sites, ("domain", "control_key_file"), "with --federation"),
         (has_sites and settings.to_bootstrap_servers, _SOURCE, "with --federation and --to-bootstrap-servers"),

@@ -1,0 +1,248 @@
+"""The procedures of docs/operations/regions.md, on a real broker. test_copies.py has the rules' other cases."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+from ordered_topics.regions import Regions
+from ordered_topics.shop import advice
+
+import totalorder as to
+from totalorder.export import copies, events
+from totalorder.export.limits import Unwritable
+from totalorder.export.stored import Stored
+from totalorder.export.topic import OrderedTopic
+
+pytestmark = pytest.mark.broker
+
+
+@pytest.fixture
+def regions(broker, unique_name, tmp_path):
+    with Regions(broker, unique_name("bank"), tmp_path) as made:
+        yield made
+
+
+@pytest.fixture
+def short_outages(monkeypatch):
+    """An export waits a minute for a sealed site's last slices."""
+    options = events.subscriber_options
+    monkeypatch.setattr(events, "subscriber_options", lambda settings: options(settings) | {"outage_timeout_s": 3})
+
+
+def stored(regions, site, service):
+    return Stored(service, str(regions.database(site)))
+
+
+def from_backup(regions, site, service):
+    return "--start", f"stored:{service}", "--database", regions.database(site)
+
+
+def grow_to_two(regions):
+    """A service has applied three of five events when it is stopped. Returns the database's values."""
+    regions.add("eu", "us")
+    regions.sites("join", "--sealed")
+    regions.publish(*["eu"] * 5)
+    applied = regions.serve("eu", "ledger", 3, regions.source("eu"))
+    regions.back_up("eu", "us")
+    for site in ("eu", "us"):
+        regions.start(site, stored(regions, site, "ledger"))
+    return applied
+
+
+@pytest.mark.slow
+def test_a_service_grows_to_three_regions_and_shrinks_to_two(regions, capsys):
+    before = grow_to_two(regions)
+    regions.publish("us", "eu")
+    assert regions.serve("eu", "ledger-eu", 6)[:3] == before
+    regions.sites("rejoin", "us", "--delay", "7")
+
+    # The exports add the third site at different times, and it publishes in between.
+    regions.add("ap")
+    regions.sites("join", "--sealed")
+    for site in ("eu", "us"):
+        regions.stop(site)
+        regions.start(site, stored(regions, site, "ledger"))
+        regions.publish("ap", "eu")
+
+    regions.back_up("eu", "ap")
+    assert regions.call("ap", "--catch-up-from", regions.peer("eu"), *from_backup(regions, "ap", "ledger-eu")) == 0
+    regions.start("ap")
+    regions.sites("rejoin", "ap", "--delay", "7")
+    found = [regions.serve(site, f"ledger-{site}", 11) for site in ("eu", "us", "ap")]
+    assert found[0] == found[1] == found[2]
+    assert sorted(found[0]) == sorted(regions.published)
+
+    capsys.readouterr()
+    assert regions.call("ap", "--verify", "--peer", regions.peer("us")) == 0
+    report = capsys.readouterr().out
+    assert "Equal in both: records 4 to 8" in report
+    assert "Not compared, because one of the topics starts later: records 1 to 3" in report
+    assert regions.call("ap", "--verify") == 0
+
+    regions.stop("us")
+    regions.publish("us")
+    regions.sites("leave", "us")
+    regions.links["us"].cut()
+    regions.list("eu", "ap")
+    for site in ("eu", "ap"):
+        regions.stop(site)
+        regions.publish(site)
+        regions.start(site)
+    found = [regions.serve(site, f"ledger-{site}", 14) for site in ("eu", "ap")]
+    assert found[0] == found[1]
+    assert sorted(found[0]) == sorted(regions.published)
+
+
+@pytest.mark.long
+def test_growth_is_refused_while_events_could_be_repeated_or_missed(regions, capsys):
+    def refusal(*words):
+        capsys.readouterr()
+        assert regions.call("us", *words or from_backup(regions, "us", "ledger")) != 0
+        return capsys.readouterr().err
+
+    regions.add("eu", "us")
+    regions.sites("join", "--sealed")
+    regions.publish(*["eu"] * 4)
+    with regions.service("eu", "ledger", regions.source("eu")) as apply:
+        apply(1)
+        regions.back_up("eu", "us")
+        assert "Service may be running" in refusal()
+        apply(4)
+    regions.publish("eu")
+    regions.serve("eu", "ledger", 5, regions.source("eu"))
+    assert "Database is out of date" in refusal()
+    assert "Stored position is missing" in refusal(*from_backup(regions, "us", "other"))
+    assert "needs --database" in refusal("--start", "stored:ledger")
+
+    regions.back_up("eu", "us")
+    with closing(sqlite3.connect(regions.database("us"))) as database, database:
+        (position,) = database.execute("SELECT place FROM totalorder_positions").fetchone()
+        database.execute("CREATE TABLE totalorder_marks (domain, subscriber, mark, nonce)")
+        database.execute("INSERT INTO totalorder_marks VALUES (?, 'ledger', 'done/t/0/9', '')", [regions.domain("eu")])
+    assert "Service is not drained" in refusal()
+
+    regions.start("eu", to.parse_position(position))
+    regions.publish("eu")
+    assert regions.serve("eu", "ledger-eu", 6)[-1] == regions.published[-1]
+    regions.sites("rejoin", "us")
+    assert "Position belongs to one domain" in refusal("--start", position)
+    assert "Service has other topics" in refusal(
+        "--catch-up-from", regions.peer("eu"), *from_backup(regions, "eu", "ledger")
+    )
+    assert regions.call("us", "--catch-up-from", regions.peer("eu")) == 0
+    assert "Target does not match the database" in refusal(
+        "--catch-up-from", regions.peer("eu"), *from_backup(regions, "eu", "ledger-eu")
+    )
+    assert "Peer is this export" in refusal("--catch-up-from", regions.peer("us"))
+    assert "No export found" in refusal("--catch-up-from", "eu/missing")
+    assert "Selections differ" in refusal("--catch-up-from", regions.peer("eu"), "--where", "amount > 1")
+
+
+def lose_us(regions):
+    """Only `eu` exports the last three events. Returns a slice time of `us` that its position covers."""
+    regions.add("eu", "us", "ap")
+    regions.sites("join")
+    regions.publish("eu", "us", "ap")
+    for site in ("eu", "ap"):
+        regions.start(site, "earliest")
+    regions.wait_for(3, "eu", "ap")
+    regions.stop("ap")
+
+    regions.publish("us", "ap", "us")
+    regions.wait_for(6, "eu")
+    regions.wait_for_time("eu", "us", read_ms := regions.newest_ms("us"))
+    regions.links["us"].cut()
+    return read_ms
+
+
+def check_survivors_agree(regions, count):
+    regions.publish("eu", "ap")
+    found = [regions.serve(site, "ledger", count) for site in ("eu", "ap")]
+    assert found[0] == found[1]
+    assert sorted(one for one in found[0] if one != "lost") == sorted(regions.published)
+    assert regions.call("ap", "--verify", "--peer", regions.peer("eu")) == 0
+
+
+@pytest.mark.slow
+def test_a_survivor_copies_a_lost_regions_last_events_once_although_it_is_killed(regions, monkeypatch):
+    regions.sites("seal", "us", "--at", str(lose_us(regions)), "--timeout", "3", "--force")
+
+    def commit_and_die(topic, state):
+        commit(topic, state)
+        raise to.Error("killed")
+
+    commit = OrderedTopic.commit
+    with monkeypatch.context() as patch:
+        regions.stop("eu")
+        patch.setattr(copies, "_BATCH_RECORDS", 1)
+        patch.setattr(OrderedTopic, "commit", commit_and_die)
+        assert regions.call("ap", "--catch-up-from", regions.peer("eu")) == 1
+    assert regions.call("ap", "--catch-up-from", regions.peer("eu")) == 0
+
+    for site in ("eu", "ap"):
+        regions.start(site)
+    check_survivors_agree(regions, 8)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("short_outages")
+def test_only_the_longest_topic_skips_what_no_survivor_has_read(regions, capsys):
+    sealed_ms = lose_us(regions) + 8_000
+    regions.stop("eu")
+    regions.sites("seal", "us", "--at", str(sealed_ms), "--timeout", "3", "--force")
+    skips = {"on_lost": "skip", "peers": (regions.peer("eu"), regions.peer("ap"))}
+
+    with pytest.raises(to.EventsLost, match=r"`--catch-up-from SITE`.*longest topic.*--on-lost skip"):
+        regions.fail("ap")
+    with pytest.raises(Unwritable, match="Cannot skip the loss") as caught:
+        regions.fail("ap", **skips)
+    assert regions.call("eu", "--catch-up-from", regions.peer("ap")) == 1
+    assert "Peer is behind" in capsys.readouterr().err
+    assert regions.call("ap", *advice(caught, "--catch-up-from")) == 0
+    assert "has not reached the seal of us either" in capsys.readouterr().out
+
+    regions.start("eu", **skips)
+    regions.wait_for(7, "eu")
+    assert regions.call("ap", *advice(caught, "--catch-up-from")) == 0
+    regions.start("ap")
+    check_survivors_agree(regions, 9)
+    assert "Loss markers: 1" in capsys.readouterr().out
+
+
+@pytest.mark.long
+def test_a_region_that_exported_beyond_its_seal_stops_and_is_rebuilt(regions, capsys):
+    regions.add("eu", "us")
+    regions.sites("join")
+    regions.publish("eu", "us")
+    for site in ("eu", "us"):
+        regions.start(site, "earliest")
+    regions.wait_for(2, "eu", "us")
+    regions.stop("eu")
+
+    sealed_ms = regions.newest_ms("us")
+    regions.publish("us")
+    assert regions.serve("us", "ledger", 3)[-1] == "us 2"
+    regions.links["us"].cut()
+    regions.sites("seal", "us", "--at", str(sealed_ms), "--timeout", "3", "--force")
+    regions.links["us"].heal()
+    with pytest.raises(to.Contradiction, match="Rebuild this region from a peer"):
+        regions.exports.pop("us").join()
+
+    assert regions.call("eu", "--catch-up-from", regions.peer("us")) == 1
+    assert "Peer has left the order" in capsys.readouterr().err
+    regions.start("eu")
+    regions.publish("eu")
+    regions.serve("eu", "ledger", 3)
+    for words in (("--verify", "--peer"), ("--catch-up-from",)):
+        assert regions.call("us", *words, regions.peer("eu")) == 1
+        assert "Regions differ: record 3" in capsys.readouterr().err
+
+    regions.delete_copy("us")
+    regions.back_up("eu", "us")
+    regions.publish("eu")
+    assert regions.call("us", "--catch-up-from", regions.peer("eu"), *from_backup(regions, "us", "ledger")) == 0
+    regions.start("us")
+    regions.sites("rejoin", "us", "--delay", "7")
+    found = regions.serve("us", "ledger-2", 5)
+    assert found == regions.serve("eu", "ledger", 5)
+    assert found[2:] == ["eu 3", "eu 4", "us 2"]
