@@ -13,6 +13,7 @@ from kafka import KafkaProducer
 from waiting import is_alive
 
 import totalorder as to
+from totalorder.cli.admin.dev import _next_steps_at_sites
 from totalorder.cli.app import main
 from totalorder.local.jars import spark_home
 from totalorder.local.java import find_java
@@ -41,6 +42,13 @@ def refused(monkeypatch, capsys):
         (["a", "-d", "my shop"], "Invalid domain name"),
         (["a", "--partitions=0"], "partitions must be at least 1"),
         (["a", "--relay-port=0"], "--relay-port needs --relay"),
+        (["a", "--sites=eu,"], "Invalid site name for a federation: ''"),
+        (["a", "--sites=eu,u_s"], "Invalid site name for a federation: 'u_s'"),
+        (["a", "--sites=eu,eu"], "Site listed twice: 'eu'"),
+        (["a", "--sites=eu,us", "-d", "my_shop"], "Invalid domain name for a federation"),
+        (["a", "--sites=eu,us", "--relay"], "A relay cannot read several sites"),
+        (["shop.ordered", "--sites=eu,us", "-d", "shop"], "the exports write to 'shop.ordered'"),
+        (["shop-us.stamps", "--sites=eu,us", "-d", "shop"], "internal topic"),
     ],
 )
 def test_bad_input_is_refused_before_anything_starts(refused, words, message):
@@ -63,6 +71,11 @@ def test_a_busy_port_is_reported_with_its_flag(refused, flags):
 def test_topics_must_be_a_list_of_names(topics):
     with pytest.raises(to.SettingsError, match="list of names"):
         to.LocalDomain(topics)
+
+
+def test_sites_must_be_a_list_of_names():
+    with pytest.raises(to.SettingsError, match="list of names"):
+        to.LocalDomain(["orders"], sites="eu,us")
 
 
 JOB = """
@@ -155,3 +168,25 @@ def test_kept_data_survives_a_restart_with_relay_and_lineage(tmp_path):
         started, logs = set(psutil.Process().children(recursive=True)) - before, local.log_dir
     assert [process for process in started if is_alive(process.pid)] == []
     assert not logs.exists()
+
+
+@pytest.mark.long
+@pytest.mark.broker
+@pytest.mark.spark
+@pytest.mark.timeout(900)
+def test_the_printed_commands_give_one_order_at_two_sites(tmp_path):
+    environment = os.environ | {"PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
+
+    def run(line):
+        done = subprocess.run(["sh", "-c", line], env=environment, capture_output=True, text=True, timeout=200)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    with to.LocalDomain(["orders"], domain="shop", sites=["eu", "us"], data_dir=tmp_path) as local:
+        *publishing, at_eu, at_us, status = _next_steps_at_sites(local, tmp_path).splitlines()[-5:]
+        for line in publishing:
+            run(line)
+        for line in (at_eu, at_us):
+            assert [event.split()[-1] for event in run(f"{line} --max 2").splitlines()] == ["eu", "us"]
+        run(status)
+        local.check()

@@ -22,9 +22,13 @@ _HELP = """Run Kafka, topics and the sequencer locally until Ctrl-C.
 
 It prints the commands to try next. For tests, `totalorder.LocalDomain` does the same as a context manager.
 
+With --sites, it runs a region for each name: a broker, a sequencer, and an export of all sites' events to
+<domain>.ordered.
+
 The sequencer runs with --trigger-ms auto, unless TOTALORDER_TRIGGER_MS is set.
 """
 _RELAY_PORT = 8470
+_MAX_PORT = 65535
 _POLL_S = 0.5
 
 
@@ -36,6 +40,10 @@ def register(app: typer.Typer) -> None:
 def run(
     topics: Annotated[list[str], typer.Argument(help="The Kafka topics to create and order.")],
     domain: Domain = DEFAULT_DOMAIN,
+    sites: Annotated[
+        str | None,
+        typer.Option("--sites", metavar="NAME,…", help="Run a federation of these sites, on consecutive ports."),
+    ] = None,
     port: Annotated[
         int, typer.Option("--port", "-p", min=0, max=65535, metavar="PORT", help="Kafka's port. 0 picks a free one.")
     ] = 9092,
@@ -60,6 +68,7 @@ def run(
     local = LocalDomain(
         [name for names in topics for name in names.split(",")],
         domain=domain,
+        sites=() if sites is None else sites.split(","),
         partitions=partitions,
         port=port or None,
         data_dir=data_dir,
@@ -68,7 +77,8 @@ def run(
         lineage=lineage,
         on_progress=_progress,
     )
-    _require_free("--port", port)
+    for offset in range(len(local.sites) or 1):
+        _require_free("--port", port and port + offset)
     if relay:
         require("relay")
         _require_free("--relay-port", relay_port)
@@ -77,7 +87,7 @@ def run(
     on_hangup(signal.default_int_handler)
     with local:
         with suppress(KeyboardInterrupt):
-            print(_next_steps(local, data_dir), flush=True)
+            print((_next_steps_at_sites if local.sites else _next_steps)(local, data_dir), flush=True)
             while True:
                 time.sleep(_POLL_S)
                 local.check()
@@ -92,6 +102,8 @@ def _progress(step: str) -> None:
 def _require_free(flag: str, port: int) -> None:
     from totalorder.local.broker import HOST, is_port_free
 
+    if port > _MAX_PORT:
+        raise SettingsError(f"{port} is not a port number", remedy=f"Give a lower {flag}, because each site needs one")
     if port and not is_port_free(port):
         raise EnvironmentProblem(
             f"Port {port} on {HOST} is in use", remedy=f"Stop the program that uses it, or give {flag} 0 for a free one"
@@ -111,5 +123,25 @@ def _next_steps(local: "LocalDomain", data_dir: Path | None) -> str:
         f"  echo hello | totalorder publish {local.topics[0]} {servers}",
         f"  totalorder subscribe {topics} --id me --live --initial earliest -d {local.domain} {servers}",
         *([f"  totalorder audit --tables {shlex.quote(str(local.tables))}"] if local.tables else []),
+    ]
+    return "\n".join(lines)
+
+
+def _next_steps_at_sites(local: "LocalDomain", data_dir: Path | None) -> str:
+    from totalorder.sites.federation import Federation
+
+    sites, file = Federation.load(str(local.federation)).sites, shlex.quote(str(local.federation))
+    subscribe = f"totalorder subscribe {local.ordered_topic} --id me --live --initial earliest"
+    lines = [
+        f"\nThe federation {local.domain} is ready. Ctrl-C stops it.",
+        *(f"  site   {site.name}: Kafka {site.bootstrap_servers}, domain and export {site.domain}" for site in sites),
+        f"  file   {local.federation}",
+        f"  data   {data_dir or 'removed on exit; --data-dir keeps it'}",
+        f"  logs   {local.log_dir}",
+        "\nIn other terminals, publish at any site, and receive one order at all of them:",
+        *(f"  echo {site.name} | totalorder publish {local.topics[0]} -b {site.bootstrap_servers}" for site in sites),
+        *(f"  {subscribe} -d {site.domain} -b {site.bootstrap_servers}" for site in sites),
+        f"  totalorder sites status --federation {file}",
+        *([f"  totalorder audit --federation {file}"] if local.tables else []),
     ]
     return "\n".join(lines)
