@@ -144,7 +144,7 @@ def _selection(topics: Any, where: str | None) -> str:
 
 def _new_row(settings: ExportSettings, federation: Federation) -> State:
     """Any process of the export may claim a row of generation 0."""
-    return {"domain": KEY_PREFIX + federation.name, "id": settings.id, "generation": 0, "nonce": ""}
+    return {"domain": KEY_PREFIX + federation.name, "id": settings.id, "generation": 0, "nonce": "catch-up"}
 
 
 def _start_after(state: TopicState, peer: KafkaCopy, after: int) -> None:
