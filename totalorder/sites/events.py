@@ -2,6 +2,8 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
+from itertools import chain
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import numpy as np
@@ -9,7 +11,8 @@ import numpy as np
 from totalorder.errors import Error, EventsLost
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core.merge import Delivery, Gap, Item
-from totalorder.sites.core.position import FederationPosition
+from totalorder.sites.core.position import FederationPosition, texts_by_g, texts_by_within
+from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.session.runs import TimedRun, payload_of
 from totalorder.subscriber.batch import Ints, RowBatch
 from totalorder.subscriber.delivery.columns import EventColumns
@@ -148,15 +151,34 @@ class SitePart(NamedTuple):
         """Whether the part is a loss."""
         return isinstance(self.delivery.item.payload, Lost | Gap)
 
+    @property
+    def rows(self) -> Ints | slice:
+        """The rows of the items in their run."""
+        first, last = self.items[0].row, self.items[-1].row
+        assert first is not None and last is not None, "only the items of a run have rows"  # noqa: PT018
+        if last - first == len(self.items) - 1:
+            return slice(first, last + 1)
+        return np.array([item.row for item in self.items])
+
     def made(self, at: int) -> SiteItem:
         """Build one item. It does not refer to the shared payload, so keeping or pickling it keeps no other event."""
-        item = self.items[at]
+        item, stamp = self.items[at], self.items[at].stamp
+        if item.row is not None and item.g is not None and item.payload.is_live:
+            stamp = AwaitedStamp.settled(item.payload.n.item(item.row), item.g)
         own = self.delivery.of(
-            Item(item.slice_ms, item.g, item.topic, payload_of(item), item.record, item.stamp, item.within)
+            Item(item.slice_ms, item.g, item.topic, payload_of(item), item.record, stamp, item.within)
         )
         return item_of(
             own, self.domain, sequence=self.first + at, is_redelivered=self.is_redelivered, source=self.source
         )
+
+    def position_texts(self) -> list[str]:
+        """Return the text of each item's position, without building the items."""
+        first, site = self.items[0], self.delivery.site
+        position = self.delivery.of(first).position
+        if first.g is None:
+            return texts_by_within(position, site, map(attrgetter("within"), self.items))
+        return texts_by_g(position, site, map(attrgetter("g"), self.items))
 
 
 def _made(parts: list[SitePart]) -> list[Any]:
@@ -170,9 +192,9 @@ class _LazyEvents(Sequence[Event]):
         self.parts, self._count = parts, sum(len(part.items) for part in parts)
 
     @cached_property
-    def rows(self) -> list[tuple[TimedRun, Ints]]:
+    def rows(self) -> list[tuple[TimedRun, Ints | slice]]:
         """The run of each part, and the part's rows in it."""
-        return [(part.items[0].payload, np.array([item.row for item in part.items])) for part in self.parts]
+        return [(part.items[0].payload, part.rows) for part in self.parts]
 
     @cached_property
     def columns(self) -> list[EventColumns]:
@@ -235,6 +257,12 @@ class SiteBatch(RowBatch[T]):
         """See EventBatch."""
         return parts[-1].first + len(parts[-1].items) - 1 if (parts := _parts_of(self)) else super().sequence
 
+    def position_texts(self) -> list[str]:
+        """See EventBatch."""
+        if parts := _parts_of(self):
+            return list(chain.from_iterable(part.position_texts() for part in parts))
+        return super().position_texts()
+
     def _last_position(self) -> Any:
         return last_delivery(self).position
 
@@ -244,7 +272,7 @@ class SiteBatch(RowBatch[T]):
 
     @property
     def _is_stamped(self) -> bool:
-        return parts[0].items[0].stamp is None if (parts := _parts_of(self)) else super()._is_stamped
+        return not parts[0].items[0].payload.is_live if (parts := _parts_of(self)) else super()._is_stamped
 
     def to_arrow(self, *, headers: bool = False) -> "pa.Table":
         """Return a table like `EventBatch.to_arrow`, with `site` as its first column."""

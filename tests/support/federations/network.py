@@ -138,8 +138,10 @@ def in_runs(items):
             records = RecordBlock.of([Record(event.topic, *event[3:9]) for event in events])
             sources, topics = [Source(*event[1:4]) for event in events], [event.topic for event in events]
             columns, g = EventColumns(records, rows, sources, rows, topics), None if is_live else records.offsets
-            run = TimedRun(columns=columns, times_ms=[i.slice_ms for i in some], make_events=events.copy, n=g, g=g)
-            some = [item._replace(payload=run, row=row) for row, item in enumerate(some)]
+            times, stamps = [item.slice_ms for item in some], [item.stamp if is_live else None for item in some]
+            has_live_events = some[0].stamp is not None
+            run = TimedRun(columns=columns, times_ms=times, make_events=events.copy, n=g, g=g, is_live=has_live_events)
+            some = [item._replace(payload=run, row=row, stamp=stamps[row]) for row, item in enumerate(some)]
         found += some
     return found
 

@@ -8,7 +8,8 @@ delivered when it has waited too long or too many are waiting. Events that arriv
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass
-from itertools import islice
+from itertools import groupby, islice, repeat
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from totalorder.errors import Contradiction, SettingsError
@@ -18,6 +19,7 @@ from totalorder.sites.core.schedule import Phase, Schedule, all_topics, remainin
 from totalorder.sites.core.stamps import AwaitedStamp
 
 _MAX_MARKS = 64
+_SLICE_MS, _RECORD, _SIZE = map(attrgetter, ("slice_ms", "record", "size"))
 _REBUILD = (
     "Replace this subscriber's state with a copy from one that did not stop, and start once at the copy's position "
     '(start=, --start). start="now" keeps the state and skips all pending events. See docs/operations/seals.md'
@@ -120,6 +122,40 @@ class Lane:
 
         Items that an earlier stream has already added are dropped.
         """
+        for _, group in groupby(items, _SLICE_MS):
+            some = list(group)
+            if not self._add_whole(some, now):
+                self._add_each(some, now)
+        if self.items and not isinstance(self.items[-1][0].payload, Gap):
+            self.event_ms = self.items[-1][0].slice_ms
+        self.frontier_ms = max(self.frontier_ms, frontier_ms)
+        self.newest_ms = max(self.newest_ms, frontier_ms)
+        if g > self.read_g:
+            self.read_g = g
+            if len(self._marks) == _MAX_MARKS:
+                self._marks.pop()
+            self._marks.append((self.newest_ms, g))
+
+    def _add_whole(self, items: list[Item], now: float) -> bool:
+        """Add the items of one slice at once, if they are from one run and none is repeated."""
+        first, slice_ms = items[0], items[0].slice_ms
+        is_run = first.row is not None and items[-1].payload is first.payload
+        if not is_run or slice_ms <= self.frontier_ms or slice_ms < self.newest_ms:
+            return False
+        if first.record is not None:
+            known = self._offsets if slice_ms == self.newest_ms else {}
+            records = list(map(_RECORD, items))
+            if known and any(offset <= known.get(at, -1) for at, offset in dict(reversed(records)).items()):
+                return False
+            self._offsets = known | dict(records)
+
+        self.items.extend(zip(items, repeat(now)))
+        self.frontier_ms, self.newest_ms = slice_ms - 1, slice_ms
+        self.size += sum(map(_SIZE, items))
+        self.read_g = self.read_g if items[-1].g is None else max(self.read_g, items[-1].g)
+        return True
+
+    def _add_each(self, items: list[Item], now: float) -> None:
         for item in items:
             slice_ms = item.slice_ms or self.frontier_ms + 1
             if slice_ms <= self.frontier_ms or (
@@ -130,15 +166,6 @@ class Lane:
             self.frontier_ms, self.newest_ms, self.size = slice_ms - 1, slice_ms, self.size + item.size
             if item.g is not None and item.g > self.read_g:
                 self.read_g = item.g
-        if self.items and not isinstance(self.items[-1][0].payload, Gap):
-            self.event_ms = self.items[-1][0].slice_ms
-        self.frontier_ms = max(self.frontier_ms, frontier_ms)
-        self.newest_ms = max(self.newest_ms, frontier_ms)
-        if g > self.read_g:
-            self.read_g = g
-            if len(self._marks) == _MAX_MARKS:
-                self._marks.pop()
-            self._marks.append((self.newest_ms, g))
 
     def _is_repeated(self, slice_ms: int, partition: Hashable, offset: int) -> bool:
         """A live stream restarts at the last stamp, so it can repeat the start of an incomplete slice."""

@@ -1,7 +1,7 @@
 """`FederationPosition`: a point in the order of a federation."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Self
 
@@ -187,6 +187,29 @@ def inside(position: FederationPosition, withins: Mapping[str, Within]) -> Feder
     if not withins:
         return position
     return replace(position, cursors=tuple(c._replace(within=withins.get(c.site, c.within)) for c in position.cursors))
+
+
+def texts_by_g(position: FederationPosition, site: str, gs: Iterable[int]) -> list[str]:
+    """Return the texts of the positions that differ from this one only in the g of their last event, at `site`."""
+    head, before, own, after = _split(position, site)
+    start, _, complete = head.rsplit(".", 2)
+    _, log, _, rest = own.split(".", 3)
+    middle, end = f".{complete}{before}/{site}.{log}.", f".{rest}{after}"
+    return [f"{start}.{g}{middle}{g}{end}" for g in map("{:x}".format, gs)]
+
+
+def texts_by_within(position: FederationPosition, site: str, withins: Iterable[Within]) -> list[str]:
+    """Likewise for positions that differ only in that site's live event."""
+    head, before, own, after = _split(position, site)
+    template = f"{head}{before}/{own.partition('~')[0]}~{'.%x' * len(Within._fields)}{after}"
+    return list(map(template.__mod__, withins))
+
+
+def _split(position: FederationPosition, site: str) -> tuple[str, str, str, str]:
+    """Return the parts of a position's text: its head, the cursors before a site's, that one, and those after it."""
+    head, *cursors = str(position).split("/")
+    at = [cursor.site for cursor in position.cursors].index(site)
+    return head, "/".join(["", *cursors[:at]]), cursors[at], "/".join(["", *cursors[at + 1 :]])
 
 
 def _unstamped(position: FederationPosition) -> Cursor | None:

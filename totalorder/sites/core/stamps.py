@@ -12,6 +12,13 @@ class AwaitedStamp:
         self.n = self.g = 0
         self.is_settled = False
 
+    @classmethod
+    def settled(cls, n: int, g: int) -> "AwaitedStamp":
+        """Return the stamp of an event that came after it."""
+        stamp = cls()
+        stamp.n, stamp.g, stamp.is_settled = n, g, True
+        return stamp
+
 
 class AwaitedStamps:
     """Pairs one stream's events with their stamps, whichever comes first."""

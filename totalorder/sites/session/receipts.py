@@ -10,15 +10,16 @@ An event that a filter drops has no receipt, but uses up a delivery index, so th
 
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from itertools import takewhile
-from typing import NamedTuple
+from itertools import chain, takewhile
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
 from totalorder.errors import BrokerUnavailable, Error
+from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.receipts import Outcome, Receipts, encode_receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
@@ -28,10 +29,10 @@ from totalorder.sites.events import SitePart
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.directory import WAIT_S
 from totalorder.sites.session.threads import KafkaLinks
-from totalorder.subscriber.event import Lost
 from totalorder.subscriber.receipts.journal import DeliveryJournal
 from totalorder.subscriber.receipts.spans import outcome_columns
 
+T = TypeVar("T")
 _SEND_S = 1.0
 _MAX_RECEIPTS = 200_000
 """With this many unsent receipts for one site, the subscriber stops. Half of them may be waiting for stamps."""
@@ -41,35 +42,65 @@ _LAST_S = 10.0
 """How long the last receipts wait for their stamps."""
 
 
-class _Receipt(NamedTuple):
-    topic: str
-    source: Source
+class _Span(NamedTuple):
+    """Deliveries of one site that are numbered from `first`. The fields from `topics` on have a value for each."""
+
+    site: str
+    first: int
     is_late: bool
-    stamp: AwaitedStamp | None
-    sequence: int
-    place: int
-    offset: int
-    n: int
-    g: int
-    redelivered: bool
-    lost: bool
+    is_redelivered: bool
+    is_lost: bool
+    topics: Sequence[str]
+    sources: Sequence[Source]
+    indexes: Sequence[int]
+    offsets: Sequence[int]
+    ns: Sequence[int]
+    gs: Sequence[int]
+    stamps: Sequence[AwaitedStamp] = ()
+    """The stamps that replace `ns` and `gs`, if the events came before them."""
+
+    @property
+    def size(self) -> int:
+        return len(self.topics)
+
+    @property
+    def end(self) -> int:
+        return self.first + self.size
 
     @property
     def is_complete(self) -> bool:
-        return self.stamp is None or self.stamp.is_settled
+        return all(stamp.is_settled for stamp in self.stamps)
+
+    def part(self, start: int, stop: int) -> "_Span":
+        columns = {name: getattr(self, name)[start:stop] for name in self._fields[self._fields.index("topics") :]}
+        return self._replace(first=self.first + start, **columns)
 
 
-class _Result(NamedTuple):
-    """What became of a delivery."""
+class _Released(NamedTuple):
+    """A span, and what became of its deliveries. They begin at `row` of `outcomes`, which other spans share."""
 
-    error: str
-    delivered_ms: int
-    outcome: int
-    attempts: int
-    inferred: bool
+    span: _Span
+    outcomes: dict[str, Any]
+    row: int
+
+    def column(self, name: str) -> Ints:
+        return cast("Ints", self.outcomes[name][self.row : self.row + self.span.size])
 
 
-_Row = tuple[_Receipt, _Result]
+def _span_of(part: SitePart, indexes: Sequence[int]) -> _Span:
+    first, found, count = part.items[0], part.items[0].payload, len(part.items)
+    head = part.delivery.site, part.first, part.delivery.is_late, part.is_redelivered, part.is_lost
+    stamps = () if first.stamp is None else [item.stamp for item in part.items if item.stamp is not None]
+    if first.row is None:
+        source = Source(found.kafka_topic, found.topic_id, found.partition)
+        offset, n = found.first_offset if part.is_lost else found.offset, 0 if stamps else found.n or 0
+        return _Span(*head, [first.topic or source.topic], [source], indexes, [offset], [n], [first.g or 0], stamps)
+
+    rows = part.rows
+    events = found.columns[rows]
+    ns, gs = ([0] * count if column is None else column[rows].tolist() for column in (found.n, found.g))
+    offsets = events.records.offsets.tolist()
+    return _Span(*head, events.topics(), events.each_source(), indexes, offsets, ns, gs, stamps)
 
 
 class SiteReceipts:
@@ -88,11 +119,11 @@ class SiteReceipts:
         acknowledged: Callable[[], int],
     ) -> None:
         self.journal, self._acknowledged = DeliveryJournal(time.time), acknowledged
-        self._held: deque[tuple[str, _Receipt]] = deque()
-        """The deliveries whose outcomes are not final, each with its site."""
+        self._held: deque[_Span] = deque()
+        """The deliveries whose outcomes are not final."""
         self._federation, self._links, self._process = federation, links, process
         self._name = f"{subscriber}@{federation.name}" + (f":{restart}" if restart else "")
-        self._waiting: dict[str, list[_Row]] = {}
+        self._waiting: dict[str, list[_Released]] = {}
         self._sending: dict[str, tuple[Future[None], int]] = {}
         self._send_at = 0.0
         self._last_acknowledged = 0
@@ -110,43 +141,38 @@ class SiteReceipts:
 
     def note(self, part: SitePart) -> None:
         """Record the delivery of some events or a loss."""
-        site, first, found = part.delivery.site, part.items[0], part.items[0].payload
+        first, count = part.items[0], len(part.items)
         self.journal.note_taken(part.first)
         if first.g is None and first.stamp is None:
             self._dropped_before.clear()
             return
-        is_late, is_lost = part.delivery.is_late, isinstance(found, Lost)
-        if first.row is None:
-            source, n = Source(found.kafka_topic, found.topic_id, found.partition), 0 if first.stamp else found.n or 0
-            records = [(source, found.first_offset if is_lost else found.offset, n)]
-        else:
-            records = found.records
-        for sequence, item in enumerate(part.items, part.first):
-            source, offset, n = records[item.row or 0]
-            dropped = self._dropped_before.popleft() if self._dropped_before else self._dropped
-            numbers = sequence, sequence + dropped, offset, n, item.g or 0
-            receipt = _Receipt(
-                item.topic or source.topic, source, is_late, item.stamp, *numbers, part.is_redelivered, is_lost
-            )
-            self._held.append((site, receipt))
-        if len(self._held) % (_MAX_RECEIPTS // 10) < len(part.items):
+
+        indexes: Sequence[int] = range(part.first + self._dropped, part.first + self._dropped + count)
+        if self._dropped_before:
+            indexes = [number + self._dropped_before.popleft() for number in range(part.first, part.first + count)]
+        self._held.append(span := _span_of(part, indexes))
+        if (span.end - self._held[0].first) % (_MAX_RECEIPTS // 10) < count:
             self._send_at = 0.0
 
     def _release(self, last: int, acknowledged: int, *, is_final: bool) -> None:
         """Give the deliveries through `last` their outcomes, and queue them for their sites."""
-        held = [self._held.popleft() for _ in list(takewhile(lambda one: one[1].sequence <= last, self._held))]
-        if not held:
+        spans: list[_Span] = []
+        while self._held and self._held[0].first <= last:
+            span = self._held.popleft()
+            if (count := last + 1 - span.first) < span.size:
+                self._held.appendleft(span.part(count, span.size))
+                span = span.part(0, count)
+            spans.append(span)
+        if not spans:
             return
-        first, last = held[0][1].sequence, held[-1][1].sequence
-        columns = outcome_columns([self.journal.report(first, last)], [last - first + 1])
+
+        first, last = spans[0].first, spans[-1].end - 1
+        outcomes = outcome_columns([self.journal.report(first, last)], [last - first + 1])
         self.journal.forget(last)
         if not is_final:
-            columns["outcome"][max(0, acknowledged - first + 1) :] = Outcome.UNKNOWN
-
-        errors = [columns["errors"][error] for error in columns["error"].tolist()]
-        results = list(map(_Result, errors, *(columns[name].tolist() for name in _Result._fields[1:])))
-        for site, receipt in held:
-            self._waiting.setdefault(site, []).append((receipt, results[receipt.sequence - first]))
+            outcomes["outcome"][max(0, acknowledged - first + 1) :] = Outcome.UNKNOWN
+        for span in spans:
+            self._waiting.setdefault(span.site, []).append(_Released(span, outcomes, span.first - first))
 
     def end(self) -> None:
         """Release every delivery with the outcome that it has now. No more will be acknowledged."""
@@ -159,8 +185,8 @@ class SiteReceipts:
     def finish(self, *, waits: bool) -> None:
         """Start sending the last receipts. With `waits`, first wait a while for the stamps of live events."""
         self.end()
-        deadline, lasts = self._links.now() + _LAST_S * waits, [own[-1][0] for own in self._waiting.values() if own]
-        while self._links.now() < deadline and not all(receipt.is_complete for receipt in lasts):
+        deadline, lasts = self._links.now() + _LAST_S * waits, [own[-1].span for own in self._waiting.values() if own]
+        while self._links.now() < deadline and not all(span.is_complete for span in lasts):
             self._links.wait(WAIT_S)
         self.send(is_last=True)
 
@@ -171,7 +197,7 @@ class SiteReceipts:
         self._send_at = self._links.now() + _SEND_S
         if self._held:
             self._last_acknowledged = self._acknowledged()
-            oldest_kept = self._held[-1][1].sequence - _MAX_HELD
+            oldest_kept = self._held[-1].end - 1 - _MAX_HELD
             self._release(max(self._last_acknowledged, oldest_kept), self._last_acknowledged, is_final=False)
 
         for site, waiting in self._waiting.items():
@@ -180,55 +206,85 @@ class SiteReceipts:
                 if not isinstance(result.exception(), BrokerUnavailable):
                     result.result()
                     del waiting[:count]
-            if len(waiting) >= _MAX_RECEIPTS and not is_last:
+            if sum(one.span.size for one in waiting) >= _MAX_RECEIPTS and not is_last:
                 raise BrokerUnavailable(
                     f"Receipts cannot be sent: site {site!r} has not accepted the last {_MAX_RECEIPTS:,}",
                     remedy="Check its brokers, or set receipts=False",
                 )
-            if (is_last or site not in self._sending) and (due := list(takewhile(lambda r: r[0].is_complete, waiting))):
+            if not is_last and site in self._sending:
+                continue
+            if due := list(takewhile(lambda one: one.span.is_complete, waiting)):
                 self._sending[site] = self._start(site, due), len(due)
 
-    def _start(self, site: str, rows: list[_Row]) -> "Future[None]":
-        return self._links.call(site, lambda client: client.send_receipts(self._name, self._encode(site, rows)))
+    def _start(self, site: str, due: list[_Released]) -> "Future[None]":
+        return self._links.call(site, lambda client: client.send_receipts(self._name, self._encode(site, due)))
 
-    def _encode(self, site: str, rows: list[_Row]) -> list[WireRecord]:
-        stamped = ((one._replace(n=one.stamp.n, g=one.stamp.g) if one.stamp else one, result) for one, result in rows)
-        rows = [(one, result) for one, result in stamped if one.g or not one.stamp]
+    def _encode(self, site: str, due: list[_Released]) -> list[WireRecord]:
         records: list[WireRecord] = []
+        stamped = [part for one in due for part in _with_stamps(one)]
         for is_late in (False, True):
-            if alike := [row for row in rows if row[0].is_late == is_late]:
+            if alike := [one for one in stamped if one.span.is_late == is_late]:
                 records += encode_receipts(self._receipts(site, alike, is_late=is_late))
         return records
 
-    def _receipts(self, site: str, rows: list[_Row], *, is_late: bool) -> Receipts:
-        receipts, results = zip(*rows, strict=True)
-        topics = {topic: at for at, topic in enumerate(dict.fromkeys(one.topic for one in receipts))}
-        sources = {source: at for at, source in enumerate(dict.fromkeys(one.source for one in receipts))}
-        errors = {error: at for at, error in enumerate(dict.fromkeys(["", *(one.error for one in results)]))}
-        sequence, index, offset, n, g, redelivered, lost = np.array([one[4:] for one in receipts], np.int64).T
-        delivered_ms, outcome, attempts, inferred = np.array([one[1:] for one in results], np.int64).T
+    def _receipts(self, site: str, released: list[_Released], *, is_late: bool) -> Receipts:
+        spans = [one.span for one in released]
+        sizes = [span.size for span in spans]
+
+        def joined(name: str) -> list[Any]:
+            return list(chain.from_iterable(getattr(span, name) for span in spans))
+
+        def repeated(name: str) -> Any:
+            return np.array([getattr(span, name) for span in spans]).repeat(sizes)
+
+        def outcome(name: str) -> Ints:
+            return np.concatenate([one.column(name) for one in released]).astype(np.int64)
+
+        (topics, topic), (sources, source) = _numbered(joined("topics")), _numbered(joined("sources"))
+        names = (map(one.outcomes["errors"].__getitem__, one.column("error").tolist()) for one in released)
+        errors, error = _numbered(["", *chain.from_iterable(names)])
+        index, offset, n, g = (np.array(joined(name), np.int64) for name in ("indexes", "offsets", "ns", "gs"))
+        inferred = outcome("inferred").astype(bool)
         return Receipts(
             domain=self._federation.site(site).domain,
             id=self._name,
             nonce=f"{'sites-late' if is_late else 'sites'}:{self._process.nonce}",
-            topics=tuple(topics),
-            sources=tuple(sources),
-            generation=np.full(len(rows), self._process.generation, np.int64),
-            sequence=sequence,
+            topics=topics,
+            sources=sources,
+            generation=np.full(len(g), self._process.generation, np.int64),
+            sequence=np.concatenate([np.arange(span.first, span.end) for span in spans]),
             index=index,
-            topic=np.array([topics[one.topic] for one in receipts], np.int64),
-            source=np.array([sources[one.source] for one in receipts], np.int64),
+            topic=topic,
+            source=source,
             offset=offset,
             n=n,
             g=g,
-            redelivered=(redelivered | inferred).astype(bool),
-            lost=lost.astype(bool),
-            delivered_ms=delivered_ms,
+            redelivered=repeated("is_redelivered") | inferred,
+            lost=repeated("is_lost"),
+            delivered_ms=outcome("delivered_ms"),
             has_outcomes=True,
-            outcome=outcome,
-            attempts=attempts,
-            error=np.array([errors[one.error] for one in results], np.int64),
-            errors=tuple(errors),
-            out_of_order=np.full(len(rows), is_late),
-            inferred=inferred.astype(bool),
+            outcome=outcome("outcome"),
+            attempts=outcome("attempts"),
+            error=error[1:],
+            errors=errors,
+            out_of_order=np.full(len(g), is_late),
+            inferred=inferred,
         )
+
+
+def _with_stamps(released: _Released) -> list[_Released]:
+    """Fill in the stamps that came later, and leave out the events that have got none."""
+    span, outcomes, row = released
+    if not span.stamps:
+        return [released]
+
+    span = span._replace(ns=[stamp.n for stamp in span.stamps], gs=[stamp.g for stamp in span.stamps])
+    if all(span.gs):
+        return [_Released(span, outcomes, row)]
+    return [_Released(span.part(at, at + 1), outcomes, row + at) for at, g in enumerate(span.gs) if g]
+
+
+def _numbered(values: list[T]) -> tuple[tuple[T, ...], Ints]:
+    """Return the distinct values, and the index of each value among them."""
+    numbers = {value: at for at, value in enumerate(dict.fromkeys(values))}
+    return tuple(numbers), np.fromiter(map(numbers.__getitem__, values), np.int64, len(values))

@@ -26,6 +26,8 @@ class TimedRun:
     n: Ints | None = None
     g: Ints | None = None
     keys: Ints | None = None
+    is_live: bool = False
+    """Whether the application gets live events, even if the run has their stamps."""
 
     @cached_property
     def events(self) -> list[Event]:
@@ -39,15 +41,17 @@ class TimedRun:
         return list(zip(self.columns.each_source(), self.columns.records.offsets.tolist(), ns, strict=False))
 
     def items(self, stamps: AwaitedStamps | None) -> list[Item]:
-        """Return an item for each event. A live stream passes its `stamps`."""
+        """Return an item for each event. A live stream passes its `stamps`, which only unstamped events await."""
         absent: Iterable[Any] = repeat(None)
         record_ids = awaited = withins = absent
         if stamps is not None:
             sources, offsets = self.columns.each_source(), self.columns.records.offsets.tolist()
-            record_ids, awaited = zip(sources, offsets, strict=True), map(stamps.of, sources, offsets)
+            record_ids = zip(sources, offsets, strict=True)
             if self.keys is not None:
+                awaited = map(stamps.of, sources, offsets)
                 refs = {source: topic_ref(source.topic_id) for source in set(sources)}
-                withins = map(Within._make, zip(*self.keys.T.tolist(), map(refs.get, sources), strict=True))
+                keys = zip(*self.keys.T.tolist(), map(refs.get, sources), strict=True)
+                withins = map(tuple.__new__, repeat(Within), keys)
         gs = absent if self.g is None else self.g.tolist()
         topics, sizes = self.columns.topics(), self.columns.records.sizes.tolist()
         fields = zip(self.times_ms, gs, topics, repeat(self), record_ids, awaited, withins, count(), sizes)

@@ -62,7 +62,7 @@ class _RunReading(TimedReading):
         part, keys = self._deliverer.deliver_run(max_events)
         columns = part.events
         make = partial(part.made, range(len(columns)))
-        return TimedRun(columns=columns, times_ms=keys[:, TIME].tolist(), make_events=make, keys=keys)
+        return TimedRun(columns=columns, times_ms=keys[:, TIME].tolist(), make_events=make, keys=keys, is_live=True)
 
     def _stamped_run(self, block: Deliveries, time_ms: int) -> TimedRun | None:
         """Deliver a block as far as its slices are known and in order."""
@@ -76,11 +76,18 @@ class _RunReading(TimedReading):
         rows, times_ms = block.rows, times[: len(block)].tolist()
         last_ms = self.machine.time_of(block.sources[rows.source.item(-1)], rows.offset.item(-1))  # moves the frontier
         assert last_ms == times_ms[-1], "an event lies in two slices"
-        part = self._deliverer.deliver_block(block)
+        confirmation = self._deliverer.confirmation
+        on_stamp, confirmation.on_stamp = confirmation.on_stamp, None  # the run has its stamps, and none is pending
+        try:
+            part = self._deliverer.deliver_block(block)
+        finally:
+            confirmation.on_stamp = on_stamp
         assert isinstance(part, LivePart), "a checked block was refused"
         assert len(part.events) == len(block), "a checked block was delivered in part"
         make = partial(part.made, range(len(block))) if self._options.live else partial(events_of, block, part.origin)
-        return TimedRun(columns=part.events, times_ms=times_ms, make_events=make, n=rows.n, g=rows.g)
+        return TimedRun(
+            columns=part.events, times_ms=times_ms, make_events=make, n=rows.n, g=rows.g, is_live=self._options.live
+        )
 
 
 class _TimedSource(DomainReadingSource):
@@ -122,7 +129,7 @@ class TimedReader(EventStream[Handed]):
         return _TimedSource(options)
 
     def report_stamps(self, callback: Callable[[Source, int, int, int], None]) -> None:
-        """With `live`, have `callback` called with each event's stamp. See Confirmation.on_stamp."""
+        """With `live`, have `callback` called with each stamp that is in no run. See Confirmation.on_stamp."""
         self._source.live.report_stamps(callback if self._source.options.live else None)
 
     def poll_timed(self, timeout_s: float = 0.0, max_events: int = 1_000) -> list[tuple[int, Handed]]:
