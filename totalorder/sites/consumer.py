@@ -95,6 +95,10 @@ class FederationSource(StreamSource):
     def _peek(self) -> Lane | None:
         """Return the lane of the next item that may be delivered now."""
 
+    def _peek_again(self) -> Lane | None:
+        """Within a batch, do the same without the periodic work. None does not mean that there is no item."""
+        return None
+
     @abstractmethod
     def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, list[Item], bool]:
         """Take up to `max_events` items of one slice. Returns the first delivery, and whether they may repeat."""
@@ -130,7 +134,7 @@ class FederationSource(StreamSource):
         dropped = size = 0
         while max_events > 0 and size < BATCH_BYTES and dropped < _MAX_DROPPED:
             try:
-                lane = self._peek()
+                lane = (self._peek_again() if found else None) or self._peek()
             except Error as error:
                 if not found:
                     raise

@@ -13,7 +13,7 @@ from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sites.core.merge import Delivery, Gap, Item
 from totalorder.sites.core.position import FederationPosition, texts_by_g, texts_by_within
 from totalorder.sites.core.stamps import AwaitedStamp
-from totalorder.sites.session.runs import TimedRun, payload_of
+from totalorder.sites.session.runs import TimedRun, gathered, payload_of
 from totalorder.subscriber.batch import Ints, RowBatch
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import Event, Lost, TypedEvent
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 P = TypeVar("P")
+_PARTS_PER_RUN = 2
+"""With more, copying the runs costs less than reading each column in parts."""
 _MIN_ROWS = 8
 """With fewer events per part, a batch builds its events at once, because each part of a column has a fixed cost."""
 
@@ -175,9 +177,12 @@ class SitePart(NamedTuple):
     def position_texts(self) -> list[str]:
         """Return the text of each item's position, without building the items."""
         first, site = self.items[0], self.delivery.site
-        position = self.delivery.of(first).position
         if first.g is None:
-            return texts_by_within(position, site, map(attrgetter("within"), self.items))
+            return texts_by_within(self.delivery.of(first).position, site, map(attrgetter("within"), self.items))
+
+        position = self.delivery.base
+        if self.delivery.withins or any(cursor.within for cursor in position.cursors):
+            position = self.delivery.position
         return texts_by_g(position, site, map(attrgetter("g"), self.items))
 
 
@@ -198,7 +203,9 @@ class _LazyEvents(Sequence[Event]):
 
     @cached_property
     def columns(self) -> list[EventColumns]:
-        """The columns of each part."""
+        """The columns of each part, or of all at once if many parts share their runs."""
+        if len(self.parts) > _PARTS_PER_RUN * len({run for run, _ in self.rows}):
+            return [gathered(self.rows)]
         return [run.columns[rows] for run, rows in self.rows]
 
     @cached_property

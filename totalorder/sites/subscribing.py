@@ -112,6 +112,9 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
                 self.is_stopped = True
         return None if self.is_paused or (self.is_draining and self.is_stopped) else lane
 
+    def _peek_again(self) -> Lane | None:
+        return None if self.is_paused or self.is_draining else self.subscription.peek_again()
+
     def _ready(self, max_events: int) -> list[SitePart]:
         if self._tracker.requests:
             self._tracker.polls(reads_store=True)

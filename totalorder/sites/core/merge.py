@@ -5,11 +5,12 @@ has reached its time. With a `Tolerance`, which is the paper's unreliable notifi
 delivered when it has waited too long or too many are waiting. Events that arrive after their turn are then late.
 """
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass
-from itertools import groupby, islice, repeat
-from operator import attrgetter
+from itertools import groupby, islice, repeat, takewhile
+from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
 
 from totalorder.errors import Contradiction, SettingsError
@@ -19,7 +20,8 @@ from totalorder.sites.core.schedule import Phase, Schedule, all_topics, remainin
 from totalorder.sites.core.stamps import AwaitedStamp
 
 _MAX_MARKS = 64
-_SLICE_MS, _RECORD, _SIZE = map(attrgetter, ("slice_ms", "record", "size"))
+_SLICE_MS, _TOPIC, _RECORD, _SIZE = map(attrgetter, ("slice_ms", "topic", "record", "size"))
+_ITEM = itemgetter(0)
 _REBUILD = (
     "Replace this subscriber's state with a copy from one that did not stop, and start once at the copy's position "
     '(start=, --start). start="now" keeps the state and skips all pending events. See docs/operations/seals.md'
@@ -204,7 +206,8 @@ class Lane:
             within = None
         if self.unstamped is not None and through_ms >= self.unstamped.slice_ms:
             self.unstamped = None
-        self.cursor = self.cursor._replace(g=g, through_ms=through_ms, within=within)
+        site, log, _, _, last_ms, seals, _ = self.cursor  # `_replace` would take a third of this method's time
+        self.cursor = Cursor(site, log, g, through_ms, last_ms, seals, within)
 
     @property
     def start(self) -> tuple[int, Within | None]:
@@ -386,16 +389,20 @@ class Merge:
         items, slice_ms, payload = lane.items, first.slice_ms, first.payload
         if max_events <= 0 or first.row is None or (first.g is not None and lane.unstamped is not None):
             return found
-        wanted = topics_at(self.schedule, taken.time_ms)[lane.site]
-        for item, _ in islice(items, max_events):
-            if item.slice_ms != slice_ms or item.payload is not payload or item.topic not in wanted:
-                break
-            found.append(item)
+
+        def is_other(entry: tuple[Item, float]) -> bool:
+            return entry[0].slice_ms != slice_ms or entry[0].payload is not payload
+
+        count = bisect_left(items, True, hi=min(max_events, len(items)), key=is_other)
+        found, wanted = list(map(_ITEM, islice(items, count))), topics_at(self.schedule, taken.time_ms)[lane.site]
+        if not wanted.issuperset(map(_TOPIC, found)):
+            found = list(takewhile(lambda item: item.topic in wanted, found))
         if found and first.g is None and (len(found) == len(items) or items[len(found)][0].slice_ms != slice_ms):
             found.pop()  # the last live event of a slice moves the cursor, so it has another base
         if found:
+            lane.size -= sum(map(_SIZE, found[:-1]))
             for _ in found[1:]:
-                lane.size -= items.popleft()[0].size
+                items.popleft()
             self._remove(lane)
             self._key = max(self._key, (taken.time_ms, lane.rank, found[-1].g or 0))
             lane.unstamped = found[-1] if first.g is None else None

@@ -88,7 +88,7 @@ class _Released(NamedTuple):
 
 
 def _span_of(part: SitePart, indexes: Sequence[int]) -> _Span:
-    first, found, count = part.items[0], part.items[0].payload, len(part.items)
+    first, found = part.items[0], part.items[0].payload
     head = part.delivery.site, part.first, part.delivery.is_late, part.is_redelivered, part.is_lost
     stamps = () if first.stamp is None else [item.stamp for item in part.items if item.stamp is not None]
     if first.row is None:
@@ -96,11 +96,11 @@ def _span_of(part: SitePart, indexes: Sequence[int]) -> _Span:
         offset, n = found.first_offset if part.is_lost else found.offset, 0 if stamps else found.n or 0
         return _Span(*head, [first.topic or source.topic], [source], indexes, [offset], [n], [first.g or 0], stamps)
 
-    rows = part.rows
-    events = found.columns[rows]
-    ns, gs = ([0] * count if column is None else column[rows].tolist() for column in (found.n, found.g))
-    offsets = events.records.offsets.tolist()
-    return _Span(*head, events.topics(), events.each_source(), indexes, offsets, ns, gs, stamps)
+    if isinstance(rows := part.rows, slice):
+        topics, sources, offsets, ns, gs = [column[rows] for column in found.lists]
+    else:
+        topics, sources, offsets, ns, gs = [[column[row] for row in rows.tolist()] for column in found.lists]
+    return _Span(*head, topics, sources, indexes, offsets, ns, gs, stamps)
 
 
 class SiteReceipts:
@@ -241,8 +241,7 @@ class SiteReceipts:
             return np.concatenate([one.column(name) for one in released]).astype(np.int64)
 
         (topics, topic), (sources, source) = _numbered(joined("topics")), _numbered(joined("sources"))
-        names = (map(one.outcomes["errors"].__getitem__, one.column("error").tolist()) for one in released)
-        errors, error = _numbered(["", *chain.from_iterable(names)])
+        errors, error = _errors_of(released)
         index, offset, n, g = (np.array(joined(name), np.int64) for name in ("indexes", "offsets", "ns", "gs"))
         inferred = outcome("inferred").astype(bool)
         return Receipts(
@@ -265,7 +264,7 @@ class SiteReceipts:
             has_outcomes=True,
             outcome=outcome("outcome"),
             attempts=outcome("attempts"),
-            error=error[1:],
+            error=error,
             errors=errors,
             out_of_order=np.full(len(g), is_late),
             inferred=inferred,
@@ -282,6 +281,15 @@ def _with_stamps(released: _Released) -> list[_Released]:
     if all(span.gs):
         return [_Released(span, outcomes, row)]
     return [_Released(span.part(at, at + 1), outcomes, row + at) for at, g in enumerate(span.gs) if g]
+
+
+def _errors_of(released: list[_Released]) -> tuple[tuple[str, ...], Ints]:
+    """Return the names of the errors, of which the first is empty, and the index of each delivery's."""
+    if all(len(one.outcomes["errors"]) == 1 for one in released):
+        return ("",), np.zeros(sum(one.span.size for one in released), np.int64)
+    names = (one.outcomes["errors"][error] for one in released for error in one.column("error").tolist())
+    errors, indexes = _numbered(["", *names])
+    return errors, indexes[1:]
 
 
 def _numbered(values: list[T]) -> tuple[tuple[T, ...], Ints]:

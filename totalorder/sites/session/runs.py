@@ -1,12 +1,14 @@
 """`TimedRun`: consecutive events of one site as columns, with their slice times."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import count, repeat
 from typing import Any
 
-from totalorder.kafka.block import Ints
+import numpy as np
+
+from totalorder.kafka.block import KEY_AT, Ints, RecordBlock
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core.merge import Item
@@ -35,27 +37,51 @@ class TimedRun:
         return list(self.make_events())
 
     @cached_property
-    def records(self) -> list[tuple[Source, int, int]]:
-        """The partition, offset and n of each event. An unstamped event has n = 0."""
-        ns = repeat(0) if self.n is None else self.n.tolist()
-        return list(zip(self.columns.each_source(), self.columns.records.offsets.tolist(), ns, strict=False))
+    def lists(self) -> tuple[list[str], list[Source], list[int], list[int], list[int]]:
+        """The topics, partitions, offsets, n and g of the events. Unstamped events have 0 for the last two."""
+        columns, none = self.columns, [0] * len(self.columns)
+        ns, gs = (none if column is None else column.tolist() for column in (self.n, self.g))
+        return columns.topics(), columns.each_source(), columns.records.offsets.tolist(), ns, gs
 
     def items(self, stamps: AwaitedStamps | None) -> list[Item]:
         """Return an item for each event. A live stream passes its `stamps`, which only unstamped events await."""
         absent: Iterable[Any] = repeat(None)
         record_ids = awaited = withins = absent
+        topics, sources, offsets, _, gs = self.lists
         if stamps is not None:
-            sources, offsets = self.columns.each_source(), self.columns.records.offsets.tolist()
             record_ids = zip(sources, offsets, strict=True)
             if self.keys is not None:
                 awaited = map(stamps.of, sources, offsets)
                 refs = {source: topic_ref(source.topic_id) for source in set(sources)}
                 keys = zip(*self.keys.T.tolist(), map(refs.get, sources), strict=True)
                 withins = map(tuple.__new__, repeat(Within), keys)
-        gs = absent if self.g is None else self.g.tolist()
-        topics, sizes = self.columns.topics(), self.columns.records.sizes.tolist()
-        fields = zip(self.times_ms, gs, topics, repeat(self), record_ids, awaited, withins, count(), sizes)
+        known_gs, sizes = absent if self.g is None else gs, self.columns.records.sizes.tolist()
+        fields = zip(self.times_ms, known_gs, topics, repeat(self), record_ids, awaited, withins, count(), sizes)
         return list(map(tuple.__new__, repeat(Item), fields))
+
+
+def gathered(pieces: Sequence[tuple[TimedRun, Ints | slice]]) -> EventColumns:
+    """Return some rows of several runs as one set of columns, in the given order."""
+    runs = list(dict.fromkeys(run for run, _ in pieces))
+    numbers: dict[TimedRun, Ints] = {}
+    tables, source, topic = list[Ints](), list[Ints](), list[Ints]()
+    sources, names, count, size = list[Source](), list[str](), 0, 0
+    for run in runs:
+        columns = run.columns
+        numbers[run] = np.arange(count, count := count + len(columns))
+        tables.append(columns.records.table.copy())
+        tables[-1][:, KEY_AT:] += size
+        size += len(columns.records.data)
+
+        source.append(columns.source + len(sources))
+        sources += columns.sources
+        used, indexes = np.unique(columns.topic, return_inverse=True)
+        topic.append(indexes + len(names))
+        names += map(columns.names.__getitem__, used.tolist())
+
+    records = RecordBlock(np.concatenate(tables), b"".join(run.columns.records.data for run in runs))
+    joined = EventColumns(records, np.concatenate(source), sources, np.concatenate(topic), names)
+    return joined[np.concatenate([numbers[run][rows] for run, rows in pieces])]
 
 
 def payload_of(item: Item) -> Any:
@@ -66,8 +92,8 @@ def payload_of(item: Item) -> Any:
 def record_of(item: Item) -> tuple[Source, int] | None:
     """Return the Kafka partition and offset of an event, or None for a loss."""
     if item.row is not None:
-        source, offset, _ = item.payload.records[item.row]
-        return source, offset
+        _, sources, offsets, _, _ = item.payload.lists
+        return sources[item.row], offsets[item.row]
     if isinstance(event := item.payload, Event):
         return Source(event.kafka_topic, event.topic_id, event.partition), event.offset
     return None

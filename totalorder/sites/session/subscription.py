@@ -230,6 +230,12 @@ class Subscription:
             self.ownership.copy(self._progress())
         return lane if is_allowed else None
 
+    def peek_again(self) -> Lane | None:
+        """Like `peek`, among the items that the lanes have, unless a change of topics or a late limit is involved."""
+        merge = self.stream.merge
+        lane = None if self._is_tolerant or len(merge.schedule) > 1 else merge.peek(self._links.now())
+        return lane if lane is not None and self._is_allowed(lane) else None
+
     def _is_allowed(self, lane: Lane) -> bool:
         is_reserved = lane.site in self._allowed and (lane.items[0][0].through_ms, NEVER) <= self._allowed[lane.site]
         return is_reserved and (not self._is_tolerant or lane.next_ms <= self._allowed_ms)
