@@ -38,6 +38,8 @@ def test_columns_positions_and_receipts_are_those_of_the_events(monkeypatch, liv
                 seen += batch
             subscriber.ack(batch)
     assert in_columns
+    while network.links and any(any(links.calls.values()) for links in network.links):  # the last receipts
+        network.step()
 
     for name, site in network.sites.items():
         found = [decode_receipts(record.value, dict(record.headers)) for record in site.receipts]
