@@ -246,7 +246,7 @@ class EventFeed:
 
     def poll(self, timeout_s: float) -> Iterator[Batch]:
         """See Feed."""
-        for batch in self._batches(timeout_s):
+        for batch in next_batches(self._subscriber, timeout_s):
             transaction, state = self._store.current or self._store.transaction(), self._topic.state
             chosen: Batch = batch if self._selection is None else self._selection.of_batch(batch)
             if state.ahead:
@@ -256,22 +256,6 @@ class EventFeed:
             self._subscriber.ack(batch, within=transaction)
             self._writing = None
 
-    def _batches(self, timeout_s: float) -> Iterator[EventBatch[Any]]:
-        """Yields a batch and, in a federation, the rest of its last slice unless that exceeds another batch.
-
-        A successor could resume within a slice only once that site's job has stamped it.
-        """
-        subscriber, room = self._subscriber, BATCH_EVENTS
-        source = StreamInternals(subscriber).source
-        batch = subscriber.poll_batch(BATCH_EVENTS, timeout_s)
-        while batch:
-            yield batch
-            rest = source.rest_of_slice if isinstance(source, FederationSource) else 0
-            if not 0 < rest <= room:
-                return
-            batch = subscriber.poll_batch(rest, _SLICE_S)
-            room -= rest
-
     def commit(self) -> None:
         """See Feed."""
         if (transaction := self._store.current) is None:
@@ -279,3 +263,19 @@ class EventFeed:
         if self._writing is not None and (written := self._topic.state.sequence - self._writing[1]):
             self._subscriber.ack(next(islice(self._writing[0], written - 1, None)), within=transaction)
         transaction.commit()
+
+
+def next_batches(subscriber: Subscriber[Any], timeout_s: float) -> Iterator[EventBatch[Any]]:
+    """Yields a batch and, in a federation, the rest of its last slice unless that exceeds another batch.
+
+    A successor could resume within a slice only once that site's job has stamped it.
+    """
+    source, room = StreamInternals(subscriber).source, BATCH_EVENTS
+    batch = subscriber.poll_batch(BATCH_EVENTS, timeout_s)
+    while batch:
+        yield batch
+        rest = source.rest_of_slice if isinstance(source, FederationSource) else 0
+        if not 0 < rest <= room:
+            return
+        batch = subscriber.poll_batch(rest, _SLICE_S)
+        room -= rest

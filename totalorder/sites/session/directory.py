@@ -5,12 +5,13 @@ from concurrent.futures import Future
 from copy import copy
 from typing import NamedTuple, TypeVar
 
-from totalorder.errors import BrokerUnavailable, Error, SettingsError
+from totalorder.errors import BrokerUnavailable, Error, SettingsError, SubscriptionEnded
 from totalorder.sites.core.membership import Entry, Membership
 from totalorder.sites.core.merge import Merge
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.client import KafkaSiteClient
 from totalorder.sites.session.threads import KafkaLinks
+from totalorder.subscriber.cancellation import is_cancelled
 
 T = TypeVar("T")
 WAIT_S = 0.1
@@ -61,6 +62,8 @@ class SiteDirectory:
                 raise refusals[0]
             if is_over:
                 raise unreachable(pending[0], timeout_s, self._failures.get(pending[0]))
+            if is_cancelled():
+                raise SubscriptionEnded(f"Start was stopped: site {pending[0]!r} had not responded")
             self.links.wait(WAIT_S)
 
     def keep(self, sites: Collection[str]) -> None:

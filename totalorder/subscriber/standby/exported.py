@@ -51,9 +51,9 @@ class _ExportRequester(Requester):
         name = f"export {export.id!r}"
         silence = Reason(
             f"a response from {name} in domain {export.domain!r}",
-            "Check that `totalorder export` is running with this --id, at this release or a later one. It responds "
-            "only without --cdc, for a topic with one partition, and with --federation only at its --home. If it has "
-            f"died, a standby takes over after {SILENCE_S:g} s",
+            "Check that `totalorder export` is running with this --id and this release, and that its log shows no wait "
+            "for a site. It responds only without --cdc, for a topic with one partition, and with --federation only at "
+            f"its --home. If it has died, a standby takes over after {SILENCE_S:g} s",
         )
         super().__init__(name, silence)
         self._export = export
