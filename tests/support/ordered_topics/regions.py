@@ -17,6 +17,7 @@ from totalorder.export.settings import ExportSettings
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.kafka_python.topic_creation import NewTopic
 from totalorder.kafka.producing.inspector import TopicInspector
+from totalorder.sites.federation import Site
 from totalorder.sites.session.client import KafkaSiteClient
 
 
@@ -83,7 +84,7 @@ class Regions(ExitStack):
 
     def newest_ms(self, site):
         where = {"name": site, "rank": 0, "domain": self.domain(site), "bootstrap_servers": self.servers}
-        with closing(KafkaSiteClient(to.Site(**where))) as client:
+        with closing(KafkaSiteClient(Site(**where))) as client:
             return client.newest_ms()
 
     # --- exports ------------------------------------------------------------------------------------------------------

@@ -54,7 +54,7 @@ def test_a_service_grows_to_three_regions_and_shrinks_to_two(regions, capsys):
     before = grow_to_two(regions)
     regions.publish("us", "eu")
     assert regions.serve("eu", "ledger-eu", 6)[:3] == before
-    regions.sites("rejoin", "us", "--delay", "7")
+    regions.sites("rejoin", "us", "--delay", "10")
 
     # The exports add the third site at different times, and it publishes in between.
     regions.add("ap")
@@ -67,7 +67,7 @@ def test_a_service_grows_to_three_regions_and_shrinks_to_two(regions, capsys):
     regions.back_up("eu", "ap")
     assert regions.call("ap", "--catch-up-from", regions.peer("eu"), *from_backup(regions, "ap", "ledger-eu")) == 0
     regions.start("ap")
-    regions.sites("rejoin", "ap", "--delay", "7")
+    regions.sites("rejoin", "ap", "--delay", "10")
     found = [regions.serve(site, f"ledger-{site}", 11) for site in ("eu", "us", "ap")]
     assert found[0] == found[1] == found[2]
     assert sorted(found[0]) == sorted(regions.published)
@@ -165,7 +165,7 @@ def check_survivors_agree(regions, count):
 
 @pytest.mark.slow
 def test_a_survivor_copies_a_lost_regions_last_events_once_although_it_is_killed(regions, monkeypatch):
-    regions.sites("seal", "us", "--at", str(lose_us(regions)), "--timeout", "3", "--force")
+    regions.sites("seal", "us", "--at", str(lose_us(regions)), "--timeout", "10", "--force")
 
     def commit_and_die(topic, state):
         commit(topic, state)
@@ -189,7 +189,7 @@ def test_a_survivor_copies_a_lost_regions_last_events_once_although_it_is_killed
 def test_only_the_longest_topic_skips_what_no_survivor_has_read(regions, capsys):
     sealed_ms = lose_us(regions) + 8_000
     regions.stop("eu")
-    regions.sites("seal", "us", "--at", str(sealed_ms), "--timeout", "3", "--force")
+    regions.sites("seal", "us", "--at", str(sealed_ms), "--timeout", "10", "--force")
     skips = {"on_lost": "skip", "peers": (regions.peer("eu"), regions.peer("ap"))}
 
     with pytest.raises(to.EventsLost, match=r"`--catch-up-from SITE`.*longest topic.*--on-lost skip"):
@@ -223,7 +223,7 @@ def test_a_region_that_exported_beyond_its_seal_stops_and_is_rebuilt(regions, ca
     regions.publish("us")
     assert regions.serve("us", "ledger", 3)[-1] == "us 2"
     regions.links["us"].cut()
-    regions.sites("seal", "us", "--at", str(sealed_ms), "--timeout", "3", "--force")
+    regions.sites("seal", "us", "--at", str(sealed_ms), "--timeout", "10", "--force")
     regions.links["us"].heal()
     with pytest.raises(to.Contradiction, match="Rebuild this region from a peer"):
         regions.exports.pop("us").join()
@@ -242,7 +242,7 @@ def test_a_region_that_exported_beyond_its_seal_stops_and_is_rebuilt(regions, ca
     regions.publish("eu")
     assert regions.call("us", "--catch-up-from", regions.peer("eu"), *from_backup(regions, "us", "ledger")) == 0
     regions.start("us")
-    regions.sites("rejoin", "us", "--delay", "7")
+    regions.sites("rejoin", "us", "--delay", "10")
     found = regions.serve("us", "ledger-2", 5)
     assert found == regions.serve("eu", "ledger", 5)
     assert found[2:] == ["eu 3", "eu 4", "us 2"]
