@@ -90,6 +90,14 @@ def test_a_gap_is_a_violation_only_if_no_missing_receipt_can_explain_it(spark):
     ]
 
 
+def test_one_loss_notice_without_a_receipt_may_stand_for_several_events(spark):
+    times = {"eu": [10], "us": [20, 30, 34, 60]}
+
+    _, results = audited(spark, times, {"a": "eu1 us1 ? us4"}, {"us": [Absence(35, 50)]})
+
+    assert results["gaps"].verdict == "incomplete"
+
+
 def test_nothing_holds_for_deliveries_that_the_tables_of_a_lost_site_lack(spark):
     received = {"receipt lost": "eu1 us1 eu2 ? eu3", "event lost": "eu1 us1 eu2 us2 eu3"}
 

@@ -163,8 +163,8 @@ SELECT * FROM find_circle(TABLE(suspects) WITH SINGLE PARTITION ORDER BY (subscr
     parse_audit(
         GAPS,
         """-- title: No process of the federation skipped an event
--- proves: Between two events of a topic, a process received every other one. Its delivery indexes count all sites'
---   events and those that its filter drops, so a gap is certain if more events than indexes are missing.
+-- proves: Between two events of a topic, a process received every other one. Its delivery indexes count the events of
+--   all sites, loss notices and what its filter drops, so a gap is certain if no index between the two is missing.
 -- subject: deliveries
 WITH steps AS (
   SELECT subscriber, generation, site, topic, lag(g) OVER own AS after_g, g AS before_g,
@@ -175,9 +175,8 @@ WITH steps AS (
 )
 SELECT subscriber, generation, site, topic, count(*) AS events, min(g) AS first_g, max(g) AS last_g
 FROM steps JOIN site_missed USING (subscriber, site, topic)
-WHERE skipped > holes AND g > after_g AND g < before_g AND was_readable
-GROUP BY subscriber, generation, site, topic, before_g, holes
-HAVING count(*) > holes
+WHERE skipped > 0 AND holes = 0 AND g > after_g AND g < before_g AND was_readable
+GROUP BY subscriber, generation, site, topic, before_g
 ORDER BY subscriber, site, first_g""",
     ),
 )
