@@ -128,7 +128,7 @@ class LivePosition:
         raise SettingsError(f"Invalid live position: {text!r:.400}", remedy="Use the whole text of event.position")
 
     def __str__(self) -> str:
-        parts = [str(self.confirmed), f"{VERSION}{self.kind}", ".".join(f"{number:x}" for number in self.key)]
+        parts = [str(self.confirmed), f"{VERSION}{self.kind}", ".".join(map("{:x}".format, self.key))]
         if self.record is not None:
             parts.append("{:016x}.{:x}.{:x}".format(*self.record))
         if self.window is not None:

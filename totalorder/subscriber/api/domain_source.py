@@ -15,7 +15,7 @@ from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.api.source import StreamSource
 from totalorder.subscriber.batch import EventBatch, sequences_of
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.fetch.cursor import Block, Cursor
+from totalorder.subscriber.fetch.cursor import OPEN_S, Block, Cursor
 from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.stamped import StampedSession
@@ -132,7 +132,10 @@ class DomainSource(StreamSource):
 
     def _open_cursor(self) -> None:
         due_at = -math.inf if self.is_draining or self.news else self._delivery.due_at
-        self._cursor.open(self._delivery.last_delivered, self.session.ready.origin, due_at)
+        self._cursor.open(self._delivery.last_delivered, self.session.ready.origin, due_at, self._open_s())
+
+    def _open_s(self) -> float:
+        return OPEN_S
 
     def next_block(self, max_events: int) -> Block | None:
         """See Blocks."""

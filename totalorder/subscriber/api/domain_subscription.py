@@ -22,6 +22,7 @@ from totalorder.subscriber.api.source import Delivered
 from totalorder.subscriber.api.standby_source import StandbySource
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, is_rebuilt
+from totalorder.subscriber.fetch.cursor import OPEN_S, STORE_OPEN_S
 from totalorder.subscriber.live.events import LiveBatch, LiveEvent
 from totalorder.subscriber.live.subscribing import LiveSubscription
 from totalorder.subscriber.live_position import check_domain
@@ -118,6 +119,10 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
         if options.positions is None and (options.live or options.save_interval_s):  # otherwise it is a write
             self.acknowledge_at_once = self._cursor.acknowledge
             self.advance = self._cursor.advance if self.selection is None else None
+
+    def _open_s(self) -> float:
+        """A `sync` that begins later waits for all the cursor's events anyway, because they are fetched already."""
+        return OPEN_S if self.options.positions is None or self._tracker.requests else STORE_OPEN_S
 
     def _start_commits(self) -> None:
         from totalorder.subscriber.group.committer import GroupCommitter  # the library must not import a client

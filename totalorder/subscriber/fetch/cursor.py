@@ -20,6 +20,8 @@ from totalorder.subscriber.position import Position
 
 OPEN_S = 0.02
 """The longest time between two checked deliveries, unless a handler takes longer."""
+STORE_OPEN_S = 0.1
+"""The same with a store, which fences each transaction itself. A check costs as much as several transactions."""
 _TIMED_S = 0.001
 """The resolution of the times in receipts."""
 _MIN_EVENTS, _MAX_EVENTS = 8, 1_024
@@ -88,11 +90,11 @@ class Cursor:
         """The delivery number of the last event that was taken."""
         return self._offered - length_hint(self._events)
 
-    def open(self, last: int, origin: Position | None, due_at: float) -> None:
+    def open(self, last: int, origin: Position | None, due_at: float, open_s: float) -> None:
         """Permit the events after delivery number `last`, until the session's next periodic work at `due_at`."""
         assert self._block is None, "a checked delivery was made while a block was open"
         self._offered = self._recorded = self._end = last
-        self._origin, self._until = origin, min(due_at, self._clock() + OPEN_S)
+        self._origin, self._until = origin, min(due_at, self._clock() + open_s)
 
     def expire(self) -> None:
         """Make the next delivery a checked one. Safe in any thread."""

@@ -70,7 +70,7 @@ class SyncCall:
         check()
         self._source, self._guard, self._check, self._timeout_s = source, guard, check, timeout_s
         self._tracker = source.tracker
-        self._began_at = self._unfinished_since = time.monotonic()
+        self._began_at = self._checked_at = self._unfinished_since = time.monotonic()
         self._unfinished: Event | Lost | None = None
         self._request = self._tracker.open(wake, needs_acks=needs_acks)
 
@@ -100,7 +100,10 @@ class SyncCall:
         if not request.is_done:
             self._note_unfinished()
             # The application may not poll again soon. Only its own thread may use its store.
-            self._guard.borrow(lambda: self._observe(reads_store=may_block and self._guard.is_last_thread))
+            reads_store = may_block and self._guard.is_last_thread
+            if reads_store or self._tracker.observed_at <= self._checked_at:  # one observation serves all calls
+                self._guard.borrow(lambda: self._observe(reads_store=reads_store and self._guard.is_last_thread))
+            self._checked_at = time.monotonic()
         if request.is_done:
             self._tracker.note_caught_up()
         return request.is_done
@@ -108,6 +111,7 @@ class SyncCall:
     def _observe(self, *, reads_store: bool) -> None:
         if self._guard.failure is None:
             self._source.record_taken()
+            self._tracker.observed_at = time.monotonic()
             self._tracker.observe(reads_store=reads_store)
 
     def _note_unfinished(self) -> None:

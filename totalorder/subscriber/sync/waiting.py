@@ -66,6 +66,8 @@ class SubscriberTracker(ABC, Generic[W]):
     requests: list[W]
     polled_at = 0.0
     """When the polling thread last called `observe`."""
+    observed_at = 0.0
+    """When a waiting call last did."""
     _has_caught_up = False
     _readiness: W | None = None
 
