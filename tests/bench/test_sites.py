@@ -1,13 +1,17 @@
 """The simulation of the paper's five sites, and the demo's comparison."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
 from totalorder.bench.federation.merging import merge_rate
+from totalorder.bench.federation.rows import Row, cells, result_of
 from totalorder.bench.sites.chain import routes_of, run_chain
 from totalorder.bench.sites.deployment import TOPICS, Population, server_of
 from totalorder.bench.sites.merge import delivery_times, run_merge, slice_times
-from totalorder.demo.sites.run import AIRPORTS, judge
+from totalorder.cli.app import main
+from totalorder.demo.sites.run import AIRPORTS, judge, judge_loss
 from totalorder.sites.core.merge import Item, Merge
 from totalorder.sites.core.position import AFTER_ALL, Cursor, FederationPosition
 from totalorder.sites.core.schedule import Phase
@@ -49,3 +53,33 @@ def test_the_merge_is_measured_with_many_sites():
 def test_the_demo_fails_if_one_airport_differs(last, is_ok):
     received = {f"{kind}-{at}": [(n, 1.0) for n in range(3)] for kind in ("plain", "federation") for at in AIRPORTS}
     assert judge(received | {"federation-LGA": [(n, 1.0) for n in last]}, 3).ok == is_ok
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_ok"),
+    [
+        ([0, 2, 1], [0, 2, 1], True),
+        ([0, 2, 1], [0, 1, 2], False),
+        ([0, 2, 1], [0, 1], False),
+        ([0, 3, 1], [0, 3, 1], False),
+        ([0], [0], False),
+    ],
+)
+def test_the_demo_fails_if_the_survivors_differ_or_lack_an_event(one, other, is_ok):
+    received = {f"{kind}-{at}": [(0, 1.0)] for kind in ("plain", "federation") for at in AIRPORTS}
+    assert replace(judge(received, 1), loss=judge_loss([one, other], 2)).ok == is_ok
+
+
+def test_a_row_compares_each_trial_with_its_own_baseline():
+    row, trials = Row("name", "title", "ms", 1.5, 1), [{"ms": ms} for ms in (10, 40, 90)]
+    assert cells(result_of(row, trials, [{"ms": ms} for ms in (5, 40, 30)]))[3:7] == ["2.00", "1.5", "1.0", "MISSED"]
+    assert result_of(row, trials)["holds"] is None
+
+
+@pytest.mark.parametrize("flag", ["--only=payment,nothing", "--against=nowhere"])
+def test_bench_federation_refuses_a_bad_flag_before_it_starts(flag, capsys, monkeypatch):
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    with pytest.raises(SystemExit) as end:
+        main(["bench", "federation", flag])
+    assert end.value.code == 2
+    assert flag.partition("=")[0] in capsys.readouterr().err

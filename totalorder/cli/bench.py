@@ -40,7 +40,7 @@ _BENCHMARKS = {
     "replication": "The nine on-demand replication protocols and the relay's protocol, simulated.",
     "edge": "Latency, late deliveries and traffic of an edge group on real processes, compared with NATS.",
     "sites": "The paper's figures 9 to 14 on five sites, simulated for its chain of topic managers and for the merge.",
-    "federation": "Latency and traffic across sites, on real brokers and jobs with delayed links.",
+    "federation": "Payments, restarts, latency and traffic across sites, on real brokers and jobs with delayed links.",
     "lineage": "The lineage job and the audits, compared with ordering the same backlog.",
     "dataframes": "The DataFrame source, compared with Spark's Kafka source with and without a sort.",
     "export": "An ordered topic, compared with a bare transactional copy, MirrorMaker 2 and a live Reader.",
@@ -76,6 +76,7 @@ def register(app: typer.Typer) -> None:
         "services": _services,
         "latency": _latency,
         "lineage": _lineage,
+        "federation": _federation,
     }
     for name, text in _BENCHMARKS.items():
         group.command(name, help=text)(own.get(name) or _command(name))
@@ -125,6 +126,26 @@ def _latency(
     ] = None,
 ) -> None:
     _measure("latency", Path(), quick=quick, smoke=smoke, as_json=as_json, flags={"only": only})
+
+
+def _federation(
+    quick: Quick = False,
+    smoke: Smoke = False,
+    as_json: Json = False,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--only",
+            metavar="PART,…",
+            help="Run only these parts: payment, bytes, service, restart or cpu; regions for those five; or readers.",
+        ),
+    ] = None,
+    against: Annotated[
+        Path | None, typer.Option("--against", metavar="DIR", help="Compare the part restart with the release in DIR.")
+    ] = None,
+) -> None:
+    flags = {"only": only, "against": against}
+    _measure("federation", Path(), quick=quick, smoke=smoke, as_json=as_json, flags=flags)
 
 
 def _lineage(

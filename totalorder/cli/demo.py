@@ -46,7 +46,7 @@ def run(
         bool, typer.Option("--relay", help="Show the events in a browser through several relays, and kill one of them.")
     ] = False,
     sites: Annotated[
-        bool, typer.Option("--sites", help="Run the three airports as three Kafka clusters with delayed links.")
+        bool, typer.Option("--sites", help="Run the three airports as three regions with delayed links, and lose one.")
     ] = False,
     cdc: Annotated[
         bool, typer.Option("--cdc", help="Replicate PostgreSQL through Debezium. --events then counts inserted rows.")

@@ -38,9 +38,9 @@ def start_sequencer(
     return job
 
 
-def start_sampler(processes: Processes, servers: str, domain: str) -> Process:
+def start_sampler(processes: Processes, servers: str, domain: str, *flags: str) -> Process:
     """Runs `totalorder sample`, and waits until it is ready."""
     arguments = [f"--domain={domain}", f"--bootstrap-servers={servers}"]
-    sampler = processes.start_command(f"sampler-{domain}", "sample", *arguments)
+    sampler = processes.start_command(f"sampler-{domain}", "sample", *arguments, *flags)
     processes.until_logged(sampler, SAMPLER_READY, what=f"Starting the sampler of {domain}", timeout_s=_TIMEOUT_S)
     return sampler

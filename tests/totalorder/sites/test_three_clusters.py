@@ -58,7 +58,7 @@ def test_subscribers_agree_and_the_audits_hold():
         views["eu"].links["us"].cut()
         phase(2, heal)
         deployment.processes.crash(deployment.jobs["ap"])
-        phase(3, lambda: deployment.start_job("ap"))
+        phase(3, lambda: deployment.start_jobs("ap"))
         assert checker.disagreements(orders) == []
         for reader in readers.values():
             reader.send(stop=True)

@@ -31,11 +31,13 @@ class DelayingProxy:
     Attributes:
         bootstrap_servers: The address to give to clients.
         bytes: The number of bytes that have passed, in both directions.
+        requests: The number of Kafka requests that have passed.
     """
 
     def __init__(self, broker_port: int, delay: Delay) -> None:
         self._target, self._delay, self._rng = broker_port, delay, random.Random(broker_port)
-        self.bytes, self._is_cut = 0, False
+        self.bytes = self.requests = 0
+        self._is_cut = False
         self._connections: set[asyncio.Task[None]] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="proxy", daemon=True)
@@ -78,15 +80,15 @@ class DelayingProxy:
                     from_broker, to_broker = await asyncio.open_connection(HOST, self._target)
                     writers.append(to_broker)
                     async with asyncio.TaskGroup() as group:
-                        group.create_task(self._forward(reader, to_broker, group))
-                        group.create_task(self._forward(from_broker, writer, group))
+                        group.create_task(self._forward(reader, to_broker, group, is_request=True))
+                        group.create_task(self._forward(from_broker, writer, group, is_request=False))
         finally:
             self._connections.discard(task)
             for one in writers:
                 one.transport.abort()
 
     async def _forward(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, group: asyncio.TaskGroup
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, group: asyncio.TaskGroup, *, is_request: bool
     ) -> None:
         """Passes on whole Kafka messages, in order. The end of either stream raises, which ends the connection."""
         queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
@@ -95,6 +97,7 @@ class DelayingProxy:
             head = await reader.readexactly(_LENGTH.size)
             message = head + (await reader.readexactly(_LENGTH.unpack(head)[0])).replace(*self._addresses)
             self.bytes += len(message)
+            self.requests += is_request
             queue.put_nowait((self._loop.time() + self._rng.gauss(*self._delay) / 1000, message))
 
     async def _deliver(self, queue: "asyncio.Queue[tuple[float, bytes]]", writer: asyncio.StreamWriter) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from totalorder.demo.sites.deployment import TIMEOUT_S, topic_of
+from totalorder.demo.sites.regions import ORDERED, export_id
 from totalorder.kafka.kafka_python import clients
 from totalorder.local.link import Link
 from totalorder.sites.federation import Federation, Site
@@ -23,12 +24,13 @@ def publish(demo: Link) -> None:
     """Publishes on schedule with ordinary producers. The key has the event's number and the time of sending."""
     events = json.loads(Path(demo.spec["events"]).read_text(encoding="utf-8"))
     with ExitStack() as stack:
-        sites = Federation.load(demo.spec["federation"]).sites
+        federation = Federation.load(demo.spec["federation"])
+        sites = [federation.site(name) for name in {site for _, site, _ in events}]
         producers = {site.name: stack.enter_context(clients.producer(site.bootstrap_servers)) for site in sites}
         for site, producer in producers.items():
             producer.partitions_for(topic_of(site))
         start = time.monotonic()
-        for number, (due_s, site, value) in enumerate(events):
+        for number, (due_s, site, value) in enumerate(events, demo.spec["first"]):
             time.sleep(max(0.0, start + due_s - time.monotonic()))
             producers[site].send(topic_of(site), key=f"{number} {time.time_ns()}".encode(), value=value.encode())
         for producer in producers.values():
@@ -38,7 +40,10 @@ def publish(demo: Link) -> None:
 
 
 def read(demo: Link) -> None:
-    """Reads some sites. `kind` is "federation", "domain" for a Subscriber without one, or "plain" for consumers."""
+    """Reads some sites. `kind` is "federation", "domain" for a Subscriber without one, or "plain" for consumers.
+
+    With "region", it is a local service of the first site, which reads that site's ordered topic.
+    """
     sites = [Federation.load(demo.spec["federation"]).site(name) for name in demo.spec["sites"]]
     received: list[tuple[int, float]] = []
     total = 0
@@ -59,6 +64,9 @@ def _ordered(spec: dict[str, Any], sites: list[Site]) -> Iterator[list[Any]]:
     if spec["kind"] == "domain":
         topics = [topic_of(sites[0].name)]
         where = {"domain": sites[0].domain, "bootstrap_servers": sites[0].bootstrap_servers}
+    elif spec["kind"] == "region":
+        topics, export = [ORDERED], export_id(sites[0].name)
+        where = {"domain": sites[0].domain, "bootstrap_servers": sites[0].bootstrap_servers, "export": export}
     else:
         topics = [f"{site.name}/{topic_of(site.name)}" for site in sites]
         where = {"federation": spec["federation"], "home": spec["home"]}
