@@ -160,7 +160,8 @@ class FederationSource(StreamSource):
         return found
 
     def _deliver(self, delivery: Delivery, items: list[Item], *, is_redelivered: bool) -> SitePart:
-        part = SitePart(delivery, items, self._delivered + 1, is_redelivered, self._domains[delivery.site], self._nonce)
+        domain = self._domains.get(delivery.site, delivery.site)  # the file may lack a sealed site
+        part = SitePart(delivery, items, self._delivered + 1, is_redelivered, domain, self._nonce)
         self._delivered += len(items)
         self._note(part)
         self._late += delivery.is_late * len(items)

@@ -10,6 +10,7 @@ from totalorder.sites.consumer import FederationMetrics, FederationSource
 from totalorder.sites.core.merge import Delivery, Item, Lane
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Topics, topic_names
+from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.events import SitePart, is_from, last_delivery
 from totalorder.sites.session.client import KafkaSiteClient
 from totalorder.sites.session.directory import WAIT_S, at_site
@@ -22,6 +23,7 @@ from totalorder.subscriber.api.domain_source import connect
 from totalorder.subscriber.api.source import Delivered
 from totalorder.subscriber.api.standby_source import StandbySource
 from totalorder.subscriber.event import Event
+from totalorder.subscriber.fetch.tails import JOB_WAIT_S
 from totalorder.subscriber.monitoring.monitor import Changed, Granted
 from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.options import Options
@@ -29,8 +31,6 @@ from totalorder.subscriber.refusals import check_options
 from totalorder.subscriber.standby.election import Candidate
 from totalorder.subscriber.validation import check_choice, check_name, checked_topics
 
-_STAMP_WAIT_S = 10.0
-"""How long a live event waits for its stamp before it is parked without one."""
 _SUCCESSOR_S = 2.0
 """How long `check_successor` waits for a sign of one. The subscription checks several times in it."""
 _MAX_ID_CHARS = 80
@@ -52,6 +52,7 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
         self._check_point("initial", options.initial, "now", "earliest")
         self._nonce, self.subscription = options.nonce, Subscription(self.stream, options)
         self._drain_ms: int | None = None
+        self._overdue: dict[str, AwaitedStamp] = {}
         self._tracker = FederationTracker(self.subscription, options.home)
         check_choice("standby", options.standby, False, True)  # type: ignore[arg-type]
         if options.standby:
@@ -232,9 +233,9 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
 
     def park(self, event: Any, error: Exception, attempts: int) -> str:
         """See SubscriptionSource."""
-        site, stamp, deadline = event.site, last_delivery(event).item.stamp, self.clock() + _STAMP_WAIT_S
-        while stamp is not None and not stamp.is_settled and self.clock() < deadline:
-            self.rest(WAIT_S)
+        site, stamp = event.site, last_delivery(event).item.stamp
+        if stamp is not None:
+            self._await_stamp(site, stamp)
         if not event.is_stamped:
             event = Event._make(event)._replace(g=stamp.g if stamp else 0, n=stamp.n if stamp else 0)
 
@@ -242,6 +243,18 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
             return self._writer(self._dead_letters, site, client).park(event, error, attempts)
 
         return f"{site}/{self.stream.directory.gather([site], write, self.options.outage_timeout_s, skips=False)[site]}"
+
+    def _await_stamp(self, site: str, stamp: AwaitedStamp) -> None:
+        """Wait briefly for a stamp, unless the site's job is down, or has yet to write one that was awaited before."""
+        overdue = self._overdue.get(site)
+        if stamp.is_settled or (overdue is not None and not overdue.is_settled):
+            return
+        self._overdue[site], deadline = stamp, self.clock() + JOB_WAIT_S
+        is_down = self.links.call(site, lambda client: client.is_job_down())
+        while not stamp.is_settled and self.clock() < deadline:
+            if is_down.done() and is_down.exception() is None and is_down.result():
+                return
+            self.rest(WAIT_S)
 
     # --- the subscription ---------------------------------------------------------------------------------------------
 

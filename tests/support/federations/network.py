@@ -1,6 +1,7 @@
 """Simulated sites, and links to them that delay, chunk and fail in a seeded way."""
 
 import random
+from bisect import bisect_left
 from collections import deque
 from concurrent.futures import Future
 from itertools import groupby
@@ -16,6 +17,7 @@ from totalorder.sites.core.position import Within
 from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.federation import Federation, Site
 from totalorder.sites.session.client import Pulse
+from totalorder.sites.session.ends import SiteEnds
 from totalorder.sites.session.runs import TimedRun
 from totalorder.sites.session.threads import Update
 from totalorder.subscriber.delivery.columns import EventColumns
@@ -74,6 +76,13 @@ class SimSite:
 
     def pulse(self):
         return Pulse(self.time_ms, self.job_ms, self.heartbeat_ms)
+
+    def is_job_down(self):
+        return not self.is_stamping
+
+    def offsets(self, topics, g):
+        """Return the offsets after the first g events."""
+        return {Source(topic, "id", 0): at + 2 for at, (topic, _) in enumerate(self.events[:g]) if topic in topics}
 
     def topics_after(self, time_ms):
         return sorted({topic for topic, _ in self.events[sum(at <= time_ms for at, _ in self.sliced) :]})
@@ -147,6 +156,9 @@ def in_runs(items):
 
 
 class SimFollower:
+    reports = False
+    """Whether its updates have the offsets that `sync` needs."""
+
     def __init__(self, site, topics, g, within, live, rng):
         self.site, self.topics, self.g, self.live, self.rng = site, topics, max(g, 0), live, rng
         self.start_g, self.outbox, self.is_closed = self.g, deque(), False
@@ -174,7 +186,9 @@ class SimFollower:
         items = [self._item(g) for g in range(first + 1, self.g + 1) if site.events[g - 1][0] in self.topics]
         pending = (site.sliced[g][0] - 1 for g in range(self.g, len(site.sliced)) if site.events[g][0] in self.topics)
         stamped_g = max(self.start_g, min(self.g, site.stamped_g))
-        self.outbox.append(Update(in_runs(items), next(pending, site.time_ms), stamped_g if self.topics else -1))
+        frontier = next(pending, site.time_ms), stamped_g if self.topics else -1
+        passed = site.offsets(self.topics, bisect_left(site.sliced, (frontier[0] + 1,))) if self.reports else None
+        self.outbox.append(Update(in_runs(items), *frontier, passed))
 
     def _item(self, g):
         topic, slice_ms = self.site.events[g - 1][0], self.site.sliced[g - 1][0]
@@ -204,7 +218,7 @@ class SimLinks:
     def __init__(self, network, *, live=False):
         self.network, self.live, self.is_closed, self.is_doomed = network, live, False, False
         self.calls = {name: deque() for name in network.sites}
-        self.followers, self.cut = [], set()
+        self.followers, self.cut, self.ending = [], set(), []
         self.used = set()
         """The sites that the process has contacted."""
         network.links.append(self)
@@ -213,6 +227,13 @@ class SimLinks:
         self.used.add(site)
         self.calls[site].append((request, result := Future()))
         return result
+
+    def ends(self, site, topics):
+        self.ending.append((self.network.sites[site], topics, result := Future()))
+        return result
+
+    def ends_outage(self, site):
+        return None
 
     def follow(self, site, log, topics, g, within, cursor=None):
         self.used.add(site)
@@ -234,6 +255,10 @@ class SimLinks:
                 if rng.random() < 0.2:
                     request(site)  # only the response is lost
                 result.set_exception(BrokerUnavailable("simulated outage"))
+        for site, topics, result in self.ending:
+            if self.reaches(site) and rng.random() < 0.7:
+                result.set_result(SiteEnds(site.offsets(topics, len(site.events)), len(site.members)))
+        self.ending = [request for request in self.ending if not request[2].done()]
         self.followers = [follower for follower in self.followers if not follower.is_closed]
         for follower in self.followers:
             follower.step(self.reaches(follower.site))

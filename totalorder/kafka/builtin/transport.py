@@ -3,7 +3,7 @@
 import math
 import sys
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
@@ -82,9 +82,11 @@ class BuiltinTransport(KafkaTransport):
         self._is_interrupted = False
         self._reported: set[str] = set()
         """The topics, read by name, whose deletion has been raised."""
-        admin = kafka_clients.admin(
-            bootstrap_servers, settings, connect_timeout_s=connect_timeout_s, request_timeout_ms=round(ANSWER_S * 1000)
-        )
+        timeouts: dict[str, Any] = {
+            "connect_timeout_s": connect_timeout_s,
+            "request_timeout_ms": round(ANSWER_S * 1000),
+        }
+        admin = self._connect_admin(lambda: kafka_clients.admin(bootstrap_servers, settings, **timeouts))
         super().__init__(
             bootstrap_servers,
             settings,
@@ -95,6 +97,9 @@ class BuiltinTransport(KafkaTransport):
             others=self._others,
         )
         self._closed = False
+
+    def _connect_admin(self, connect: Callable[[], Any]) -> Any:
+        return connect()
 
     def _events_fetcher(self, *arguments: Any) -> Fetcher:
         return Fetcher(*arguments)

@@ -40,6 +40,12 @@ class Leaders:
         """Asks for a lookup. Repeated ones back off."""
         self._is_urgent = True
 
+    def start_with(self, cluster: Cluster, now: float) -> None:
+        """Uses metadata that another client has just received in place of the first lookup."""
+        if self._lookup is None and not self.asked:
+            self.cluster, self._ended_at = cluster, now
+            self.asked = self._asking = frozenset(cluster.topics)
+
     def step(self, now: float) -> float:
         """Takes the result of a lookup, or starts one that is due. Returns when to call again."""
         if self._lookup is None:

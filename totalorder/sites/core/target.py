@@ -21,7 +21,7 @@ def last_needed_ms(lane: Lane, ends: Offsets, record_of: RecordOf) -> int:
     for item, _ in reversed(lane.items):
         record = record_of(item)
         if record is None or record[1] < ends.get(record[0], 0):
-            return item.through_ms
+            return int(item.through_ms)
     return 0
 
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from totalorder.errors import Contradiction, EventsLost, HistoryLost, SequencerUnavailable, SettingsError
 from totalorder.kafka.compacted import read_compacted_to_end
-from totalorder.kafka.factory import Client, transport_of
+from totalorder.kafka.factory import Client
 from totalorder.kafka.scan import read_range
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
@@ -21,16 +21,18 @@ from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.sites.core.position import Cursor, Within
 from totalorder.sites.federation import Site
 from totalorder.sites.session.timed_reader import TimedReader
+from totalorder.sites.session.transports import OUTAGE_S, SiteTransports
 from totalorder.subscriber.api.domain_reading import DomainReadingSource
 from totalorder.subscriber.fetch.history import HistoryCheck
+from totalorder.subscriber.fetch.tails import LogTails
 from totalorder.subscriber.live_position import UNBOUNDED, LivePosition, RecordRef, Window
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.start import Start
 
-OUTAGE_S = 10.0
-"""How long one attempt waits for a site. Callers repeat attempts until their own timeout."""
 _POLL_S, _LOCATE_S = 0.2, 50.0
+_RECHECK_S = 5.0
+"""While the membership is unchanged, the id of the stamps topic is requested this often."""
 
 
 class Pulse(NamedTuple):
@@ -42,14 +44,14 @@ class Pulse(NamedTuple):
 
 
 class KafkaSiteClient:
-    """Connects in the constructor, and belongs to one thread. A request may be repeated after BrokerUnavailable."""
+    """It belongs to one thread. A request may be repeated after BrokerUnavailable."""
 
     def __init__(self, site: Site, client: Client = "kafka-python") -> None:
         self.site, self._client, self._names = site, client, DomainTopics(domain=site.domain)
         prompt = {*self._names.own(), self._names.slices, site.membership_topic}
-        self.transport: Transport = transport_of(client)(
-            site.bootstrap_servers, site.kafka, prompt=prompt, outage_timeout_s=OUTAGE_S
-        )
+        self._transports = SiteTransports(site, client, [self._names.stamps, site.membership_topic])
+        self.transport: Transport = self._transports.open(prompt=prompt)
+        self._log, self._log_until = "", 0.0
         self._counts: dict[str, int] = {}
         self._members: list[bytes | None] = []
         self._members_end = self._job_ms = 0
@@ -62,17 +64,27 @@ class KafkaSiteClient:
 
     def membership(self) -> tuple[str, list[bytes | None]]:
         """Return the id of the stamps topic, and all records of the membership topic."""
+        at, end = Partition(self.site.membership_topic, 0), 0
+        try:
+            if time.monotonic() >= self._log_until:
+                self._check_log()
+            if self._partitions(at.topic):
+                end = self.transport.end_offsets([at])[at]
+            if end != self._members_end:
+                self._check_log()
+                self._members += [record.value for record in read_range(self.transport, at, self._members_end, end)]
+                self._members_end = end
+        finally:
+            self._transports.end_start()
+        return self._log, list(self._members)
+
+    def _check_log(self) -> None:
         if not (log := self.transport.topic_id(self._names.stamps)):
             raise SettingsError(
                 f"Domain not found: site {self.site.name!r} has no topic {self._names.stamps}",
                 remedy="Check its domain and bootstrap_servers. `totalorder sequence` creates a domain's topics",
             )
-        if self._partitions(self.site.membership_topic):
-            at = Partition(self.site.membership_topic, 0)
-            end = self.transport.end_offsets([at])[at]
-            self._members += [record.value for record in read_range(self.transport, at, self._members_end, end)]
-            self._members_end = end
-        return log, list(self._members)
+        self._log, self._log_until = log, time.monotonic() + _RECHECK_S
 
     def locate(self, topics: frozenset[str], start: datetime | Literal["earliest", "now"]) -> int:
         """Return the g after which the site's events follow `start`.
@@ -102,20 +114,6 @@ class KafkaSiteClient:
         source = DomainReadingSource(Options(topics=topics, start=start, warn_unseen=warns, **self.reader_arguments()))
         source.close(None)
         return int(source.position.g)
-
-    def check_history(self, cursor: Cursor) -> None:
-        """Raise HistoryLost if the cursor's last event is from a history that the site has lost."""
-        check = HistoryCheck(self.transport, self.site.domain, lambda *_: None)
-        if check.is_slice_lost(cursor.g, cursor.last_ms, cursor.through_ms):
-            shared = check.last_shared(cursor.g, cursor.last_ms)
-            start = datetime.fromtimestamp(shared.time_ms / 1000, UTC) if shared and shared.g else "earliest"
-            raise HistoryLost(
-                f"Position is from a lost history: site {self.site.name!r} no longer has the slice of its last "
-                f"delivered event, with time {cursor.last_ms}. Its Kafka was restored from a backup",
-                remedy=f"Start once at {str(start).replace(' ', 'T')} (start=, --start). That misses no event that "
-                "Kafka has, and repeats the events of all sites since then",
-                start=start,
-            )
 
     def stamp_of(self, log: str, g: int, event: Within) -> int:
         """Return the g of a live event that follows `g`. Raises SequencerUnavailable if it is not stamped soon."""
@@ -155,6 +153,10 @@ class KafkaSiteClient:
         newest_ms = self.newest_ms()
         assert self._slices.layout is not None
         return Pulse(newest_ms, self._job_ms, self._slices.layout.heartbeat_ms)
+
+    def is_job_down(self) -> bool:
+        """Return whether a standby has written the last offset sample."""
+        return LogTails(self.transport, Options(topics=None, start="now", **self.reader_arguments())).is_job_down()
 
     def topics_after(self, time_ms: int) -> list[str]:
         """Return the event topics that have records after the slices through `time_ms`, sampled or not."""
@@ -249,6 +251,21 @@ class KafkaSiteClient:
     def close(self) -> None:
         """Disconnect."""
         self.transport.close()
+
+
+def check_history(transport: Transport, site: Site, cursor: Cursor) -> None:
+    """Raise HistoryLost if the cursor's last event is from a history that the site has lost."""
+    check = HistoryCheck(transport, site.domain, lambda *_: None)
+    if check.is_slice_lost(cursor.g, cursor.last_ms, cursor.through_ms):
+        shared = check.last_shared(cursor.g, cursor.last_ms)
+        start = datetime.fromtimestamp(shared.time_ms / 1000, UTC) if shared and shared.g else "earliest"
+        raise HistoryLost(
+            f"Position is from a lost history: site {site.name!r} no longer has the slice of its last "
+            f"delivered event, with time {cursor.last_ms}. Its Kafka was restored from a backup",
+            remedy=f"Start once at {str(start).replace(' ', 'T')} (start=, --start). That misses no event that "
+            "Kafka has, and repeats the events of all sites since then",
+            start=start,
+        )
 
 
 def reader_arguments(site: Site, client: Client) -> dict[str, Any]:

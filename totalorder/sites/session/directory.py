@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
-from copy import copy
 from typing import NamedTuple, TypeVar
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, SubscriptionEnded
@@ -14,6 +13,7 @@ from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.cancellation import is_cancelled
 
 T = TypeVar("T")
+E = TypeVar("E", bound=Exception)
 WAIT_S = 0.1
 RETRY_S = 1.0
 """How often the membership is read at each site, and how soon a failed request is repeated."""
@@ -47,9 +47,8 @@ class SiteDirectory:
             SettingsError: A site is not the member that the federation file describes.
         """
         wanted, deadline = sorted(sites), self.links.now() + timeout_s
-        for site in wanted:
-            if site in self.federation.ranks or not self.membership.is_sealed(site):
-                self._due.setdefault(self.federation.site(site).name, 0.0)
+        self.check_listed(wanted)
+        self.use(wanted)
         while True:
             self.poll()
             pending = [site for site in wanted if site not in self._verified and not self.is_skipped(site)]
@@ -65,6 +64,23 @@ class SiteDirectory:
             if is_cancelled():
                 raise SubscriptionEnded(f"Start was stopped: site {pending[0]!r} had not responded")
             self.links.wait(WAIT_S)
+
+    def use(self, sites: Iterable[str]) -> None:
+        """Read the membership at these sites too, as far as the file has them."""
+        for site in sorted(self.federation.ranks.keys() & set(sites)):
+            self._due.setdefault(site, 0.0)
+
+    def check_listed(self, sites: Iterable[str]) -> None:
+        """Raise SettingsError if the file lacks one of these sites, unless that is sealed."""
+        for site in sorted(set(sites) - self.federation.ranks.keys()):
+            if site not in self.membership.members:
+                self.federation.site(site)
+            if not self.membership.is_sealed(site):
+                raise SettingsError(
+                    f"Site missing from the file: this subscriber has read {site!r}, which is still in the federation",
+                    remedy=f"Put {site!r} back into the file. To remove it at one point for all replicas, run "
+                    f"`totalorder sites leave {site}` while they are running, and then delete it from the file",
+                )
 
     def keep(self, sites: Collection[str]) -> None:
         """Stop reading the membership at all other sites."""
@@ -110,7 +126,7 @@ class SiteDirectory:
         try:
             log, values = poll.result.result()
         except Error as error:
-            self._failures[site] = error
+            self._failures[site] = error if isinstance(error, BrokerUnavailable) else at_site(site, error)
             return
         entries = self._add(values)
         self._counts[site] = len(values)
@@ -155,6 +171,7 @@ class SiteDirectory:
         deadline, due = self.links.now() + timeout_s, dict.fromkeys(sorted(sites), 0.0)
         running: dict[str, Future[T]] = {}
         results: dict[str, T] = {}
+        failures: dict[str, Error] = {}
         while True:
             for site in list(due):
                 if skips and site != needs and self.is_skipped(site):
@@ -166,12 +183,15 @@ class SiteDirectory:
                     try:
                         results[site] = running.pop(site).result()
                         del due[site]
-                    except BrokerUnavailable:
-                        due[site] = self.links.now() + RETRY_S
+                    except BrokerUnavailable as error:
+                        due[site], failures[site] = self.links.now() + RETRY_S, error
+                    except Error as error:
+                        raise at_site(site, error) from error.__cause__
             if not due:
                 return results
             if self.links.now() >= deadline:
-                raise unreachable(next(iter(due)), timeout_s, None)
+                site = next(iter(due))
+                raise unreachable(site, timeout_s, failures.get(site), can_seal=skips and site != needs)
             self.links.wait(WAIT_S)
             self.poll()
 
@@ -179,18 +199,17 @@ class SiteDirectory:
         return self.links.call(site, lambda client: request(site, client))
 
 
-def at_site(site: str, error: Exception) -> Exception:
-    """Return the error with the name of its site."""
-    if not isinstance(error, Error) or repr(site) in error.what:
-        return error
-    named = copy(error)
-    Error.__init__(named, f"{error.what} (site {site!r})", remedy=error.remedy)
-    return named
+def at_site(site: str, error: E) -> E:
+    """Add the name of its site to an error's message, and return the error."""
+    if isinstance(error, Error) and repr(site) not in error.what:
+        Error.__init__(error, f"{error.what} (site {site!r})", remedy=error.remedy)
+    return error
 
 
-def unreachable(site: str, timeout_s: float, cause: Error | None) -> BrokerUnavailable:
-    """Return the error for a site that did not respond."""
+def unreachable(site: str, timeout_s: float, cause: Error | None, *, can_seal: bool = True) -> BrokerUnavailable:
+    """Return the error for a site that did not respond. `can_seal` says whether a seal would end the need for it."""
+    seal = f". If it will stay down, run `totalorder sites seal {site}`" if can_seal else ", and start again"
     return BrokerUnavailable(
         f"Site unreachable: {site!r} did not respond within {timeout_s:g} s" + (f" ({cause.what})" if cause else ""),
-        remedy=f"Check its brokers and the link. If it will stay down, run `totalorder sites seal {site}`",
+        remedy=f"Check its brokers and the link{seal}",
     )

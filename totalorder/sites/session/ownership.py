@@ -138,7 +138,7 @@ class Ownership(ABC):
                 self.check(result.result())
                 return
             if links.now() >= deadline:
-                raise unreachable(home, timeout_s, None)
+                raise unreachable(home, timeout_s, None, can_seal=len(self.sites) > 1)
             links.wait(WAIT_S)
             self._directory.poll()
 

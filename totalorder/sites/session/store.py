@@ -8,6 +8,7 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from operator import itemgetter
 from typing import Any
 
@@ -16,11 +17,14 @@ from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.saved import KEY_PREFIX, Process
 from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.other_order import check_other_orders
-from totalorder.subscriber.positions.store import Holder, PositionStore, check_held
-from totalorder.subscriber.standby.forwarder import is_database
-
-MAX_CHARS = 300
-"""The width of the table's column for the position."""
+from totalorder.subscriber.positions.store import (
+    MIN_PLACE_CHARS,
+    PLACE_CHARS,
+    Holder,
+    PositionStore,
+    check_held,
+    place_chars,
+)
 
 
 class StoredPosition:
@@ -31,7 +35,7 @@ class StoredPosition:
 
     def __init__(self, store: PositionStore, federation: str, subscriber: str) -> None:
         self._store, self.adopts = store, store.adopt
-        self._federation, self._is_limited = federation, is_database(store)
+        self._federation = federation
         self._holder = Holder(id=subscriber, domain=KEY_PREFIX + federation, generation=0, nonce="")
         self._claimed: FederationPosition | None = None
         self.sequence = 0
@@ -100,22 +104,30 @@ class StoredPosition:
             self.done, self._acked = position, []
 
     def _fitting(self, position: FederationPosition) -> FederationPosition:
-        if self._is_limited and len(str(position)) > MAX_CHARS:
-            raise SettingsError(
-                f"Too many sites for a position store: the position needs more than {MAX_CHARS} characters",
-                remedy="Store str(event.position) in a column of your own, and resume with a Reader",
-            )
+        if (chars := len(str(position))) > MIN_PLACE_CHARS:
+            self._check_chars(chars, len(position.cursors))
         return position
 
     def check_room(self, sites: list[str], *, is_live: bool) -> None:
         """Raise SettingsError if a position of these sites could outgrow the column."""
-        if self._is_limited and not has_room(self._federation, sites, is_live=is_live):
+        if (chars := max_chars(self._federation, sites, is_live=is_live)) > MIN_PLACE_CHARS:
+            self._check_chars(chars, len(sites))
+
+    @cached_property
+    def _width(self) -> int | None:
+        return place_chars(self._store)
+
+    def _check_chars(self, chars: int, sites: int) -> None:
+        if self._width is not None and chars > self._width:
+            wider = max(PLACE_CHARS, 2 * chars)
             raise SettingsError(
-                f"Too many sites for a position store: a position of {len(sites)} sites may not fit its column",
-                remedy="Store str(event.position) in a column of your own, and resume with a Reader",
+                f"Too many sites for {self._store}: a position of {sites} sites may need {chars} characters, and its "
+                f"column has {self._width}",
+                remedy="Widen the column, and start again. In PostgreSQL, run `ALTER TABLE totalorder_positions ALTER "
+                f"COLUMN place TYPE VARCHAR({wider})`",
             )
 
 
-def has_room(federation: str, sites: Iterable[str], *, is_live: bool) -> bool:
-    """Return whether every position of these sites fits the column. The widths allow g up to 2^48."""
-    return len(federation) + 44 + 72 * is_live + sum(len(site) + 48 for site in sites) <= MAX_CHARS
+def max_chars(federation: str, sites: Iterable[str], *, is_live: bool) -> int:
+    """Return the length that a position of these sites can have, with g and offsets up to 2^44."""
+    return len(federation) + 44 + 66 * is_live + sum(len(site) + 47 for site in sites)

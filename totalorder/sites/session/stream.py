@@ -17,7 +17,7 @@ from totalorder.sites.core.merge import Lane, Merge, Tolerance
 from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition
 from totalorder.sites.core.saved import SiteRead
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics
-from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory
+from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory, at_site
 from totalorder.sites.session.threads import SITE_BYTES, ThreadFollower
 from totalorder.subscriber.delivery.budget import BUFFER_BYTES
 from totalorder.subscriber.monitoring.monitor import News, Stalled, Wait
@@ -184,13 +184,16 @@ class MergedStream:
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    def peek(self) -> Lane | None:
-        """Return the lane of the next item, or None if there is none yet. Raises the error of a site that is needed."""
-        now = self._links.now()
+    def read(self, now: float) -> None:
+        """Start the streams that are due, and pass their updates to the merge."""
         if self._schedule is not self.merge.schedule:
             self._open_feeds(now)
         for site, feed in self._feeds.items():
             self._fill(site, feed, now)
+
+    def peek(self) -> Lane | None:
+        """Return the lane of the next item, or None if there is none yet. Raises the error of a site that is needed."""
+        self.read(now := self._links.now())
         lane = self.merge.peek(now)
         if lane is None or now >= self._tick_at:
             self._tick_at = now + _TICK_S
@@ -240,7 +243,7 @@ class MergedStream:
                     self.merge.watched[site] = max(self.merge.watched[site], update.frontier_ms)
         except Error as error:
             feed.follower, feed.retry_at = None, now + RETRY_S
-            feed.error = None if isinstance(error, BrokerUnavailable) else error
+            feed.error = None if isinstance(error, BrokerUnavailable) else at_site(site, error)
         if lane is not None and lane.items:
             feed.moved_at = now
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError
+from totalorder.sites.core import growth
 from totalorder.sites.core.membership import NEVER
 from totalorder.sites.core.merge import Delivery, Item, Lane
 from totalorder.sites.core.position import AFTER_ALL, FederationPosition
@@ -80,6 +81,8 @@ class Subscription:
         self._check_at = self._save_at = self._copy_at = self._retry_at = 0.0
         self._active_until = -math.inf
         self._slow_saves = SlowSaves()
+        self._names, self._known_entries = tuple(options.topics or ()), 0
+        """The topics as they were given, and the number of membership records that the file was compared with."""
 
     # --- start --------------------------------------------------------------------------------------------------------
 
@@ -89,7 +92,9 @@ class Subscription:
         if isinstance(start, FederationPosition):
             start.check_federation(self._directory.federation.name)
         self._check_room(topics)
-        self._directory.connect({*topics, *self.stream.watched}, timeout_s)
+        sites = {*topics, *self.stream.watched}
+        self._connect_first(sites)
+        self._check_file(topics)
         if self.stored is not None:
             members = self._directory.membership.members
             self.stored.check_other_orders([members[site].log for site in topics if site in members])
@@ -110,16 +115,49 @@ class Subscription:
             if resumes and (unknown := sorted(site for site in skipped if not self._directory.membership.is_new(site))):
                 raise position_unknown(unknown[0])
             position = self.stream.locate(topics, self._options.initial if resumes else start)
-        self._position = position
+
+        if self.topics != topics:
+            self._directory.connect(sites, timeout_s)
+        position = self._position = self._with_new_sites(position, topics, progress if resumes else None)
         self.stream.begin(position, self._schedule)
         if resumes and self._passed_ms:
             self.stream.merge.pass_over(self._passed_ms)
+        if self.ownership.is_fixed:
+            self.stream.read(self._links.now())
+        self._directory.connect(sites, timeout_s)
+
         self._passed_ms = self._passed_ms if resumes else 0
         if self.stored is not None:
             self.stored.begin(position, start)
         if self._schedule[-1].topics != topics:
             self._append(topics)
         self._publish()
+
+    def _connect_first(self, sites: set[str]) -> None:
+        """A fixed home needs only its own site to resume, so the streams can start while the others are verified."""
+        directory, timeout_s = self._directory, self._options.start_timeout_s
+        if isinstance(self.ownership, FixedOwnership):
+            directory.use(sites)
+            directory.connect([self.ownership.home], timeout_s)
+            if sites <= directory.membership.members.keys():
+                return
+        directory.connect(sites, timeout_s)
+
+    def _with_new_sites(
+        self, position: FederationPosition, topics: Topics, former: Progress | None
+    ) -> FederationPosition:
+        """Add the sites that have joined since the position. Raises SettingsError if events would be missed."""
+        membership = self._directory.membership
+        self._directory.check_listed(all_topics(self._schedule))
+        reserved_ms = max((time_ms for time_ms, _ in former.reserved.values()), default=0) if former else 0
+        position, self._schedule = growth.add_new_sites(position, self._schedule, topics, membership, reserved_ms)
+        growth.check_no_late_site(self.topics, topics, self._names, membership)
+        return position
+
+    def _check_file(self, topics: Topics) -> None:
+        directory, bare = self._directory, growth.bare_topics(self._names)
+        self._known_entries = len(directory.membership.entries)
+        growth.check_no_unlisted_site(directory.federation.ranks, topics, bare, directory.membership)
 
     def _inherit(self, former: Saved, progress: Progress) -> None:
         """Take on the reservation of the previous processes."""
@@ -216,6 +254,8 @@ class Subscription:
     def peek(self) -> Lane | None:
         """Return the lane of the next item if its reservation is confirmed. Also runs the periodic work."""
         lane, now = self.stream.peek(), self._links.now()
+        if len(self._directory.membership.entries) > self._known_entries:
+            self._check_file(self.topics)
         if self._request is not None:
             self._finish_request(self._request, now)
         is_allowed = lane is not None and self._is_allowed(lane)

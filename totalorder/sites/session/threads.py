@@ -7,27 +7,23 @@ decisions are made in the application's thread.
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import closing
 from operator import attrgetter
 from queue import SimpleQueue
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
-from totalorder.errors import BrokerUnavailable, Contradiction, EventsLost, SequencerUnavailable
+from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.factory import Client
-from totalorder.sequencer.wire.stamps import Source
-from totalorder.sites.core.merge import Item
-from totalorder.sites.core.position import UNKNOWN_G, Cursor, Within
-from totalorder.sites.core.stamps import AwaitedStamps
+from totalorder.sites.core.position import Cursor, Within
 from totalorder.sites.federation import Federation, Site
-from totalorder.sites.session.client import KafkaSiteClient, reader_arguments
+from totalorder.sites.session.client import KafkaSiteClient
 from totalorder.sites.session.ends import EndsPool, SiteEnds
-from totalorder.sites.session.runs import TimedRun
-from totalorder.sites.session.timed_reader import TimedReader
-from totalorder.subscriber.batch import bytes_of
-from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.position import Position
+from totalorder.sites.session.site_stream import (
+    SiteStream,
+    Update as Update,
+)
 
 T = TypeVar("T")
 SITE_BYTES = 8 << 20
@@ -35,18 +31,6 @@ SITE_BYTES = 8 << 20
 _POLL_S = 0.2
 _CLOSE_S = 5.0
 """How long `close` waits for the threads. One that is blocked on an unreachable site ends by itself later."""
-
-
-class Update(NamedTuple):
-    """The next items of a site's stream, with the arguments of `Lane.add`.
-
-    With `passed`, the stream has sent every event below these offsets.
-    """
-
-    items: Sequence[Item]
-    frontier_ms: int
-    g: int
-    passed: Mapping[Source, int] | None = None
 
 
 class ThreadFollower:
@@ -159,80 +143,14 @@ class KafkaLinks:
     ) -> ThreadFollower:
         """Start a stream of the events after `g` of the stamps topic `log`. Without topics it has only a frontier.
 
-        With `within`, the stream waits for that event's stamp and starts after it. It fails with HistoryLost if
+        With `within`, the stream starts after that live event. It fails with HistoryLost if
         `cursor`, which has the delivered events, is from a lost history.
         """
-        where = self._federation.site(site)
-        updates = self._events(where, log, topics, g, within) if topics else self._times(where)
-        if topics and cursor is not None and cursor.last_ms:
-            updates = self._checked(where, cursor, updates)
+        stream = SiteStream(self._federation.site(site), log, topics, self._client, self._live, self._max_buffered)
+        updates = stream.events(g, within, cursor) if topics else stream.times()
         follower = ThreadFollower(f"totalorder-{site}-stream", updates, self._max_buffered, self._news)
         self._followers = [*(other for other in self._followers if other.thread.is_alive()), follower]
         return follower
-
-    def _checked(self, site: Site, cursor: Cursor, updates: Iterator[Update | None]) -> Iterator[Update | None]:
-        with closing(KafkaSiteClient(site, self._client)) as client:
-            client.check_history(cursor)
-        yield from updates
-
-    def _times(self, site: Site) -> Iterator[Update | None]:
-        last_ms = 0
-        with closing(KafkaSiteClient(site, self._client)) as client:
-            for time_ms in client.slice_times():
-                yield Update((), time_ms, UNKNOWN_G) if time_ms > last_ms else None
-                last_ms = time_ms
-
-    def _events(
-        self, site: Site, log: str, topics: frozenset[str], g: int, within: Within | None
-    ) -> Iterator[Update | None]:
-        if g == UNKNOWN_G:
-            with closing(KafkaSiteClient(site, self._client)) as client:
-                g = client.locate(topics, "earliest")
-        while within is not None:  # A site whose job is down holds delivery back, like any other late site.
-            with closing(KafkaSiteClient(site, self._client)) as client, suppress(SequencerUnavailable):
-                g, within = client.stamp_of(log, g, within), None
-            yield None
-        origin = Position(site.domain, log, 0)
-        settings: dict[str, Any] = {"on_lost": "skip", "live": self._live, "max_buffered": self._max_buffered}
-        last = (0, g)
-        reader = TimedReader[Any](topics, start=origin.at(g), **settings, **reader_arguments(site, self._client))
-        with reader, closing(AwaitedStamps()) as stamps:
-            reader.report_stamps(stamps.settle)
-            while True:
-                timed, items = reader.poll_runs(_POLL_S, self._max_buffered), list[Item]()
-                firsts_ms = (each.times_ms[0] if isinstance(each, TimedRun) else each[0] for each in timed)
-                if early := [slice_ms for slice_ms in firsts_ms if 0 < slice_ms <= last[0]]:
-                    raise Contradiction(
-                        f"Event arrived after its slice: site {site.name!r} was complete through {last[0]}, and then "
-                        f"had an event with slice time {early[0]}",
-                        remedy="Check whether the site's slice log was recreated",
-                    )
-                for each in timed:
-                    if isinstance(each, TimedRun):
-                        items += each.items(stamps if self._live else None)
-                    else:
-                        items.append(self._item(site, *each, stamps))
-                frontier = (reader.frontier_ms, reader.frontier.g)
-                passed = reader.passed() if frontier[0] > last[0] else None
-                yield Update(items, *frontier, passed) if items or frontier != last else None
-                last = frontier
-
-    def _item(self, site: Site, slice_ms: int, found: Event | Lost, stamps: AwaitedStamps) -> Item:
-        source = Source(found.kafka_topic, found.topic_id, found.partition)
-        if isinstance(found, Lost):
-            record = (source, found.last_offset) if self._live and slice_ms else None
-            return Item(slice_ms, found.g, found.topic, found, record)
-        if not slice_ms:
-            raise EventsLost(
-                f"Event has no slice time: {found.kafka_topic}[{found.partition}]@{found.offset} at site {site.name!r} "
-                "is older than the site's slice log, so it has no place in the federation's order",
-                remedy='Use start="earliest" or start="now", or read that site on its own',
-            )
-        size = bytes_of(found)
-        if self._live:
-            stamp = stamps.of(source, found.offset)
-            return Item(slice_ms, stamp.g or None, found.topic, found, (source, found.offset), stamp, size=size)
-        return Item(slice_ms, found.g, found.topic, found, size=size)
 
     def wait(self, timeout_s: float) -> None:
         """Wait until a request has finished or a stream has an update, since the previous call."""

@@ -77,6 +77,7 @@ class StampsScanner:
         """The g of the last response that the scanned batches announce."""
         self.witnesses: dict[int, Witness] = {}
         """The batches that searches have found, by their last g."""
+        self._received: list[Record] = []
         self._walked: set[int] = set()
         """The partitions that scans have read, including any created by a split since construction."""
         self._firsts: dict[tuple[int, int, int], StampsProbe | None] = {}
@@ -141,7 +142,15 @@ class StampsScanner:
                 del requested[number]
                 searches[number].found(probe)
                 self._note(probe)
+                self._probe_received(number, searches[number])
         return searches
+
+    def _probe_received(self, number: int, search: Search) -> None:
+        """Continue a search among the records of the last poll, which saves a round trip for each probe."""
+        records = {record.offset: record for record in self._received if record.partition == number}
+        while search.offset is not None and search.offset in records:
+            search.found(probe := probe_of(records[search.offset], self._domain))
+            self._note(probe)
 
     def _note(self, probe: StampsProbe | None) -> None:
         if probe is not None and probe.g:
@@ -151,7 +160,7 @@ class StampsScanner:
         self, searches: Mapping[int, Search], requested: Mapping[int, int]
     ) -> Iterator[tuple[int, StampsProbe | None]]:
         """Poll once. Yield each probed partition's first record, or None once it is known to have none."""
-        received = self._poll()
+        received = self._received = self._poll()
         for number, offset in list(requested.items()):
             record = next((one for one in received if one.partition == number and one.offset >= offset), None)
             if record is not None:

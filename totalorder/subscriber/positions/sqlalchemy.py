@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from totalorder.errors import EnvironmentProblem, SettingsError
 from totalorder.subscriber.positions.failures import is_transaction_active
 from totalorder.subscriber.positions.sql_version import check_version
-from totalorder.subscriber.positions.store import Execute, PositionStore, Transaction
+from totalorder.subscriber.positions.store import PLACE_CHARS, Execute, PositionStore, Transaction
 from totalorder.subscriber.refusals import combination_error
 
 try:
@@ -39,7 +39,7 @@ _TABLE = Table(
     METADATA,
     Column("domain", String(200), primary_key=True),
     Column("subscriber", String(255), primary_key=True),
-    Column("place", String(300), nullable=False),
+    Column("place", String(PLACE_CHARS), nullable=False),
     Column("generation", BigInteger, nullable=False, autoincrement=False),
     Column("nonce", String(64), nullable=False),
 )
@@ -126,6 +126,18 @@ class SqlAlchemyPositions(PositionStore):
             return bool(inspect(connection).has_table(name))
         with self._own_connection() as own:
             return own.run(partial(self._has_table, name))
+
+    def _place_chars(self) -> int | None:
+        def width(connection: Any) -> int | None:
+            if not self._has_table("totalorder_positions", connection):
+                return PLACE_CHARS
+            types = {each["name"]: each["type"] for each in inspect(connection).get_columns("totalorder_positions")}
+            return getattr(types["place"], "length", None)
+
+        if self._engine.dialect.name == "sqlite":
+            return None
+        with self._own_connection() as own:
+            return own.run(width)
 
     def _max_transactions(self, *, is_async: bool) -> tuple[int | None, str]:
         if self._engine.dialect.name == "sqlite":

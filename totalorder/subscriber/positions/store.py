@@ -34,6 +34,8 @@ from totalorder.subscriber.witness import WITNESS_FORM, Witness
 _NOTE = re.compile(rf"/(?:{WITNESS_FORM})?\Z")
 """A slash alone means that `repair` has written a position without a witness."""
 _MAX_NONCE_CHARS = 64
+PLACE_CHARS, MIN_PLACE_CHARS = 2_000, 300
+"""The width of the column `place` in a new table, and in that of an earlier release. Only a federation needs more."""
 
 
 class Storable(Protocol):
@@ -156,6 +158,10 @@ class PositionStore(ABC):
     def _has_table(self, name: str, connection: Any = None) -> bool:  # noqa: ARG002
         """Return whether a table exists. It may use the application's connection."""
         return False
+
+    def _place_chars(self) -> int | None:
+        """See `place_chars`. SQLite ignores a column's width."""
+        return None
 
     def _create_table(self, name: str, statement: str) -> None:
         """Create a table if it is missing. The driver's errors propagate."""
@@ -399,6 +405,12 @@ class PositionStore(ABC):
                     f"Cannot repair: {self} does not have {before} for subscriber {id!r}",
                     remedy="Read the stored position again",
                 )
+
+
+def place_chars(store: PositionStore) -> int | None:
+    """Return how many characters a position may have in a store, or None for any number."""
+    with store._wrapping_errors("be read", _NOT_STARTED):
+        return store._place_chars()
 
 
 class _WrappingErrors:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from totalorder.sequencer.wire.position import StampsMark
 from totalorder.sequencer.wire.stamps import StampedBatch
 
+_NEAR_END = 32
 _BACK = 16
 """Reading starts this many records before the result, because parts of consecutive batches may be interleaved."""
 
@@ -70,7 +71,10 @@ class Search:
         else:
             self.first, self._high = looked, self.offset
         assert self._high - self._low < left, "each probe must shrink the search range"
-        self.offset = (self._low + self._high) // 2 if self._low < self._high else None
+        middle = (self._low + self._high) // 2
+        if self.last is None and self._high == self.end - 1:  # most searches are for a recent point
+            middle = max(middle, self.end - _NEAR_END)
+        self.offset = middle if self._low < self._high else None
 
     def mark(self, after_batch: int) -> StampsMark:
         """Return where to start reading, given that all batches up to number `after_batch` end before the target."""

@@ -106,7 +106,7 @@ class SyncCall:
             self._checked_at = time.monotonic()
         if request.is_done:
             self._tracker.note_caught_up()
-        return request.is_done
+        return bool(request.is_done)
 
     def _observe(self, *, reads_store: bool) -> None:
         if self._guard.failure is None:
