@@ -229,7 +229,7 @@ OWN_OPTIONS: Mapping[frozenset[Kind], tuple[str, ...]] = {
     _EXPORTS: (
         *("to", "partitions", "partition_by", "commit_interval_ms", "replication_factor", "to_configs", "reset"),
         *("to_bootstrap_servers", "to_kafka", "to_kafka_config", "config", "log_format", "metrics_port"),
-        "metrics_host",
+        *("metrics_host", "database", "peers"),
     ),
     _DATAFRAME: ("includeHeaders", "minPartitions", "maxOffsetsPerTrigger"),
 }
@@ -273,7 +273,7 @@ _PRINTING = ("max_events", "timeout_s", "as_json", "bookmarks")
 COMMANDS: Mapping[str, Command] = {
     "subscribe": Command(_SUBSCRIBERS, (*_PRINTING, "end")),
     "read": Command(_READERS | _RELAY, (*_PRINTING, "relays")),
-    "export": Command(_EXPORTS),
+    "export": Command(_EXPORTS, ("catch_up_from",)),
     "cdc apply": Command(
         _TRANSACTIONS,
         ("prefix", "to", "exclude_columns", "adopt", "foreign_keys", "schema_registry", "metrics_port", "metrics_host"),
