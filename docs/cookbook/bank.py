@@ -126,9 +126,9 @@ async def book(session: AsyncSession, payment: Deposit) -> bool:
 
 def new_subscriber() -> to.AsyncSubscriber[to.TypedEvent[Deposit]]:
     return to.AsyncSubscriber(
-        TOPICS,
+        TOPICS,  # deposits and transfers
         id=SUBSCRIBER_ID,
-        **SOURCE,
+        **SOURCE,  # the domain and its brokers
         initial="earliest",
         live=True,
         standby=True,  # another worker takes over if this one dies
