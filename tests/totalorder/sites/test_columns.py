@@ -38,10 +38,39 @@ def test_columns_positions_and_receipts_are_those_of_the_events(monkeypatch, liv
                 seen += batch
             subscriber.ack(batch)
     assert in_columns
-    while network.links and any(any(links.calls.values()) for links in network.links):  # the last receipts
+    while any(any(links.calls.values()) for links in network.links):  # the last receipts
         network.step()
 
     for name, site in network.sites.items():
         found = [decode_receipts(record.value, dict(record.headers)) for record in site.receipts]
         rows = [(one.sequence[at], one.topics[one.topic[at]], one.g[at]) for one in found for at in range(len(one.g))]
         assert sorted(set(rows)) == [(each.sequence, each.topic, each.offset) for each in seen if each.site == name]
+
+
+def test_receipts_keep_the_outcome_of_each_event(monkeypatch):
+    network = Network(seed=3)
+    monkeypatch.setattr(consumer, "KafkaLinks", lambda _, *, live, **__: SimLinks(network, live=live))
+    FederationAdmin(network.federation, SimLinks(network), timeout_s=5).join(lambda site: None)
+    errors = {5: KeyError, 17: OSError, 29: KeyError}
+
+    def handle(event):
+        if event.sequence == 30:
+            subscriber.stop()
+        if event.sequence in pending:
+            raise pending.pop(event.sequence)
+
+    with to.Subscriber(["a"], id="s", federation=network.federation, live=True) as subscriber:
+        for _ in range(10):
+            for site in network.sites.values():
+                site.publish("a")
+        pending = dict(errors)
+        subscriber.run(handle, retry=to.Retry(times=1), signals=False)
+    while any(any(links.calls.values()) for links in network.links):
+        network.step()
+
+    records = [record for site in network.sites.values() for record in site.receipts]
+    found = [decode_receipts(record.value, dict(record.headers)) for record in records]
+    rows = {
+        one.sequence[at]: (one.attempts[at], one.errors[one.error[at]]) for one in found for at in range(len(one.g))
+    }
+    assert rows == {n: (2, errors[n].__name__) if n in errors else (1, "") for n in range(1, 31)}

@@ -415,7 +415,8 @@ class Merge:
         item, _ = lane.items.popleft()
         lane.taken_ms, lane.size = item.through_ms, lane.size - item.size
         if item.g is not None:
-            lane.cursor = lane.cursor._replace(g=item.g, within=None)
+            site, log, _, through_ms, last_ms, seals, _ = lane.cursor
+            lane.cursor = Cursor(site, log, item.g, through_ms, last_ms, seals)
             stamp = lane.unstamped and lane.unstamped.stamp
             if stamp and 0 < stamp.g < item.g:  # A loss notice can come after live events that it precedes.
                 lane.unstamped = None

@@ -13,8 +13,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from itertools import chain, takewhile
-from typing import Any, NamedTuple, TypeVar, cast
+from itertools import chain, groupby, takewhile
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -82,9 +82,6 @@ class _Released(NamedTuple):
     span: _Span
     outcomes: dict[str, Any]
     row: int
-
-    def column(self, name: str) -> Ints:
-        return cast("Ints", self.outcomes[name][self.row : self.row + self.span.size])
 
 
 def _span_of(part: SitePart, indexes: Sequence[int]) -> _Span:
@@ -237,11 +234,13 @@ class SiteReceipts:
         def repeated(name: str) -> Any:
             return np.array([getattr(span, name) for span in spans]).repeat(sizes)
 
+        sequence, shared = _ranges([span.first for span in spans], sizes), _shared_outcomes(released)
+
         def outcome(name: str) -> Ints:
-            return np.concatenate([one.column(name) for one in released]).astype(np.int64)
+            return np.concatenate([outcomes[name][rows] for outcomes, rows in shared]).astype(np.int64)
 
         (topics, topic), (sources, source) = _numbered(joined("topics")), _numbered(joined("sources"))
-        errors, error = _errors_of(released)
+        errors, error = _errors_of(shared)
         index, offset, n, g = (np.array(joined(name), np.int64) for name in ("indexes", "offsets", "ns", "gs"))
         inferred = outcome("inferred").astype(bool)
         return Receipts(
@@ -251,7 +250,7 @@ class SiteReceipts:
             topics=topics,
             sources=sources,
             generation=np.full(len(g), self._process.generation, np.int64),
-            sequence=np.concatenate([np.arange(span.first, span.end) for span in spans]),
+            sequence=sequence,
             index=index,
             topic=topic,
             source=source,
@@ -283,13 +282,24 @@ def _with_stamps(released: _Released) -> list[_Released]:
     return [_Released(span.part(at, at + 1), outcomes, row + at) for at, g in enumerate(span.gs) if g]
 
 
-def _errors_of(released: list[_Released]) -> tuple[tuple[str, ...], Ints]:
+def _ranges(starts: list[int], sizes: list[int]) -> Ints:
+    """Return the numbers of all ranges with these starts and sizes."""
+    ends = np.cumsum(sizes)
+    numbers: Ints = np.arange(ends[-1]) + (starts - (ends - sizes)).repeat(sizes)
+    return numbers
+
+
+def _shared_outcomes(released: list[_Released]) -> list[tuple[dict[str, Any], Ints]]:
+    """Return the outcomes of consecutive spans that were released together, each with the spans' rows."""
+    groups = (list(group) for _, group in groupby(released, lambda one: id(one.outcomes)))
+    return [(some[0].outcomes, _ranges([one.row for one in some], [one.span.size for one in some])) for some in groups]
+
+
+def _errors_of(shared: list[tuple[dict[str, Any], Ints]]) -> tuple[tuple[str, ...], Ints]:
     """Return the names of the errors, of which the first is empty, and the index of each delivery's."""
-    if all(len(one.outcomes["errors"]) == 1 for one in released):
-        return ("",), np.zeros(sum(one.span.size for one in released), np.int64)
-    names = (one.outcomes["errors"][error] for one in released for error in one.column("error").tolist())
-    errors, indexes = _numbered(["", *names])
-    return errors, indexes[1:]
+    errors, _ = _numbered(["", *(name for outcomes, _ in shared for name in outcomes["errors"])])
+    indexes = (np.array(list(map(errors.index, one["errors"])))[one["error"][rows]] for one, rows in shared)
+    return errors, np.concatenate(list(indexes))
 
 
 def _numbered(values: list[T]) -> tuple[tuple[T, ...], Ints]:
