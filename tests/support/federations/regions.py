@@ -130,6 +130,27 @@ class Run:
         for replica in self.rng.sample(self.replicas, len(self.replicas)):
             replica.process.links.cut = {lost.name}
             network.rest(self.rng.choice((0, 0, 0.2, 0.6)))
+        return self._seal_lost(lost)
+
+    def lose_within_a_slice(self):
+        """Do the same when each replica has read the start of a large slice."""
+        network, lost = self.network, self.network.ap
+        self.rates.clear()
+        network.rest(5)
+        for _ in range(1_000):
+            lost.publish("a")
+        lost.sample()
+
+        while reading := [replica.process for replica in self.replicas if not replica.process.links.cut]:
+            network.step()
+            for process in reading:
+                if process.consumer._source.stream.merge.lanes[lost.name].event_ms == lost.sliced[-1][0]:
+                    process.links.cut = {lost.name}
+        network.rest(10)
+        return self._seal_lost(lost)
+
+    def _seal_lost(self, lost):
+        network = self.network
         self.rates[lost.name] = 0
         lost.sample()
         self._destroy(lost)

@@ -33,7 +33,9 @@ def test_replicas_agree_through_growth_and_a_cut_link_a_lost_region_or_a_departu
 
 
 def test_no_replica_reaches_a_seal_whose_slice_was_read_only_in_part():
-    assert regions.simulate(69)["part of a slice"]
+    run = regions.Run(2)
+    run.scenario = run.lose_within_a_slice
+    assert run.run()["part of a slice"]
 
 
 @pytest.mark.long
