@@ -163,7 +163,7 @@ def check_survivors_agree(regions, count):
     assert regions.call("ap", "--verify", "--peer", regions.peer("eu")) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_survivor_copies_a_lost_regions_last_events_once_although_it_is_killed(regions, monkeypatch):
     regions.sites("seal", "us", "--at", str(lose_us(regions)), "--timeout", "10", "--force")
 
