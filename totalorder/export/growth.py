@@ -30,6 +30,7 @@ def resolved_start(settings: ExportSettings, start: Any, *, resets: bool) -> Any
 
     domains = domains_of(settings)
     if settings.federation is None:
+        assert isinstance(start, Stored)
         return _of_service(start, domains[""], settings.start_timeout_s)
 
     federation = Federation.load(settings.federation)
