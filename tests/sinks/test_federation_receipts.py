@@ -5,10 +5,13 @@ import json
 import pytest
 from builders.audit_tables import honest_world
 from builders.growing_tables import DeltaTables
+from harness.spark_shared import shared_session
 from models.reference import Change, Event
 
 from totalorder.cli import app
+from totalorder.sinks.audit.auditor import Auditor, choose
 
+BEHIND = [("stopped@shop", 3, 3), ("restarted@shop:2", 2, 5)]
 EXPORTED = [("totalorder.topic", b"pay"), ("totalorder.partition", b"1"), ("totalorder.offset", b"5")]
 
 
@@ -64,10 +67,19 @@ def test_trace_names_the_source_of_a_copy(root, capsys):
     assert "a copy" not in output(capsys, "trace", "--tables", root, "--key", "6")
 
 
-@pytest.mark.parametrize("engine", ["auto", pytest.param("spark", marks=[pytest.mark.spark, pytest.mark.long])])
-def test_behind_counts_the_events_after_the_last_reported_one(root, capsys, engine):
-    lines = output(capsys, "audit", "--tables", root, "--only", "behind", "--json", "--engine", engine).splitlines()
+def test_behind_counts_the_events_after_the_last_reported_one(root, capsys):
+    lines = output(capsys, "audit", "--tables", root, "--only", "behind", "--json").splitlines()
 
     found = [(row["subscriber"], row["events"], row["first_g"]) for row in json.loads(lines[0])["rows"]]
 
-    assert found == [("stopped@shop", 3, 3), ("restarted@shop:2", 2, 5)]
+    assert found == BEHIND
+
+
+@pytest.mark.spark
+@pytest.mark.long
+def test_behind_gives_the_same_on_spark(root):
+    (behind,) = choose(["behind"])
+
+    result = Auditor(shared_session(), root, sql=[behind.sql]).ask(behind)
+
+    assert [row[:3] for row in result.rows] == BEHIND
