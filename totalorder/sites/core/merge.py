@@ -194,6 +194,11 @@ class Lane:
         """The earliest time in the order that an undelivered item can have."""
         return order_time(self.absences, self.items[0][0].slice_ms if self.items else self.frontier_ms + 1)
 
+    def count_through(self, slice_ms: int, max_events: int) -> int:
+        """Return how many of the first items have at most this slice time. Tuples compare faster than a key."""
+        later: Any = ((slice_ms + 1,),)
+        return bisect_left(self.items, later, hi=min(max_events, len(self.items)))
+
     def advance(self, time_ms: int) -> None:
         """Move the cursor over the slices through `time_ms` of the order, as far as they are delivered."""
         complete_ms = self.items[0][0].slice_ms - 1 if self.items else self.frontier_ms
@@ -390,10 +395,9 @@ class Merge:
         if max_events <= 0 or first.row is None or (first.g is not None and lane.unstamped is not None):
             return found
 
-        def is_other(entry: tuple[Item, float]) -> bool:
-            return entry[0].slice_ms != slice_ms or entry[0].payload is not payload
-
-        count = bisect_left(items, True, hi=min(max_events, len(items)), key=is_other)
+        count = lane.count_through(slice_ms, max_events)
+        if count and items[count - 1][0].payload is not payload:
+            count = bisect_left(items, True, hi=count, key=lambda entry: entry[0].payload is not payload)
         found, wanted = list(map(_ITEM, islice(items, count))), topics_at(self.schedule, taken.time_ms)[lane.site]
         if not wanted.issuperset(map(_TOPIC, found)):
             found = list(takewhile(lambda item: item.topic in wanted, found))

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from totalorder.kafka.block import KEY_AT, Ints, RecordBlock
+from totalorder.kafka.block import END_AT, KEY_AT, Ints, RecordBlock
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core.merge import Item
@@ -65,13 +65,15 @@ def gathered(pieces: Sequence[tuple[TimedRun, Ints | slice]]) -> EventColumns:
     runs = list(dict.fromkeys(run for run, _ in pieces))
     numbers: dict[TimedRun, Ints] = {}
     tables, source, topic = list[Ints](), list[Ints](), list[Ints]()
-    sources, names, count, size = list[Source](), list[str](), 0, 0
+    data, sources, names, count, size = list[memoryview](), list[Source](), list[str](), 0, 0
     for run in runs:
         columns = run.columns
         numbers[run] = np.arange(count, count := count + len(columns))
-        tables.append(columns.records.table.copy())
-        tables[-1][:, KEY_AT:] += size
-        size += len(columns.records.data)
+        tables.append(table := columns.records.table.copy())
+        begin, end = table[:, KEY_AT].min(), table[:, END_AT].max()  # the buffer may be that of a whole fetch
+        data.append(memoryview(columns.records.data)[begin:end])
+        table[:, KEY_AT:] += size - begin
+        size += len(data[-1])
 
         source.append(columns.source + len(sources))
         sources += columns.sources
@@ -79,7 +81,7 @@ def gathered(pieces: Sequence[tuple[TimedRun, Ints | slice]]) -> EventColumns:
         topic.append(indexes + len(names))
         names += map(columns.names.__getitem__, used.tolist())
 
-    records = RecordBlock(np.concatenate(tables), b"".join(run.columns.records.data for run in runs))
+    records = RecordBlock(np.concatenate(tables), b"".join(data))
     joined = EventColumns(records, np.concatenate(source), sources, np.concatenate(topic), names)
     return joined[np.concatenate([numbers[run][rows] for run, rows in pieces])]
 
