@@ -22,10 +22,10 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-lives simulate-sites simulate-relay simulate-edge torture outage soak wide mutants mutants-guarantees vectors reference api surface docs figures bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
+.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-lives simulate-sites simulate-relay simulate-edge torture outage regions soak wide mutants mutants-guarantees vectors reference api surface docs figures bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
 
 help:
-	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-lives | simulate-sites | simulate-relay | simulate-edge | torture | outage | soak | wide | mutants | mutants-guarantees | vectors | figures | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-lives | simulate-sites | simulate-relay | simulate-edge | torture | outage | regions | soak | wide | mutants | mutants-guarantees | vectors | figures | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
@@ -76,6 +76,10 @@ torture: classes
 outage: classes
 	@$(PYTHON) scripts/setup.py --cdc
 	@$(VENV)/python tests/support/outage.py $(ARGS)
+
+# Runs the bank in three regions through growth, kills, a cut link and the loss of one. ARGS="--sites 2" is shorter.
+regions: classes
+	@$(VENV)/python tests/support/regions.py $(ARGS)
 
 # Runs the whole system under load and reports what grows: make soak MINUTES=10 ARGS="--rate 500"
 MINUTES ?= 60

@@ -1,0 +1,1 @@
+"""The bank in several regions, for `make regions`."""
