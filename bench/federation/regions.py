@@ -88,7 +88,7 @@ class _Trials:
             site: stack.enter_context(clients.producer(self._regions.servers(site))) for site in (_NEAR, _FAR[0])
         }
         self._consumer = stack.enter_context(clients.consumer(self._servers, fetch_max_wait_ms=20))
-        self._local = {"domain": _NEAR, "bootstrap_servers": self._servers}
+        self._local: dict[str, Any] = {"domain": _NEAR, "bootstrap_servers": self._servers}
         self._regional = {**self._local, "export": export_id(_NEAR), "standby": True}
         self._lasting = list(self._processes.running)
         """The processes that outlive a part."""
@@ -236,8 +236,7 @@ class _Trials:
 
     def _await_exported(self, topic: str, key: str) -> None:
         """Waits until the topic has a committed record with this key."""
-        options = {"isolation_level": "read_committed", "auto_offset_reset": "earliest"}
-        with clients.consumer(self._servers, **options) as consumer:
+        with clients.consumer(self._servers, isolation_level="read_committed", auto_offset_reset="earliest") as consumer:
             clients.assign(consumer, [(topic, 0)])
 
             def has_key() -> bool:
