@@ -5,6 +5,7 @@ change, outside the limits that docs/guides/sites.md states.
 """
 
 import argparse
+import signal
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import mkdtemp
@@ -51,6 +52,7 @@ def main():
     parser.add_argument("--sites", type=int, choices=(2, 3), default=3, help="2 runs the short form of CI")
     parser.add_argument("--responses", type=int, default=10, help="with 3 sites: of each client after each step")
     options = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The banks would outlive this process.
     logs = Path(mkdtemp(prefix="totalorder-regions-"))
     print(f"Logs and databases: {logs}", flush=True)  # noqa: T201
     if options.sites == 2:

@@ -139,6 +139,7 @@ class Trial:
 
     def _seal(self, region):
         """Seal a site, and let the exports that cannot reach the seal copy from one that can."""
+        self.clients.leave(region)
         seal = self.regions.seal(region, _SITE_TIMEOUT_S)
         self.say(seal.output.strip())
         self._absences[region].append((int(re.search(r"sealed at slice time (\d+)", seal.output)[1]), math.inf))
@@ -147,7 +148,8 @@ class Trial:
         for other in seal.short:
             self.regions.catch_up(other, seal)
             self._start_exports(other)
-        self.serve(*self._others(region))
+        if seal.short:
+            self.serve()
         return seal.short
 
     def _seal_from_both_sides(self, region):
