@@ -51,7 +51,11 @@ class Plan(NamedTuple):
     services: int
 
 
-PLANS = {Size.SMOKE: Plan(1, 1.0, 2_000, 2), Size.QUICK: Plan(1, 4.0, 60_000, 10), Size.FULL: Plan(3, 4.0, 150_000, 10)}
+PLANS = {
+    Size.SMOKE: Plan(1, 1.0, 2_000, 2),
+    Size.QUICK: Plan(1, 4.0, 100_000, 10),
+    Size.FULL: Plan(3, 4.0, 150_000, 10),
+}
 
 
 def measure(parts: Collection[str], plan: Plan, against: Path | None) -> tuple[list[dict[str, Any]], list[str]]:
@@ -87,7 +91,7 @@ class _Trials:
         self._producers = {
             site: stack.enter_context(clients.producer(self._regions.servers(site))) for site in (_NEAR, _FAR[0])
         }
-        self._consumer = stack.enter_context(clients.consumer(self._servers, fetch_max_wait_ms=20))
+        self._consumer = stack.enter_context(clients.consumer(self._servers, isolation_level="read_committed"))
         self._local: dict[str, Any] = {"domain": _NEAR, "bootstrap_servers": self._servers}
         self._regional = {**self._local, "export": export_id(_NEAR), "standby": True}
         self._lasting = list(self._processes.running)
@@ -236,7 +240,9 @@ class _Trials:
 
     def _await_exported(self, topic: str, key: str) -> None:
         """Waits until the topic has a committed record with this key."""
-        with clients.consumer(self._servers, isolation_level="read_committed", auto_offset_reset="earliest") as consumer:
+        with clients.consumer(
+            self._servers, isolation_level="read_committed", auto_offset_reset="earliest"
+        ) as consumer:
             clients.assign(consumer, [(topic, 0)])
 
             def has_key() -> bool:
@@ -282,19 +288,23 @@ class _Trials:
         name = f"copy-{next(self._numbers)}"
         process = self._processes.start_command(name, "export", *source, *self._target(name), "--start=earliest")
         self._wait(lambda: EXPORTING in process.log_text(), f"Starting {name}")
-        usage = psutil.Process(process.pid)
+        usage, events = psutil.Process(process.pid), self._plan.backlog
+
+        def await_committed(count: int) -> int:
+            what, check = f"Exporting {name}", self._processes.check
+            wait_until(lambda: self._committed_end(name) >= count, what, _WAIT_S, check=check, every_s=0.05)
+            return self._committed_end(name)
+
+        first = await_committed(1)
         began_s, began_cpu_s = time.monotonic(), cpu_seconds(usage)
-
-        (partition,) = clients.assign(self._consumer, [(name, 0)])
-        events = self._plan.backlog
-
-        def is_done() -> bool:
-            return bool(self._consumer.end_offsets([partition])[partition] >= events)
-
-        wait_until(is_done, f"Exporting {name}", _WAIT_S, check=self._processes.check, every_s=0.05)
+        timed = max(1, await_committed(events) - first)  # At the size of --smoke, one transaction may have all events.
         cpu_s, seconds = cpu_seconds(usage) - began_cpu_s, time.monotonic() - began_s
         self._processes.crash(process)
-        return {"cpu_us": max(cpu_s, 0.01) / events * 1e6, "events_per_s": events / seconds}
+        return {"cpu_us": max(cpu_s, 0.01) / timed * 1e6, "events_per_s": timed / seconds, "timed_events": timed}
+
+    def _committed_end(self, topic: str) -> int:
+        (partition,) = clients.assign(self._consumer, [(topic, 0)])
+        return int(self._consumer.end_offsets([partition])[partition])
 
     # --- payments and traffic -----------------------------------------------------------------------------------------
 
@@ -303,14 +313,10 @@ class _Trials:
         """Publishes at the far sites during the block."""
         rate = _BUSY_RATE * len(_FAR)
         events = [(at / rate, _FAR[at % len(_FAR)], _VALUE) for at in range(round(rate * TIMEOUT_S))]
-        before, producer = self._ordered_end(), self._deployment.publish(events)
-        self._wait(lambda: self._ordered_end() > before + _BUSY_RATE // 2, "Publishing")
+        before, producer = self._committed_end(ORDERED), self._deployment.publish(events)
+        self._wait(lambda: self._committed_end(ORDERED) > before + _BUSY_RATE // 2, "Publishing")
         yield
         self._processes.crash(producer)
-
-    def _ordered_end(self) -> int:
-        (partition,) = clients.assign(self._consumer, [(ORDERED, 0)])
-        return int(self._consumer.end_offsets([partition])[partition])
 
     def payment(self) -> Results:
         """Times a write at the near site and the `sync()` after it."""
