@@ -61,6 +61,7 @@ _OWN_FLAG_GROUPS = {
         "Output topic": "partitions partition-by commit-interval-ms replication-factor to-config "
         "to-bootstrap-servers to-kafka to-kafka-config",
         "Change data capture": "cdc skip exclude-table resync",
+        "Regions": "database catch-up-from peer",
     },
     "cdc apply": {"Tables": "table exclude-table exclude-column foreign-keys", "Repair": "adopt resync skip"},
     "relay": {
