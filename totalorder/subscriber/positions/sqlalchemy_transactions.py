@@ -29,6 +29,11 @@ _LISTENING = threading.Lock()
 class Watcher(Protocol):
     """Sees what a handler is about to do on its connection, and may raise to prevent it."""
 
+    harmless: set[str]
+    """The statements that it need not see again."""
+    has_state: bool
+    """The connection sets it when the handler may have changed something without a statement."""
+
     def note_statement(self, statement: str) -> None: ...
     def refuse_commit(self) -> None: ...
 
@@ -36,8 +41,8 @@ class Watcher(Protocol):
 def _show_statement(_cursor: object, statement: str, *arguments: Any) -> None:
     """Listen to a dialect. A listener of the connection would make each statement take half as long again."""
     connection = getattr(arguments[-1], "root_connection", None)
-    if isinstance(connection, HandlerConnection) and connection.watcher is not None:
-        connection.watcher.note_statement(statement)
+    if type(connection) is HandlerConnection and (watcher := connection.watcher) and statement not in watcher.harmless:
+        watcher.note_statement(statement)
 
 
 class _WatchedTransaction(RootTransaction):
@@ -96,6 +101,12 @@ class HandlerConnection(Connection):
         self.exec_driver_sql(_LOCK_SQLITE)
         return lambda: transaction.is_valid and sqlite.in_transaction
 
+    def execution_options(self, **options: Any) -> Connection:
+        """See Connection."""
+        if self.watcher is not None:
+            self.watcher.has_state = True
+        return super().execution_options(**options)
+
     def commit(self) -> None:
         """See Connection."""
         super().commit()
@@ -114,6 +125,8 @@ class HandlerConnection(Connection):
     def connection(self) -> PoolProxiedConnection:
         """See Connection."""
         pooled, self.is_driver_used = super().connection, True
+        if self.watcher is not None:
+            self.watcher.has_state = True
         if self.begins_on_access and self._may_execute() and _is_idle(pooled.driver_connection):
             try:
                 with closing(pooled.cursor()) as cursor:

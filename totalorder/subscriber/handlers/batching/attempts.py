@@ -60,6 +60,16 @@ class _Progress:
     is_committing: bool = False
 
 
+def _last_that_fits(events: Sequence[Item]) -> Item:
+    """Return the event with which a batch reaches its limit in bytes, or else the last."""
+    size = 0
+    for event in events:
+        size += bytes_of(event) if isinstance(event, Event) else 0
+        if size >= MAX_BYTES:
+            break
+    return event
+
+
 class BatchAttempts(Attempts):
     """Makes the attempts of one call of `run`, at batches and at single events."""
 
@@ -156,7 +166,7 @@ class BatchAttempts(Attempts):
     ) -> _Failure | None:
         """Call the handlers until one fails or the batch has to end."""
         journal, clock, is_interrupted = self._journal, self._host.source.clock, self._recorder.is_interrupted
-        last, size, deadline = events[-1], 0, clock() + MAX_S
+        last, deadline = _last_that_fits(events), clock() + MAX_S
         may_be_single = self._plan.park is not None or self._suspects or self._doubts
 
         for event in events:
@@ -169,8 +179,7 @@ class BatchAttempts(Attempts):
             if boundary.has_refused or not is_open():
                 return _Failure(Kind.EVENT, NotShared())
 
-            size += bytes_of(event) if isinstance(event, Event) else 0
-            is_last = event is last or size >= MAX_BYTES or clock() >= deadline or is_interrupted()
+            is_last = event is last or clock() >= deadline or is_interrupted()
             try:
                 is_last = is_last or (boundary.has_state and not await boundary.cross())
             except self._connections.failures as error:

@@ -28,7 +28,7 @@ class Boundary:
     """Watches the handlers of one transaction."""
 
     has_state = True
-    """Whether the transaction has anything besides its changes. Otherwise `cross` need not be called."""
+    """Whether the transaction may have anything besides its changes. Otherwise `cross` need not be called."""
     has_refused = False
     """Whether a handler has tried to commit."""
 

@@ -17,6 +17,7 @@ from totalorder.subscriber.handlers.batching.statements import Effect, effect_of
 from totalorder.subscriber.positions.sqlalchemy_transactions import HandlerConnection
 
 _CATALOG_S = 1.0
+_MAX_HARMLESS = 100
 _MAX_SUBTRANSACTIONS = 48
 """PostgreSQL slows down once a transaction has 64. The event that reaches this number may start a few more."""
 
@@ -44,7 +45,9 @@ class _SqlBoundary(Boundary):
         self._options = self.connection.get_execution_options()
         self._catalog: Catalog | None = None
         self._statements: list[str] = []
-        """Those of the current event."""
+        """Those of the current event, apart from the harmless ones."""
+        self.harmless: set[str] = set()
+        """The statements that need no check. An event that has only these needs no call of `cross`."""
         self._is_own, self._subtransactions = False, 0
         self._max_subtransactions = _MAX_SUBTRANSACTIONS if self.connection.dialect.name == "postgresql" else math.inf
 
@@ -57,6 +60,7 @@ class _SqlBoundary(Boundary):
         if effect is Effect.STATE:
             self._database.expires_at = -math.inf  # it may change the schema
         self._statements.append(statement)
+        self.has_state = True
 
     async def cross(self) -> bool:
         statements, self._statements = self._statements, []
@@ -74,6 +78,9 @@ class _SqlBoundary(Boundary):
 
         if (check := catalog.check) is not None and statements:
             await self._run(lambda: self._query(check))
+        elif len(self.harmless) < _MAX_HARMLESS:
+            self.harmless.update(one for one in statements if effect_of(one, catalog.stateful) is Effect.NONE)
+        self.has_state = False
         return True
 
     def _end(self, reason: str) -> bool:
