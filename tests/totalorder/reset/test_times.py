@@ -5,6 +5,7 @@ import re
 import time
 from datetime import UTC, datetime
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 from rich.console import Console
@@ -69,6 +70,8 @@ def test_a_reset_shows_the_time_that_it_understood(monkeypatch, capsys, given, e
     position = Position("shop", "log", 1)
     plan = Plan(subscription=None, finished=SimpleNamespace(doubt=""), g=1)
     monkeypatch.setattr("totalorder.reset.procedure.check", lambda *_: Result(plan, position, position, True))
+    monkeypatch.setattr("totalorder.kafka.builtin.transport.BuiltinTransport", MagicMock())
+    monkeypatch.setattr("totalorder.cli.admin.federation_ids.refusal", lambda *_: None)
     for flags in ([], ["--json"]):
         with pytest.raises(SystemExit):
             app.main(["subscriptions", "reset", "billing", "--to", given, "--check", *flags])

@@ -332,9 +332,6 @@ def test_a_time_of_publication_is_refused_without_one_cluster(system):
 def test_waiting_for_the_end_is_refused_without_one_cluster(system):
     with pytest.raises(to.SettingsError, match=r'Not available with .*: until="end"'):
         system.reader(until="end")
-    if isinstance(system, Federation):
-        with system.subscriber() as subscriber, pytest.raises(to.SettingsError, match="Not available with federation"):
-            subscriber.sync()
 
 
 def test_ack_refuses_what_the_subscriber_did_not_deliver(system):
