@@ -284,8 +284,8 @@ def _with_stamps(released: _Released) -> list[_Released]:
 
 def _ranges(starts: list[int], sizes: list[int]) -> Ints:
     """Return the numbers of all ranges with these starts and sizes."""
-    ends = np.cumsum(sizes)
-    numbers: Ints = np.arange(ends[-1], dtype=np.int64) + (starts - (ends - sizes)).repeat(sizes)
+    ends: Any = np.cumsum(sizes)
+    numbers: Ints = np.arange(ends[-1]) + (starts - (ends - sizes)).repeat(sizes)
     return numbers
 
 
