@@ -23,7 +23,7 @@ from totalorder.relay.server.kafka import KafkaFeed
 from totalorder.relay.server.upstream import UpstreamFeed
 from totalorder.sites.core.position import Cursor
 from totalorder.sites.federation import Site
-from totalorder.sites.session.client import KafkaSiteClient
+from totalorder.sites.session.client import KafkaSiteClient, check_history
 from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.spark.source import OrderSource
 from totalorder.streaming.runner import Sequencer
@@ -203,6 +203,6 @@ def check_dataframes(shop, held, start):
 
 def check_site(shop, held):
     with closing(KafkaSiteClient(Site(name="eu", rank=0, **shop.where))) as client:
-        time = refused_start(lambda: client.check_history(held.cursor))
+        time = refused_start(lambda: check_history(client.transport, client.site, held.cursor))
     with Reader(TOPICS, start=time, until="now", **shop.where) as reader:
         assert numbers_of(reader)[-100:] == NEW
