@@ -176,5 +176,5 @@ def test_the_ordered_delta_table_equals_a_reader_after_an_executor_and_the_drive
 def test_tables_can_be_created_on_a_shared_mount(tmp_path: Path) -> None:
     """A cluster master needs the file:/// form, which Hadoop spells with one slash."""
     tables = LineageTables(shared_session(), tmp_path.as_uri(), "d")
-    tables._create("cuts", TABLES["cuts"])
+    tables._create("cuts", TABLES["cuts"], {})
     assert (tmp_path / "cuts" / "_delta_log").is_dir()
