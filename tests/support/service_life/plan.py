@@ -28,7 +28,7 @@ NOT_DRAWN = {
     "set by a reset": ("start",),
     "for real brokers": ("bootstrap_servers", "kafka", "client", "control_key"),
     "for faults that no life has": ("on_lost", "start_timeout_s", "outage_timeout_s", "stalled_after_s"),
-    "for other domains": ("kafka_topics", "federation"),
+    "for other domains": ("kafka_topics", "federation", "export"),
     "gives up the order": ("max_wait_ms", "max_buffered_events"),
     "calls the application": ("deserializer", "on_granted", "on_change", "on_stalled"),
 }
