@@ -5,6 +5,7 @@ from typing import Literal
 
 from totalorder.errors import Error
 from totalorder.sites.consumer import FederationSource
+from totalorder.sites.core.growth import add_new_sites
 from totalorder.sites.core.merge import Delivery, Item, Lane
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
@@ -34,6 +35,8 @@ class FederationReadingSource(FederationSource, ReadingSource):
             stream.directory.connect({*chosen, *stream.watched}, options.start_timeout_s)
             if isinstance(until, FederationPosition):
                 self._last = stream.stamped_key(until)
+            if isinstance(start, FederationPosition):
+                start, _ = add_new_sites(start, (Phase(0, chosen),), chosen, stream.directory.membership, 0)
             stream.begin(stream.locate(chosen, start), self._schedule(chosen, until))
         except BaseException:
             self.stream.close()
