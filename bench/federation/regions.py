@@ -275,6 +275,8 @@ class _Trials:
         for number in range(self._plan.backlog // 2):
             if number % 10 == 0:
                 time.sleep(max(0.0, began_s + number / _BACKLOG_RATE - time.monotonic()))
+                for producer in producers.values():
+                    producer.poll(0)  # A delivered record stays in the queue until then.
             for site, topic in places:
                 producers[site].produce(topic, value)
         for site, producer in producers.items():
