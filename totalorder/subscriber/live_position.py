@@ -128,12 +128,10 @@ class LivePosition:
         raise SettingsError(f"Invalid live position: {text!r:.400}", remedy="Use the whole text of event.position")
 
     def __str__(self) -> str:
-        parts = [str(self.confirmed), f"{VERSION}{self.kind}", ".".join(map("{:x}".format, self.key))]
-        if self.record is not None:
-            parts.append("{:016x}.{:x}.{:x}".format(*self.record))
-        if self.window is not None:
-            parts.append("{:x}.{:x}.{:08x}.{:08x}".format(*self.window))
-        return "~".join(parts)
+        key = ("%x." * len(self.key) % self.key)[:-1]
+        record = "" if self.record is None else "~{:016x}.{:x}.{:x}".format(*self.record)
+        window = "" if self.window is None else "~{:x}.{:x}.{:08x}.{:08x}".format(*self.window)
+        return f"{self.confirmed!s}~{VERSION}{self.kind}~{key}{record}{window}"
 
     @property
     def bookmark(self) -> str:

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import dataclass
+from functools import lru_cache
 from numbers import Real
 from typing import Any, Self, cast
 
@@ -12,6 +13,12 @@ from totalorder.subscriber.witness import WITNESS_FORM, Witness, Witnesses, book
 
 _FORM = re.compile(rf"([^/]+)/([A-Za-z0-9_-]{{1,64}})/(0|[1-9][0-9]{{0,18}})(?:_({WITNESS_FORM}))?", re.ASCII)
 _LIVE_TEXT = "This is the position of a live event. totalorder.parse_position reads positions of both kinds"
+
+
+@lru_cache(maxsize=64)
+def _check_domain(domain: str) -> None:
+    """Raise SettingsError for an invalid name. Each event's position would repeat the check."""
+    DomainTopics(domain=domain)
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,7 +48,7 @@ class Position:
     g: int
 
     def __post_init__(self) -> None:
-        DomainTopics(domain=self.domain)
+        _check_domain(self.domain)
         if not 0 <= self.g <= MAX_COUNT:
             raise SettingsError(f"Invalid position: g = {self.g}", remedy=f"g must be between 0 and {MAX_COUNT}")
 

@@ -364,8 +364,11 @@ class Subscriber(Hostable[Handed]):
                 remedy="Call ack(event, within=connection) in the transaction that holds the event's effects",
             )
         try:
-            with self._guard.reporting_defects():
+            try:
                 (self._source.marked_filter or self._source).write_position(within, event)
+            except AssertionError:
+                with self._guard.reporting_defects():  # entering it for each event would cost more
+                    raise
         except (Fenced, StateError, Defect) as error:
             self._guard.failure = error
             raise

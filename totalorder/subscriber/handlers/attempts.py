@@ -214,7 +214,9 @@ class Attempts:
             return None
 
         with store.wrapping_errors("start a transaction"):
-            connection, is_open = await self._result(store.transaction(is_async=self._is_async))
+            opening: Any = store.transaction(is_async=self._is_async)
+            connection, is_open = await self._result(opening) if self._is_async else opening
+        is_kept = False
         try:
             failure = await self._call(attempt, event, connection)
             if failure is None:
@@ -223,8 +225,9 @@ class Attempts:
                 failure = await self._commit(
                     store, connection, partial(self._recorder.record, connection, event, worker)
                 )
+                is_kept = failure is None and store.keep(connection)
         finally:
-            is_connected = await self._end(store, connection)
+            is_connected = is_kept or await self._end(store, connection)
 
         if failure is not None and failure.kind is Kind.EVENT and not is_connected:
             return failure._replace(kind=Kind.UNAVAILABLE)  # the handler may have hidden the driver's error
@@ -238,7 +241,8 @@ class Attempts:
         await record()
         try:
             with store.wrapping_errors("commit"):
-                await self._result(connection.commit())
+                if (committing := connection.commit()) is not None:
+                    await self._result(committing)
         except StoreUnavailable as error:
             failure = self._judge(error, at_commit=True)
             if failure.kind is Kind.EVENT and isinstance(error.__cause__, Exception):

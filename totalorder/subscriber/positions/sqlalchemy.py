@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
-from functools import lru_cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from totalorder.errors import EnvironmentProblem, SettingsError
@@ -12,13 +12,14 @@ from totalorder.subscriber.positions.store import PLACE_CHARS, Execute, Position
 from totalorder.subscriber.refusals import combination_error
 
 try:
-    from sqlalchemy import BigInteger, Column, Connection, Dialect, Engine, MetaData, String, Table, inspect, text
+    from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String, Table, inspect
     from sqlalchemy.exc import SQLAlchemyError
     from sqlalchemy.pool import SingletonThreadPool, StaticPool
     from sqlalchemy.util import greenlet_spawn
 
     from totalorder.subscriber.positions.sqlalchemy_pools import BridgedConnections, ConnectionFailed, Connections
-    from totalorder.subscriber.positions.sqlalchemy_transactions import HandlerConnection, require_transaction
+    from totalorder.subscriber.positions.sqlalchemy_reuse import ReusableConnection, begin
+    from totalorder.subscriber.positions.sqlalchemy_transactions import compiled, parsed, require_transaction
 except ImportError as error:
     raise EnvironmentProblem(
         "SqlAlchemyPositions needs the package sqlalchemy",
@@ -32,7 +33,6 @@ T = TypeVar("T")
 _WAIT_S = 5.0
 _PLAIN_DIALECTS = ("postgresql", "sqlite")
 """Their drivers take text and integers as they are, so SQLAlchemy need not process the parameters of each event."""
-_parsed = lru_cache(maxsize=256)(text)
 METADATA = MetaData()
 _TABLE = Table(
     "totalorder_positions",
@@ -221,17 +221,24 @@ class SqlAlchemyPositions(PositionStore):
             return greenlet_spawn(self._async_transaction)
         if self._engine.dialect.is_async:
             raise combination_error({"blocking": True, "AsyncEngine": self})
-        return _begin(self._blocking)
+        return begin(self._blocking)
+
+    def _keep(self, connection: Any) -> bool:
+        if is_reusable := type(connection) is ReusableConnection:
+            connection.keep()
+        return is_reusable
 
     def _async_transaction(self) -> Transaction:
         from sqlalchemy.ext.asyncio import AsyncConnection  # it needs the package greenlet
 
         assert self._in_loop is not None
         assert self._async_engine is not None
-        connection, is_open = _begin(self._in_loop)
+        connection, is_open = begin(self._in_loop)
         return Transaction(AsyncConnection(self._async_engine, connection), is_open)
 
     def _within(self, connection: Any) -> Execute:
+        if type(connection) is ReusableConnection and connection.is_direct:
+            return connection.execute_directly
         if isinstance(connection, _OwnConnection):
             connection.run(self._within)  # refuses autocommit, because the caller relies on a rollback
             return connection.execute
@@ -265,16 +272,6 @@ def _create_table(connection: Connection) -> None:
     METADATA.create_all(connection.execution_options(schema_translate_map=None))
 
 
-def _begin(connections: Connections) -> Transaction:
-    """Open a connection and a transaction for a handler."""
-    connection = HandlerConnection(connections.engine, connections.check_out())
-    try:
-        return Transaction(connection, connection.open())
-    except BaseException:
-        connection.close()
-        raise
-
-
 def _configured(connection: Connection, *, waits: bool, commits_first: bool) -> Connection:
     """Start one of the store's own transactions on PostgreSQL, or close the connection and raise ConnectionFailed.
 
@@ -296,23 +293,13 @@ def _configured(connection: Connection, *, waits: bool, commits_first: bool) -> 
     return connection
 
 
-@lru_cache(maxsize=256)
-def _compiled(statement: str, dialect: Dialect) -> tuple[str, Callable[[Mapping[str, object]], Any]]:
-    """Return the driver's form of a statement, and a function that selects its parameters."""
-    compiled = _parsed(statement).compile(dialect=dialect)
-    if (order := compiled.positiontup) is not None:
-        return compiled.string, lambda values: tuple([values[name] for name in order])
-    names = tuple(compiled.binds)
-    return compiled.string, lambda values: {name: values[name] for name in names}
-
-
 def _executing(connection: Connection) -> Execute:
     def execute(statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
         if connection.dialect.name in _PLAIN_DIALECTS:
-            sql, parameters = _compiled(statement, connection.dialect)
+            sql, parameters = compiled(statement, connection.dialect)
             done = connection.exec_driver_sql(sql, parameters(values))
         else:
-            done = connection.execute(_parsed(statement), dict(values))
+            done = connection.execute(parsed(statement), dict(values))
         return done.rowcount, [tuple(row) for row in done] if done.returns_rows else []
 
     return execute

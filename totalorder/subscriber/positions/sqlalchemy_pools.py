@@ -8,7 +8,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 from weakref import WeakSet
 
@@ -34,7 +34,11 @@ class Connections:
     def _reset(self) -> None:
         self._lock = threading.RLock()
         self._pool: Pool | None = None
-        self._users = self._epoch = 0
+        self._users = self.epoch = 0
+        self._spares: list[Connection] = []
+        """Open connections without a transaction, which the next handlers may use."""
+        self._checking_out: list[None] = []
+        """An item for each thread that may be waiting for the pool."""
 
     @property
     def limit(self) -> int | None:
@@ -63,11 +67,12 @@ class Connections:
             if self._users or (pool := self._pool) is None:
                 return
             self._pool = None
+        self._close_spares()
         self.call(pool.dispose)
 
     def renew(self) -> None:
         """Replace each existing connection before its next use. Safe in any thread."""
-        self._epoch += 1
+        self.epoch += 1
 
     def connect(self) -> Connection:
         """Return a connection. With an asyncio driver, this needs SQLAlchemy's greenlet."""
@@ -76,12 +81,34 @@ class Connections:
     def check_out(self) -> PoolProxiedConnection:
         """Return a connection of the pool, likewise."""
         pool = self._pool or self.engine.pool
+        self._checking_out.append(None)
         try:
-            while (pooled := pool.connect()).info.setdefault(self, self._epoch) < self._epoch:
+            self._close_spares()
+            while (pooled := pool.connect()).info.setdefault(self, self.epoch) < self.epoch:
                 pooled.invalidate()
         except Exception as error:
             raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
+        finally:
+            self._checking_out.pop()
         return pooled
+
+    def keep(self, connection: Connection) -> None:
+        """Keep a blocking connection for `take_spare`, until someone else needs the pool."""
+        self._spares.append(connection)
+        if self._checking_out or self._pool is None:
+            self._close_spares()
+
+    def take_spare(self) -> Any:
+        """Return a connection that was kept, or None. Safe in any thread."""
+        try:
+            return self._spares.pop()
+        except IndexError:
+            return None
+
+    def _close_spares(self) -> None:
+        while (connection := self.take_spare()) is not None:
+            with suppress(SQLAlchemyError):
+                connection.close()
 
     @contextmanager
     def usable(self) -> Iterator[None]:

@@ -9,11 +9,12 @@
 """
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
+from functools import lru_cache
 from typing import Any, Protocol
 
-from sqlalchemy import Connection, PoolProxiedConnection, RootTransaction, event
+from sqlalchemy import Connection, Dialect, PoolProxiedConnection, RootTransaction, event, text
 
 from totalorder.errors import SettingsError
 from totalorder.subscriber.positions.sqlalchemy_pools import ConnectionFailed
@@ -24,6 +25,17 @@ _BEGIN_POSTGRESQL = "SHOW transaction_isolation"
 """Makes the driver send its BEGIN. It takes no snapshot, so SET TRANSACTION may still follow."""
 _EXECUTIONS = ("do_execute", "do_executemany", "do_execute_no_params")
 _LISTENING = threading.Lock()
+parsed = lru_cache(maxsize=256)(text)
+
+
+@lru_cache(maxsize=256)
+def compiled(statement: str, dialect: Dialect) -> tuple[str, Callable[[Mapping[str, object]], Any]]:
+    """Return the driver's form of a statement, and a function that selects its parameters."""
+    found = parsed(statement).compile(dialect=dialect)
+    if (order := found.positiontup) is not None:
+        return found.string, lambda values: tuple([values[name] for name in order])
+    names = tuple(found.binds)
+    return found.string, lambda values: {name: values[name] for name in names}
 
 
 class Watcher(Protocol):

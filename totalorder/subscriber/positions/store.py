@@ -136,6 +136,8 @@ class PositionStore(ABC):
     _failures: tuple[type[Exception], ...]
     """The exception types of the database driver."""
     _is_postgresql = False
+    _moved: tuple[object, str] = None, ""
+    """The last position that was written, and its text. The next write usually starts from it."""
 
     def _reserved(self) -> AbstractContextManager[None]:
         """Use connections that the application cannot exhaust, during a block."""
@@ -150,6 +152,10 @@ class PositionStore(ABC):
 
     def _is_lost(self, connection: Any) -> bool:  # noqa: ARG002
         """Return whether a handler's connection is known to be broken."""
+        return False
+
+    def _keep(self, connection: Any) -> bool:  # noqa: ARG002
+        """Take a handler's connection back after its commit. Returns False instead if it must be closed."""
         return False
 
     def _end_transaction(self) -> None:  # noqa: B027
@@ -357,7 +363,8 @@ class PositionStore(ABC):
             self._move(self._within(connection), holder, before, position, forward=forward)
 
     def _move(self, execute: Execute, holder: Holder, before: Storable, position: Storable, *, forward: bool) -> None:
-        values = {**_values(holder, position), "before": str(before)}
+        values, (last, text) = _values(holder, position), self._moved
+        values["before"], self._moved = text if last is before else str(before), (position, values["place"])
         if (not forward or before < position) and execute(_MOVE, values)[0] == 1:
             return
         row = check_held(holder, _row(execute, values))
@@ -438,7 +445,7 @@ class StoreConnections:
         self.own, self.within, self.wrapping_errors = store._own, store._within, store._wrapping_errors
         self.own_connection, self.flush = store._own_connection, store._flush
         self.max_transactions, self.reserved_in_loop = store._max_transactions, store._reserved_in_loop
-        self.reconnect, self.is_lost = store._renew_connections, store._is_lost
+        self.reconnect, self.is_lost, self.keep = store._renew_connections, store._is_lost, store._keep
         self.is_postgresql, self.reset_flags = store._is_postgresql, store._reset_flags
 
     def transaction(self, *, is_async: bool) -> Transaction | Awaitable[Transaction]:
@@ -481,7 +488,7 @@ def with_note(nonce: str, witness: Witness | None, otherwise: str = "") -> str:
     return noted if len(noted) <= _MAX_NONCE_CHARS else nonce
 
 
-def _values(holder: Holder, position: Storable | None = None) -> dict[str, object]:
+def _values(holder: Holder, position: Storable | None = None) -> dict[str, Any]:
     """Return the parameters of a statement with which a process claims its row or writes a position."""
     return {
         **vars(holder),
