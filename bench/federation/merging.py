@@ -2,7 +2,8 @@
 
 import time
 
-from totalorder.sites.core.merge import Item, Merge
+from totalorder.sites.core.items import Item
+from totalorder.sites.core.merge import Merge
 from totalorder.sites.core.position import AFTER_ALL, Cursor, FederationPosition
 from totalorder.sites.core.schedule import Phase
 

@@ -36,6 +36,8 @@ _BACKLOGS = ("backlog-1", "backlog-2")
 _VALUE = "x" * 100
 _BUSY_RATE, _BACKLOG_RATE = 50, 5_000
 """Events per second at each busy far site, and in each topic of the backlog."""
+_TRAFFIC_RATE = 10
+"""The same at each far site while the bytes are counted. Two cores cannot carry ten services at the higher rate."""
 _SERVICE = str(Path(__file__).with_name("service.py"))
 _WAIT_S, _POLL_S = 120.0, 0.005
 
@@ -311,12 +313,12 @@ class _Trials:
     # --- payments and traffic -----------------------------------------------------------------------------------------
 
     @contextmanager
-    def _busy(self) -> Iterator[None]:
+    def _busy(self, site_rate: int) -> Iterator[None]:
         """Publishes at the far sites during the block."""
-        rate = _BUSY_RATE * len(_FAR)
+        rate = site_rate * len(_FAR)
         events = [(at / rate, _FAR[at % len(_FAR)], _VALUE) for at in range(round(rate * TIMEOUT_S))]
         before, producer = self._committed_end(ORDERED), self._deployment.publish(events)
-        self._wait(lambda: self._committed_end(ORDERED) > before + _BUSY_RATE // 2, "Publishing")
+        self._wait(lambda: self._committed_end(ORDERED) > before + site_rate // 2, "Publishing")
         yield
         self._processes.crash(producer)
 
@@ -338,7 +340,7 @@ class _Trials:
             return result_of(row, trials, [{"synced_ms": 2 * FAR.mean_ms}] * len(trials))
 
         yield result("idle")
-        with self._busy():
+        with self._busy(_BUSY_RATE):
             yield result("busy")
         self._stop(*services)
 
@@ -357,7 +359,7 @@ class _Trials:
 
         services: list[Process] = []
         reading, syncing = [], []
-        with self._busy():
+        with self._busy(_TRAFFIC_RATE):
             for number in (1, self._plan.services):
                 services += self._start_services(number, len(services))
                 reading.append([trial([]) for _ in range(self._plan.trials)])

@@ -12,7 +12,8 @@ from totalorder.bench.sites.deployment import TOPICS, Population, server_of
 from totalorder.bench.sites.merge import delivery_times, run_merge, slice_times
 from totalorder.cli.app import main
 from totalorder.demo.sites.run import AIRPORTS, judge, judge_loss
-from totalorder.sites.core.merge import Item, Merge
+from totalorder.sites.core.items import Item
+from totalorder.sites.core.merge import Merge
 from totalorder.sites.core.position import AFTER_ALL, Cursor, FederationPosition
 from totalorder.sites.core.schedule import Phase
 

@@ -14,8 +14,9 @@ from totalorder.kafka.block import END_AT, HEADERS_AT, KEY_AT, KEY_SIZE, VALUE_A
 from totalorder.kafka.headers import encode_headers, encode_varint, read_varints
 from totalorder.kafka.producing.encoding import bodies_of
 from totalorder.kafka.producing.partitioning import partition_of, partitions_of
-from totalorder.kafka.producing.spans import Spans, concatenated, decimals, sized, varints
+from totalorder.kafka.producing.spans import Spans, concatenated, decimals, hexadecimals, joined, sized, varints
 from totalorder.kafka.transport import Record
+from totalorder.sites.events import site_parts
 from totalorder.subscriber.api.ordered_records import (
     ADDED,
     LOST as LOST,
@@ -151,8 +152,9 @@ def headers_of(event: Event, sequence: int) -> list[tuple[str, Any]]:
 
 def _headers(batch: EventBatch[Any], own: Spans, numbers: Ints) -> list[Spans | bytes]:
     """Returns `headers_of` for a batch, as the columns that `bodies_of` takes."""
-    added = {SITE: _texts(sites)} if (sites := getattr(batch, "site", None)) else {}
-    values = _kafka_topics(batch), decimals(batch.partition), decimals(batch.offset), _texts(batch.position_texts())
+    sites, positions = _sites_and_positions(batch)
+    added = {SITE: sites} if sites else {}
+    values = _kafka_topics(batch), decimals(batch.partition), decimals(batch.offset), positions
     added.update(zip(ADDED, (*values, decimals(numbers)), strict=True))
     counts, starts = read_varints(np.frombuffer(own.data, np.uint8), own.starts)
     rest = Spans(own.data, starts, own.starts + own.sizes - starts)
@@ -160,6 +162,19 @@ def _headers(batch: EventBatch[Any], own: Spans, numbers: Ints) -> list[Spans | 
     for name, column in added.items():
         columns += (encode_varint(len(name)) + name.encode(), *sized(column))
     return columns
+
+
+def _sites_and_positions(batch: EventBatch[Any]) -> tuple[Spans, Spans]:
+    """A domain's batch has no sites. The stamped events of a federation need no text for each."""
+    parts = site_parts(batch)
+    if not parts or any(part.items[0].g is None for part in parts):
+        return _texts(getattr(batch, "site", ())), _texts(batch.position_texts())
+
+    of_event = np.arange(len(parts)).repeat([len(part.items) for part in parts])
+    texts = [(part.delivery.site, *part.position_pieces()) for part in parts]
+    sites, start, middle, end = (_texts(column)[of_event] for column in zip(*texts, strict=True))
+    g = hexadecimals(np.concatenate([part.items[0].payload.g[part.rows] for part in parts]))
+    return sites, joined(start, g, middle, g, end)
 
 
 def _kafka_topics(batch: EventBatch[Any]) -> Spans:

@@ -1,26 +1,27 @@
 """What the sources of a federation's Reader and Subscriber share: the merged stream, delivery and metrics."""
 
 from abc import abstractmethod
-from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import compress
 from typing import Any
 
 from totalorder.errors import Error, SettingsError
-from totalorder.sites.core.merge import Delivery, Gap, Item, Lane
+from totalorder.sites.core.items import Gap, Item
+from totalorder.sites.core.lane import Lane
+from totalorder.sites.core.merge import Delivery
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Topics, topic_names
 from totalorder.sites.events import SiteBatch, SiteItem, SitePart, batch_of, loss_error
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.directory import SiteDirectory
-from totalorder.sites.session.runs import payload_of
+from totalorder.sites.session.runs import payload_of, timestamp_of
 from totalorder.sites.session.stream import MergedStream, SiteWait
 from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.api.source import StreamSource
 from totalorder.subscriber.delivery.budget import BATCH_BYTES
-from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.event import Lost
 from totalorder.subscriber.live_position import AnyPosition
 from totalorder.subscriber.monitoring.metrics import Metrics
 from totalorder.subscriber.monitoring.monitor import Hold, Wait
@@ -100,7 +101,7 @@ class FederationSource(StreamSource):
         return None
 
     @abstractmethod
-    def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, list[Item], bool]:
+    def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, Sequence[Item], bool]:
         """Take up to `max_events` items of one slice. Returns the first delivery, and whether they may repeat."""
 
     def _note(self, part: SitePart) -> None:
@@ -159,7 +160,7 @@ class FederationSource(StreamSource):
                 max_events, size = max_events - len(items), size + before - lane.size
         return found
 
-    def _deliver(self, delivery: Delivery, items: list[Item], *, is_redelivered: bool) -> SitePart:
+    def _deliver(self, delivery: Delivery, items: Sequence[Item], *, is_redelivered: bool) -> SitePart:
         domain = self._domains.get(delivery.site, delivery.site)  # the file may lack a sealed site
         part = SitePart(delivery, items, self._delivered + 1, is_redelivered, domain, self._nonce)
         self._delivered += len(items)
@@ -181,8 +182,7 @@ class FederationSource(StreamSource):
         """The number of items, at least, before delivery leaves a slice of which it has returned unstamped events."""
         for lane in self.stream.merge.lanes.values():
             if lane.unstamped is not None:
-                slice_ms = lane.unstamped.slice_ms
-                return max(1, bisect_right(lane.items, slice_ms, key=lambda entry: entry[0].slice_ms))
+                return max(1, lane.events_through(lane.unstamped.slice_ms))
         return 0
 
     @property
@@ -193,11 +193,11 @@ class FederationSource(StreamSource):
     def metrics(self) -> FederationMetrics:
         """See StreamSource."""
         merge, waits = self.stream.merge, tuple(self.stream.waits())
-        buffered = sum(len(lane.items) for lane in merge.lanes.values())
+        buffered = sum(lane.length for lane in merge.lanes.values())
         is_held = buffered or self.stream.is_stalled  # an idle federation always awaits its sites
         holds = [Hold(wait=Wait(kind="site", topic=wait.site), for_s=wait.waited_s) for wait in waits if is_held]
-        heads = (payload_of(lane.items[0][0]) for lane in merge.lanes.values() if lane.items)
-        times_s = (head.timestamp_ms / 1000 for head in heads if isinstance(head, Event) and head.timestamp_ms >= 0)
+        heads_ms = (timestamp_of(lane.items[0][0]) for lane in merge.lanes.values() if lane.items)
+        times_s = (time_ms / 1000 for time_ms in heads_ms if time_ms >= 0)
         return FederationMetrics(
             delivered=self._delivered,
             out_of_order=self._late,

@@ -10,8 +10,9 @@ import numpy as np
 
 from totalorder.errors import Error, EventsLost
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sites.core.merge import Delivery, Gap, Item
-from totalorder.sites.core.position import FederationPosition, texts_by_g, texts_by_within
+from totalorder.sites.core.items import Gap, Item
+from totalorder.sites.core.merge import Delivery
+from totalorder.sites.core.position import FederationPosition, pieces_around_g, texts_by_within
 from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.session.runs import TimedRun, gathered, payload_of
 from totalorder.subscriber.batch import Ints, RowBatch
@@ -142,7 +143,7 @@ class SitePart(NamedTuple):
     """One loss, or events of one slice and payload that were taken with `delivery`. They are numbered from `first`."""
 
     delivery: Delivery
-    items: list[Item]
+    items: Sequence[Item]
     first: int
     is_redelivered: bool
     domain: str
@@ -164,7 +165,8 @@ class SitePart(NamedTuple):
 
     def made(self, at: int) -> SiteItem:
         """Build one item. It does not refer to the shared payload, so keeping or pickling it keeps no other event."""
-        item, stamp = self.items[at], self.items[at].stamp
+        item = self.items[at]
+        stamp = item.stamp
         if item.row is not None and item.g is not None and item.payload.is_live:
             stamp = AwaitedStamp.settled(item.payload.n.item(item.row), item.g)
         own = self.delivery.of(
@@ -180,10 +182,16 @@ class SitePart(NamedTuple):
         if first.g is None:
             return texts_by_within(self.delivery.of(first).position, site, map(attrgetter("within"), self.items))
 
+        start, middle, end = self.position_pieces()
+        gs = [first.g] if first.row is None else first.payload.g[self.rows].tolist()
+        return [f"{start}{g}{middle}{g}{end}" for g in map("{:x}".format, gs)]
+
+    def position_pieces(self) -> tuple[str, str, str]:
+        """Return what the position texts of stamped items have in common. See `pieces_around_g`."""
         position = self.delivery.base
         if self.delivery.withins or any(cursor.within for cursor in position.cursors):
             position = self.delivery.position
-        return texts_by_g(position, site, map(attrgetter("g"), self.items))
+        return pieces_around_g(position, self.delivery.site)
 
 
 def _made(parts: list[SitePart]) -> list[Any]:
@@ -240,7 +248,7 @@ class SiteBatch(RowBatch[T]):
     @cached_property
     def site(self) -> list[str]:
         """The site of each event."""
-        if parts := _parts_of(self):
+        if parts := site_parts(self):
             return [site for part in parts for site in [part.delivery.site] * len(part.items)]
         return [cast("SiteEvent[Any]", event).site for event in self._events]
 
@@ -262,11 +270,11 @@ class SiteBatch(RowBatch[T]):
     @property
     def sequence(self) -> int:
         """See EventBatch."""
-        return parts[-1].first + len(parts[-1].items) - 1 if (parts := _parts_of(self)) else super().sequence
+        return parts[-1].first + len(parts[-1].items) - 1 if (parts := site_parts(self)) else super().sequence
 
     def position_texts(self) -> list[str]:
         """See EventBatch."""
-        if parts := _parts_of(self):
+        if parts := site_parts(self):
             return list(chain.from_iterable(part.position_texts() for part in parts))
         return super().position_texts()
 
@@ -279,7 +287,7 @@ class SiteBatch(RowBatch[T]):
 
     @property
     def _is_stamped(self) -> bool:
-        return not parts[0].items[0].payload.is_live if (parts := _parts_of(self)) else super()._is_stamped
+        return not parts[0].items[0].payload.is_live if (parts := site_parts(self)) else super()._is_stamped
 
     def to_arrow(self, *, headers: bool = False) -> "pa.Table":
         """Return a table like `EventBatch.to_arrow`, with `site` as its first column."""
@@ -297,20 +305,21 @@ def batch_of(parts: list[SitePart]) -> SiteBatch[Any]:
     return SiteBatch[Any]([])._of((), events)
 
 
-def _parts_of(item: object) -> list[SitePart]:
+def site_parts(item: object) -> list[SitePart]:
+    """Return the parts of a federation's batch if it is in columns, and otherwise nothing."""
     return item._events.parts if isinstance(item, SiteBatch) and isinstance(item._events, _LazyEvents) else []
 
 
 def last_delivery(item: Any) -> Delivery:
     """Return the place in the order of a federation's item, or of the last item of its batch."""
-    if parts := _parts_of(item):
+    if parts := site_parts(item):
         return parts[-1].delivery.of(parts[-1].items[-1])
     return cast("_AtSite", _last(item))._delivery
 
 
 def is_from(item: object, source: str) -> bool:
     """Return whether the Subscriber with this nonce has delivered the item or non-empty batch."""
-    if parts := _parts_of(item):
+    if parts := site_parts(item):
         return parts[-1].source == source
     return isinstance(last := _last(item), _AtSite) and last._source == source
 

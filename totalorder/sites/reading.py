@@ -1,12 +1,15 @@
 """The source of `Reader(federation=...)`."""
 
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Literal
 
 from totalorder.errors import Error
 from totalorder.sites.consumer import FederationSource
 from totalorder.sites.core.growth import add_new_sites
-from totalorder.sites.core.merge import Delivery, Item, Lane
+from totalorder.sites.core.items import Item
+from totalorder.sites.core.lane import Lane
+from totalorder.sites.core.merge import Delivery
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Phase, Schedule, Topics
 from totalorder.subscriber.api.source import ReadingSource
@@ -57,14 +60,10 @@ class FederationReadingSource(FederationSource, ReadingSource):
             self._is_over = (lane.next_ms, lane.rank, lane.items[0][0].g or 0) > self._last
         return None if self._is_over else lane
 
-    def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, list[Item], bool]:
+    def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, Sequence[Item], bool]:
         delivery = self.stream.merge.take(lane)
         may_end = self._last is not None and (delivery.time_ms, lane.rank) == self._last[:2]
-        return (
-            delivery,
-            [delivery.item, *self.stream.merge.take_more(delivery, 0 if may_end else max_events - 1)],
-            False,
-        )
+        return delivery, self.stream.merge.take_more(delivery, 0 if may_end else max_events - 1), False
 
     @property
     def finished(self) -> bool:

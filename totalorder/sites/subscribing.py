@@ -1,13 +1,15 @@
 """The source of `Subscriber(federation=...)`."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
 from totalorder.errors import Defect, Error, Fenced, HandlerFailed, SettingsError, SubscriptionEnded
 from totalorder.sites.consumer import FederationMetrics, FederationSource
-from totalorder.sites.core.merge import Delivery, Item, Lane
+from totalorder.sites.core.items import Item
+from totalorder.sites.core.lane import Lane
+from totalorder.sites.core.merge import Delivery
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.schedule import Topics, topic_names
 from totalorder.sites.core.stamps import AwaitedStamp
@@ -131,7 +133,7 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
         """See StreamSource. It changes when a `sync` starts to wait for an acknowledgement."""
         return self._tracker.delivered_calls
 
-    def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, list[Item], bool]:
+    def _take(self, lane: Lane, max_events: int) -> tuple[Delivery, Sequence[Item], bool]:
         return self.subscription.take(lane, max_events)
 
     def _note(self, part: SitePart) -> None:

@@ -4,7 +4,7 @@ import random
 from bisect import bisect_left
 from collections import deque
 from concurrent.futures import Future
-from itertools import groupby
+from itertools import accumulate, groupby
 
 import numpy as np
 
@@ -12,7 +12,7 @@ from totalorder.errors import BrokerUnavailable, Contradiction, SequencerUnavail
 from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.transport import Record
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sites.core.merge import Item
+from totalorder.sites.core.items import Item
 from totalorder.sites.core.position import Within
 from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.federation import Federation, Site
@@ -147,10 +147,12 @@ def in_runs(items):
             records = RecordBlock.of([Record(event.topic, *event[3:9]) for event in events])
             sources, topics = [Source(*event[1:4]) for event in events], [event.topic for event in events]
             columns, g = EventColumns(records, rows, sources, rows, topics), None if is_live else records.offsets
-            times, stamps = [item.slice_ms for item in some], [item.stamp if is_live else None for item in some]
-            has_live_events = some[0].stamp is not None
+            times, has_live_events = [item.slice_ms for item in some], some[0].stamp is not None
             run = TimedRun(columns=columns, times_ms=times, make_events=events.copy, n=g, g=g, is_live=has_live_events)
-            some = [item._replace(payload=run, row=row, stamp=stamps[row]) for row, item in enumerate(some)]
+            vars(run)["bytes_before"] = [0, *accumulate(item.size for item in some)]
+            some = (
+                [item._replace(payload=run, row=row) for row, item in enumerate(some)] if is_live else run.items(None)
+            )
         found += some
     return found
 
@@ -195,13 +197,13 @@ class SimFollower:
         event = Event(topic, topic, "id", 0, g, None, str(g).encode(), (), 0, g, g, {}, None, 0)
         if not self.live:
             return Item(slice_ms, g, topic, event, size=self.site.event_bytes)
-        event, stamp = LiveEvent.without_stamp(event, 0), AwaitedStamp()
+        event, stamp, record = LiveEvent.without_stamp(event, 0), AwaitedStamp(), (Source(topic, "id", 0), g)
         if g <= self.site.stamped_g and not self.unsettled and self.rng.random() < 0.5:
             stamp.n, stamp.g, stamp.is_settled = g, g, True
-            return Item(slice_ms, g, topic, event, (topic, g), stamp, size=self.site.event_bytes)
+            return Item(slice_ms, g, topic, event, record, stamp, size=self.site.event_bytes)
         self.unsettled.append((g, stamp))
         within = Within(slice_ms, 0, 0, 0, g, 0)
-        return Item(slice_ms, None, topic, event, (topic, g), stamp, within, size=self.site.event_bytes)
+        return Item(slice_ms, None, topic, event, record, stamp, within, size=self.site.event_bytes)
 
     def take(self):
         if self.outbox and isinstance(self.outbox[0], Exception):

@@ -4,9 +4,11 @@ import pytest
 from federations.network import Network, SimLinks
 
 import totalorder as to
+from totalorder.export.records import Placement, records_of
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sites import consumer
 from totalorder.sites.admin import FederationAdmin
+from totalorder.sites.events import SiteBatch
 from totalorder.subscriber.batch import columns_of
 
 
@@ -34,6 +36,8 @@ def test_columns_positions_and_receipts_are_those_of_the_events(monkeypatch, liv
                 for name in ("topic", "kafka_topic", "partition", "offset", "key", "value", "site"):
                     assert list(getattr(batch, name)) == [getattr(event, name) for event in batch]
                 assert batch.position_texts() == [str(event.position) for event in batch]
+                exported = (records_of(one, 1, Placement("key", 1)) for one in (batch, SiteBatch(list(batch))))
+                assert next(exported).body.items() == next(exported).body.items()
                 subscriber.ack(batch[0])  # this splits the receipts of a slice
                 seen += batch
             subscriber.ack(batch)

@@ -1,6 +1,7 @@
 """Cases of the merge that the simulated sites reach only by chance."""
 
-from totalorder.sites.core.merge import Item, Merge
+from totalorder.sites.core.items import Item
+from totalorder.sites.core.merge import Merge
 from totalorder.sites.core.position import AFTER_ALL, Cursor, FederationPosition, Within
 from totalorder.sites.core.schedule import Phase
 

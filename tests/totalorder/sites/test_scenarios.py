@@ -607,7 +607,7 @@ def test_whole_slices_give_the_same_deliveries_as_single_events(monkeypatch, liv
         return seen, [list(zip(r.sequence, r.offset, r.n, r.g, r.redelivered, strict=True)) for r in sent]
 
     by_slices = history()
-    monkeypatch.setattr(Merge, "take_more", lambda *_: [])
+    monkeypatch.setattr(Merge, "take_more", lambda _, taken, __: [taken.item])
     assert by_slices == history()
 
 

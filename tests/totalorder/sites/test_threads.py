@@ -6,7 +6,7 @@ import pytest
 from waiting import wait_until
 
 from totalorder.errors import EventsLost
-from totalorder.sites.core.merge import Item
+from totalorder.sites.core.items import Item
 from totalorder.sites.core.position import Within
 from totalorder.sites.session.site_stream import after_event
 from totalorder.sites.session.threads import ThreadFollower, Update

@@ -11,7 +11,8 @@ from totalorder.kafka.block import RecordBlock
 from totalorder.kafka.transport import Record
 from totalorder.relay.client.inbox import RelayBatch
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sites.core.merge import Delivery, Item
+from totalorder.sites.core.items import Item
+from totalorder.sites.core.merge import Delivery
 from totalorder.sites.events import SiteBatch, item_of
 from totalorder.subscriber.delivery.effects import Deliveries
 from totalorder.subscriber.delivery.rows import Rows

@@ -1,5 +1,6 @@
 """`Spans`: a column of byte strings without a Python object for each, and how to join such columns by row."""
 
+from binascii import hexlify
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -13,7 +14,7 @@ from totalorder.kafka.headers import encode_varint
 Buffer = bytes | bytearray
 _FEW = 8
 """Up to this many rows, a loop is faster than the calls of NumPy."""
-_DECIMAL_LIMITS = 10 ** np.arange(1, 19)
+_DECIMAL_LIMITS, _HEXADECIMAL_LIMITS = 10 ** np.arange(1, 19), 16 ** np.arange(1, 16)
 
 
 @dataclass(slots=True, eq=False)
@@ -120,6 +121,12 @@ def decimals(numbers: Ints) -> Spans:
         tens = numbers // 10
         column[:], numbers = numbers - 10 * tens, tens
     return Spans((table + ord("0")).tobytes(), np.arange(width, table.size + 1, width) - sizes, sizes)
+
+
+def hexadecimals(numbers: Ints) -> Spans:
+    """Returns the hexadecimal digits of each number, in lower case. None may be negative."""
+    sizes = _HEXADECIMAL_LIMITS.searchsorted(numbers, "right") + 1
+    return Spans(hexlify(numbers.astype(">i8").tobytes()), np.arange(1, len(numbers) + 1) * 16 - sizes, sizes)
 
 
 def sized(column: Spans) -> tuple[Spans | bytes, Spans]:

@@ -6,58 +6,24 @@ delivered when it has waited too long or too many are waiting. Events that arriv
 """
 
 from bisect import bisect_left
-from collections import deque
-from collections.abc import Collection, Hashable, Iterable, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby, islice, repeat, takewhile
+from itertools import islice, takewhile
 from operator import attrgetter, itemgetter
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from totalorder.errors import Contradiction, SettingsError
-from totalorder.sites.core.membership import NEVER, NOTICE_MS, Absence, Membership, last_slice_time, order_time
+from totalorder.sites.core.items import Gap, Item, ItemRange
+from totalorder.sites.core.lane import Lane
+from totalorder.sites.core.membership import NEVER, NOTICE_MS, Absence, Membership, order_time
 from totalorder.sites.core.position import AFTER_ALL, Cursor, FederationPosition, Within, inside
 from totalorder.sites.core.schedule import Phase, Schedule, all_topics, remaining, topics_at
-from totalorder.sites.core.stamps import AwaitedStamp
 
-_MAX_MARKS = 64
-_SLICE_MS, _TOPIC, _RECORD, _SIZE = map(attrgetter, ("slice_ms", "topic", "record", "size"))
-_ITEM = itemgetter(0)
+_TOPIC, _ITEM = attrgetter("topic"), itemgetter(0)
 _REBUILD = (
     "Replace this subscriber's state with a copy from one that did not stop, and start once at the copy's position "
     '(start=, --start). start="now" keeps the state and skips all pending events. See docs/operations/seals.md'
 )
-
-
-class Item(NamedTuple):
-    """An event or loss notice of one site.
-
-    An event before its stamp has `within` and no `g`. A loss that may affect any topic has no `topic`. A loss with
-    `slice_ms` 0 belongs to no slice, and directly follows the item before it. `record` is the Kafka partition and
-    offset in a live stream. With `row`, the item is that event of a `payload` which it shares with its neighbours.
-    `size` is the event's bytes.
-    """
-
-    slice_ms: int
-    g: int | None
-    topic: str | None
-    payload: Any
-    record: tuple[Hashable, int] | None = None
-    stamp: AwaitedStamp | None = None
-    within: Within | None = None
-    row: int | None = None
-    size: int = 0
-
-    @property
-    def through_ms(self) -> int:
-        """The last slice time that the item stands for."""
-        return self.payload.through_ms if isinstance(self.payload, Gap) else self.slice_ms
-
-
-class Gap(NamedTuple):
-    """The payload that replaces a sealed site's unread slices, from after `after_ms` through `through_ms`."""
-
-    after_ms: int
-    through_ms: int
 
 
 class Delivery(NamedTuple):
@@ -93,133 +59,6 @@ class Tolerance:
     max_wait_s: float
     max_events: int
     max_bytes: float = float("inf")
-
-
-class Lane:
-    """The undelivered items of one site, and how far the site has been read and delivered."""
-
-    def __init__(self, cursor: Cursor, rank: int) -> None:
-        self.site, self.rank, self.cursor = cursor.site, rank, cursor
-        self.items: deque[tuple[Item, float]] = deque()
-        """Each item with the time of its arrival."""
-        self.size = 0
-        """The bytes of the items."""
-        self.frontier_ms = self.newest_ms = cursor.through_ms
-        self.read_g = cursor.g
-        """A new stream must start after this g."""
-        self.absences: tuple[Absence, ...] = ()
-        self.event_ms = cursor.last_ms
-        """The slice time of the newest item that was read."""
-        self.taken_ms = 0
-        """The slice time of the last item that was removed."""
-        self.unstamped: Item | None = None
-        """The last event that was delivered before its stamp, unless the cursor covers it."""
-        self._offsets: dict[Hashable, int] = {}
-        """The last offset of each partition in the newest slice."""
-        self._marks: deque[tuple[int, int]] = deque()
-        """Pairs of a slice time and a g. The cursor may move to the g once that time is delivered."""
-
-    def add(self, items: Iterable[Item], frontier_ms: int, g: int, now: float) -> None:
-        """Add a stream's next items and its frontier. A stream that starts after `g` would miss nothing.
-
-        Items that an earlier stream has already added are dropped.
-        """
-        for _, group in groupby(items, _SLICE_MS):
-            some = list(group)
-            if not self._add_whole(some, now):
-                self._add_each(some, now)
-        if self.items and not isinstance(self.items[-1][0].payload, Gap):
-            self.event_ms = self.items[-1][0].slice_ms
-        self.frontier_ms = max(self.frontier_ms, frontier_ms)
-        self.newest_ms = max(self.newest_ms, frontier_ms)
-        if g > self.read_g:
-            self.read_g = g
-            if len(self._marks) == _MAX_MARKS:
-                self._marks.pop()
-            self._marks.append((self.newest_ms, g))
-
-    def _add_whole(self, items: list[Item], now: float) -> bool:
-        """Add the items of one slice at once, if they are from one run and none is repeated."""
-        first, slice_ms = items[0], items[0].slice_ms
-        is_run = first.row is not None and items[-1].payload is first.payload
-        if not is_run or slice_ms <= self.frontier_ms or slice_ms < self.newest_ms:
-            return False
-        if first.record is not None:
-            known = self._offsets if slice_ms == self.newest_ms else {}
-            records = list(map(_RECORD, items))
-            if known and any(offset <= known.get(at, -1) for at, offset in dict(reversed(records)).items()):
-                return False
-            self._offsets = known | dict(records)
-
-        self.items.extend(zip(items, repeat(now)))
-        self.frontier_ms, self.newest_ms = slice_ms - 1, slice_ms
-        self.size += sum(map(_SIZE, items))
-        self.read_g = self.read_g if items[-1].g is None else max(self.read_g, items[-1].g)
-        return True
-
-    def _add_each(self, items: list[Item], now: float) -> None:
-        for item in items:
-            slice_ms = item.slice_ms or self.frontier_ms + 1
-            if slice_ms <= self.frontier_ms or (
-                item.record is not None and self._is_repeated(item.slice_ms, *item.record)
-            ):
-                continue
-            self.items.append((item if item.slice_ms else item._replace(slice_ms=slice_ms), now))
-            self.frontier_ms, self.newest_ms, self.size = slice_ms - 1, slice_ms, self.size + item.size
-            if item.g is not None and item.g > self.read_g:
-                self.read_g = item.g
-
-    def _is_repeated(self, slice_ms: int, partition: Hashable, offset: int) -> bool:
-        """A live stream restarts at the last stamp, so it can repeat the start of an incomplete slice."""
-        if slice_ms > self.newest_ms:
-            self._offsets.clear()
-        if offset <= self._offsets.get(partition, -1):
-            return True
-        self._offsets[partition] = offset
-        return False
-
-    def give_up(self, now: float) -> None:
-        """Replace the unread slices before the site's seal with a Gap."""
-        gap = Gap(self.frontier_ms, self.absences[-1].sealed_ms)
-        self.items.append((Item(self.frontier_ms + 1, None, None, gap), now))
-        self.frontier_ms = self.newest_ms = gap.through_ms
-
-    @property
-    def is_sealed(self) -> bool:
-        """Whether the site has a seal without a rejoin."""
-        return bool(self.absences) and self.absences[-1].rejoined_ms == NEVER
-
-    @property
-    def next_ms(self) -> int:
-        """The earliest time in the order that an undelivered item can have."""
-        return order_time(self.absences, self.items[0][0].slice_ms if self.items else self.frontier_ms + 1)
-
-    def count_through(self, slice_ms: int, max_events: int) -> int:
-        """Return how many of the first items have at most this slice time. Tuples compare faster than a key."""
-        later: Any = ((slice_ms + 1,),)
-        return bisect_left(self.items, later, hi=min(max_events, len(self.items)))
-
-    def advance(self, time_ms: int) -> None:
-        """Move the cursor over the slices through `time_ms` of the order, as far as they are delivered."""
-        complete_ms = self.items[0][0].slice_ms - 1 if self.items else self.frontier_ms
-        through_ms = min(complete_ms, max(last_slice_time(self.absences, time_ms), self.taken_ms))
-        through_ms, g = max(through_ms, self.cursor.through_ms), self.cursor.g
-        while self._marks and self._marks[0][0] <= through_ms:
-            g = max(g, self._marks.popleft()[1])
-        within = self.cursor.within  # Streams start after that event, so any new g covers it.
-        if within is not None and (g > self.cursor.g or through_ms >= within.slice_ms):
-            within = None
-        if self.unstamped is not None and through_ms >= self.unstamped.slice_ms:
-            self.unstamped = None
-        site, log, _, _, last_ms, seals, _ = self.cursor  # `_replace` would take a third of this method's time
-        self.cursor = Cursor(site, log, g, through_ms, last_ms, seals, within)
-
-    @property
-    def start(self) -> tuple[int, Within | None]:
-        """The g after which a new stream must start, and a later event if it must start after that one instead."""
-        within = self.cursor.within
-        is_needed = within is not None and self.read_g == self.cursor.g and self.frontier_ms < within.slice_ms
-        return self.read_g, within if is_needed else None
 
 
 class Merge:
@@ -382,48 +221,61 @@ class Merge:
             return Delivery(lane.site, item, time_ms, is_late, self.position(), self._withins() | own)
         if self._base is None or self._base[:2] != (lane, item.slice_ms):
             self._base = lane, item.slice_ms, self.position()
-        self._remove(lane)
+        item = self._remove(lane)
         return Delivery(lane.site, item, time_ms, is_late, self._base[2], self._withins())
 
-    def take_more(self, taken: Delivery, max_events: int) -> list[Item]:
+    def take_more(self, taken: Delivery, max_events: int) -> Sequence[Item]:
         """Directly after `take`, deliver up to `max_events` more of the same slice and payload. See `Delivery.of`.
 
-        No other site's event can come between them, so they need no `peek`.
+        No other site's event can come between them, so they need no `peek`. Returns the taken item and those.
         """
-        lane, first, found = self.lanes[taken.site], taken.item, list[Item]()
-        items, slice_ms, payload = lane.items, first.slice_ms, first.payload
+        lane, first = self.lanes[taken.site], taken.item
         if max_events <= 0 or first.row is None or (first.g is not None and lane.unstamped is not None):
-            return found
+            return [first]
+        if not lane.items or (head := lane.items[0][0]).payload is not first.payload or head.slice_ms != first.slice_ms:
+            return [first]
 
+        found: Sequence[Item]
+        wanted = topics_at(self.schedule, taken.time_ms)[lane.site]
+        if head.length > 1 and wanted.issuperset(head.payload.topics):
+            found = ItemRange(first, self._remove(lane, max_events))
+        else:
+            lane.expand()
+            found = [first, *self._take_singles(lane, first, wanted, max_events)]
+        if len(found) > 1:
+            self._key = max(self._key, (taken.time_ms, lane.rank, found[-1].g or 0))
+            lane.unstamped = found[-1] if first.g is None else None
+        return found
+
+    def _take_singles(self, lane: Lane, first: Item, wanted: frozenset[str], max_events: int) -> list[Item]:
+        items, slice_ms, payload = lane.items, first.slice_ms, first.payload
         count = lane.count_through(slice_ms, max_events)
-        if count and items[count - 1][0].payload is not payload:
+        if items[count - 1][0].payload is not payload:
             count = bisect_left(items, True, hi=count, key=lambda entry: entry[0].payload is not payload)
-        found, wanted = list(map(_ITEM, islice(items, count))), topics_at(self.schedule, taken.time_ms)[lane.site]
+        found = list(map(_ITEM, islice(items, count)))
         if not wanted.issuperset(map(_TOPIC, found)):
             found = list(takewhile(lambda item: item.topic in wanted, found))
         if found and first.g is None and (len(found) == len(items) or items[len(found)][0].slice_ms != slice_ms):
             found.pop()  # the last live event of a slice moves the cursor, so it has another base
         if found:
-            lane.size -= sum(map(_SIZE, found[:-1]))
-            for _ in found[1:]:
-                items.popleft()
+            lane.discard(found[:-1])
             self._remove(lane)
-            self._key = max(self._key, (taken.time_ms, lane.rank, found[-1].g or 0))
-            lane.unstamped = found[-1] if first.g is None else None
         return found
 
     def _withins(self) -> dict[str, Within]:
         return {site: item.within for site, lane in self.lanes.items() if (item := lane.unstamped) and item.within}
 
-    def _remove(self, lane: Lane) -> None:
-        item, _ = lane.items.popleft()
-        lane.taken_ms, lane.size = item.through_ms, lane.size - item.size
+    def _remove(self, lane: Lane, max_events: int = 1) -> Item:
+        """Remove the lane's next event, or several that share an item, and return the last."""
+        item = lane.pop(max_events).last
+        lane.taken_ms = item.through_ms
         if item.g is not None:
             site, log, _, through_ms, last_ms, seals, _ = lane.cursor
             lane.cursor = Cursor(site, log, item.g, through_ms, last_ms, seals)
             stamp = lane.unstamped and lane.unstamped.stamp
             if stamp and 0 < stamp.g < item.g:  # A loss notice can come after live events that it precedes.
                 lane.unstamped = None
+        return item
 
     def _limit_ms(self) -> int:
         """Return the time through which neither a watched site nor a possible rejoin holds delivery back."""
@@ -461,7 +313,7 @@ class Merge:
         if self._tolerance is None or not (lanes := self._waiting_lanes()):
             return None
         first = min(lanes, key=lambda lane: lane.next_ms)
-        is_full = sum(len(lane.items) for lane in lanes) > self._tolerance.max_events
+        is_full = sum(lane.length for lane in lanes) > self._tolerance.max_events
         is_full = is_full or any(lane.size >= self._tolerance.max_bytes for lane in lanes)
         is_late = (first.next_ms, first.rank) <= self._key[:2]
         return first if is_full or is_late or now >= self.deadline else None

@@ -189,17 +189,16 @@ def inside(position: FederationPosition, withins: Mapping[str, Within]) -> Feder
     return replace(position, cursors=tuple(c._replace(within=withins.get(c.site, c.within)) for c in position.cursors))
 
 
-def texts_by_g(position: FederationPosition, site: str, gs: Iterable[int]) -> list[str]:
-    """Return the texts of the positions that differ from this one only in the g of their last event, at `site`."""
+def pieces_around_g(position: FederationPosition, site: str) -> tuple[str, str, str]:
+    """Return a position's text without the g of its last event, at `site`, which it has twice in hexadecimal."""
     head, before, own, after = _split(position, site)
     start, _, complete = head.rsplit(".", 2)
     _, log, _, rest = own.split(".", 3)
-    middle, end = f".{complete}{before}/{site}.{log}.", f".{rest}{after}"
-    return [f"{start}.{g}{middle}{g}{end}" for g in map("{:x}".format, gs)]
+    return f"{start}.", f".{complete}{before}/{site}.{log}.", f".{rest}{after}"
 
 
 def texts_by_within(position: FederationPosition, site: str, withins: Iterable[Within]) -> list[str]:
-    """Likewise for positions that differ only in that site's live event."""
+    """Return the texts of the positions that differ from this one only in the live event of `site`."""
     head, before, own, after = _split(position, site)
     template = f"{head}{before}/{own.partition('~')[0]}~{'.%x' * len(Within._fields)}{after}"
     return list(map(template.__mod__, withins))

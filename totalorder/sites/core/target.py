@@ -3,7 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from totalorder.sites.core.merge import Item, Lane
+from totalorder.sites.core.items import Item
+from totalorder.sites.core.lane import Lane
 
 Offsets = Mapping[Any, int]
 """An offset for each Kafka partition."""
@@ -19,8 +20,7 @@ def unread(ends: Offsets, passed: Offsets) -> dict[Any, int]:
 def last_needed_ms(lane: Lane, ends: Offsets, record_of: RecordOf) -> int:
     """Return the slice time of the lane's last item below `ends`, or 0. The lane must have received all such items."""
     for item, _ in reversed(lane.items):
-        record = record_of(item)
-        if record is None or record[1] < ends.get(record[0], 0):
+        if any(record is None or record[1] < ends.get(record[0], 0) for record in map(record_of, item.singles())):
             return int(item.through_ms)
     return 0
 

@@ -28,6 +28,7 @@ from totalorder.sites.core.stamps import AwaitedStamp
 from totalorder.sites.events import SitePart
 from totalorder.sites.federation import Federation
 from totalorder.sites.session.directory import WAIT_S
+from totalorder.sites.session.runs import LABEL, G, N, Places
 from totalorder.sites.session.threads import KafkaLinks
 from totalorder.subscriber.receipts.journal import DeliveryJournal
 from totalorder.subscriber.receipts.spans import outcome_columns
@@ -43,25 +44,23 @@ _LAST_S = 10.0
 
 
 class _Span(NamedTuple):
-    """Deliveries of one site that are numbered from `first`. The fields from `topics` on have a value for each."""
+    """Deliveries of one site that are numbered from `first`. The fields from `table` on have a value for each."""
 
     site: str
     first: int
     is_late: bool
     is_redelivered: bool
     is_lost: bool
-    topics: Sequence[str]
-    sources: Sequence[Source]
+    labels: Sequence[tuple[str, Source]]
+    table: Ints
+    """See Places."""
     indexes: Sequence[int]
-    offsets: Sequence[int]
-    ns: Sequence[int]
-    gs: Sequence[int]
     stamps: Sequence[AwaitedStamp] = ()
-    """The stamps that replace `ns` and `gs`, if the events came before them."""
+    """The stamps that replace those in `table`, if the events came before them."""
 
     @property
     def size(self) -> int:
-        return len(self.topics)
+        return len(self.indexes)
 
     @property
     def end(self) -> int:
@@ -72,7 +71,7 @@ class _Span(NamedTuple):
         return all(stamp.is_settled for stamp in self.stamps)
 
     def part(self, start: int, stop: int) -> "_Span":
-        columns = {name: getattr(self, name)[start:stop] for name in self._fields[self._fields.index("topics") :]}
+        columns = {name: getattr(self, name)[start:stop] for name in self._fields[self._fields.index("table") :]}
         return self._replace(first=self.first + start, **columns)
 
 
@@ -91,13 +90,9 @@ def _span_of(part: SitePart, indexes: Sequence[int]) -> _Span:
     if first.row is None:
         source = Source(found.kafka_topic, found.topic_id, found.partition)
         offset, n = found.first_offset if part.is_lost else found.offset, 0 if stamps else found.n or 0
-        return _Span(*head, [first.topic or source.topic], [source], indexes, [offset], [n], [first.g or 0], stamps)
-
-    if isinstance(rows := part.rows, slice):
-        topics, sources, offsets, ns, gs = [column[rows] for column in found.lists]
-    else:
-        topics, sources, offsets, ns, gs = [[column[row] for row in rows.tolist()] for column in found.lists]
-    return _Span(*head, topics, sources, indexes, offsets, ns, gs, stamps)
+        places = Places([(first.topic or source.topic, source)], np.array([[0, offset, n, first.g or 0]], np.int64))
+        return _Span(*head, *places, indexes, stamps)
+    return _Span(*head, found.places.labels, found.places.table[part.rows], indexes, stamps)
 
 
 class SiteReceipts:
@@ -228,9 +223,6 @@ class SiteReceipts:
         spans = [one.span for one in released]
         sizes = [span.size for span in spans]
 
-        def joined(name: str) -> list[Any]:
-            return list(chain.from_iterable(getattr(span, name) for span in spans))
-
         def repeated(name: str) -> Any:
             return np.array([getattr(span, name) for span in spans]).repeat(sizes)
 
@@ -239,9 +231,12 @@ class SiteReceipts:
         def outcome(name: str) -> Ints:
             return np.concatenate([outcomes[name][rows] for outcomes, rows in shared]).astype(np.int64)
 
-        (topics, topic), (sources, source) = _numbered(joined("topics")), _numbered(joined("sources"))
+        labels, table = _joined(spans)
+        label, offset, n, g = table.T.copy()
+        topics, topic = _numbered([name for name, _ in labels])
+        sources, source = _numbered([partition for _, partition in labels])
         errors, error = _errors_of(shared)
-        index, offset, n, g = (np.array(joined(name), np.int64) for name in ("indexes", "offsets", "ns", "gs"))
+        index = np.fromiter(chain.from_iterable(span.indexes for span in spans), np.int64, len(g))
         inferred = outcome("inferred").astype(bool)
         return Receipts(
             domain=self._federation.site(site).domain,
@@ -252,8 +247,8 @@ class SiteReceipts:
             generation=np.full(len(g), self._process.generation, np.int64),
             sequence=sequence,
             index=index,
-            topic=topic,
-            source=source,
+            topic=topic[label],
+            source=source[label],
             offset=offset,
             n=n,
             g=g,
@@ -276,10 +271,25 @@ def _with_stamps(released: _Released) -> list[_Released]:
     if not span.stamps:
         return [released]
 
-    span = span._replace(ns=[stamp.n for stamp in span.stamps], gs=[stamp.g for stamp in span.stamps])
-    if all(span.gs):
+    span, gs = span._replace(table=span.table.copy()), [stamp.g for stamp in span.stamps]
+    span.table[:, N], span.table[:, G] = [stamp.n for stamp in span.stamps], gs
+    if all(gs):
         return [_Released(span, outcomes, row)]
-    return [_Released(span.part(at, at + 1), outcomes, row + at) for at, g in enumerate(span.gs) if g]
+    return [_Released(span.part(at, at + 1), outcomes, row + at) for at, g in enumerate(gs) if g]
+
+
+def _joined(spans: list[_Span]) -> Places:
+    """Return the rows of all spans, with the labels that they use. The spans of a run share their labels."""
+    labels, shifts = list[tuple[str, Source]](), dict[int, int]()
+    for span in spans:
+        if id(span.labels) not in shifts:
+            shifts[id(span.labels)] = len(labels)
+            labels += span.labels
+
+    table = np.concatenate([span.table for span in spans])
+    table[:, LABEL] += np.repeat([shifts[id(span.labels)] for span in spans], [span.size for span in spans])
+    used, table[:, LABEL] = np.unique(table[:, LABEL], return_inverse=True)
+    return Places([labels[at] for at in used.tolist()], table)
 
 
 def _ranges(starts: list[int], sizes: list[int]) -> Ints:

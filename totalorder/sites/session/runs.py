@@ -1,21 +1,34 @@
 """`TimedRun`: consecutive events of one site as columns, with their slice times."""
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import count, repeat
-from typing import Any
+from itertools import repeat
+from operator import sub
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from totalorder.kafka.block import END_AT, KEY_AT, Ints, RecordBlock
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sites.core.merge import Item
+from totalorder.sites.core.items import Item
 from totalorder.sites.core.position import Within
 from totalorder.sites.core.stamps import AwaitedStamps
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.event import Event
+
+LABEL, OFFSET, N, G = range(4)
+
+
+class Places(NamedTuple):
+    """What receipts need of some events, without their bytes. The column `LABEL` has an index into `labels`."""
+
+    labels: Sequence[tuple[str, Source]]
+    """Pairs of a topic and a partition."""
+    table: Ints
+    """A row for each event. Unstamped events have 0 for `N` and `G`."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -37,27 +50,65 @@ class TimedRun:
         return list(self.make_events())
 
     @cached_property
-    def lists(self) -> tuple[list[str], list[Source], list[int], list[int], list[int]]:
-        """The topics, partitions, offsets, n and g of the events. Unstamped events have 0 for the last two."""
-        columns, none = self.columns, [0] * len(self.columns)
-        ns, gs = (none if column is None else column.tolist() for column in (self.n, self.g))
-        return columns.topics(), columns.each_source(), columns.records.offsets.tolist(), ns, gs
+    def places(self) -> Places:
+        """The topics, partitions, offsets and stamps of the events."""
+        columns, table = self.columns, np.zeros((len(self.columns), G + 1), np.int64)
+        pairs, table[:, LABEL] = np.unique(columns.topic << 32 | columns.source, return_inverse=True)
+        table[:, OFFSET] = columns.records.offsets
+        if self.g is not None:
+            table[:, N], table[:, G] = self.n, self.g
+        labels = [(columns.names[pair >> 32], columns.sources[pair & 0xFFFF_FFFF]) for pair in pairs.tolist()]
+        return Places(labels, table)
 
-    def items(self, stamps: AwaitedStamps | None) -> list[Item]:
-        """Return an item for each event. A live stream passes its `stamps`, which only unstamped events await."""
-        absent: Iterable[Any] = repeat(None)
-        record_ids = awaited = withins = absent
-        topics, sources, offsets, _, gs = self.lists
-        if stamps is not None:
-            record_ids = zip(sources, offsets, strict=True)
-            if self.keys is not None:
-                awaited = map(stamps.of, sources, offsets)
-                refs = {source: topic_ref(source.topic_id) for source in set(sources)}
-                keys = zip(*self.keys.T.tolist(), map(refs.get, sources), strict=True)
-                withins = map(tuple.__new__, repeat(Within), keys)
-        known_gs, sizes = absent if self.g is None else gs, self.columns.records.sizes.tolist()
-        fields = zip(self.times_ms, known_gs, topics, repeat(self), record_ids, awaited, withins, count(), sizes)
-        return list(map(tuple.__new__, repeat(Item), fields))
+    @cached_property
+    def topics(self) -> set[str]:
+        """The distinct topics of the events."""
+        return {topic for topic, _ in self.places.labels}
+
+    @cached_property
+    def bytes_before(self) -> list[int]:
+        """The size of the events before each row, and then that of all."""
+        return [0, *self.columns.records.sizes.cumsum().tolist()]
+
+    def items(self, stamps: AwaitedStamps) -> list[Item]:
+        """Return an item for each slice. Unstamped events have one each, and await their stamps in `stamps`."""
+        if self.keys is not None:
+            return self._unstamped(self.keys, stamps)
+
+        found, row, times_ms = [], 0, self.times_ms
+        while row < len(times_ms):
+            end = bisect_right(times_ms, times_ms[row], row)
+            found.append(self.item(row, end - row))
+            row = end
+        return found
+
+    def item(self, row: int, length: int) -> Item:
+        """Return the item for stamped events of one slice."""
+        labels, table = self.places
+        label, offset, _, g = table[row].tolist()
+        (topic, source), size = labels[label], self.bytes_before[row + length] - self.bytes_before[row]
+        record = (source, offset) if self.is_live else None
+        return Item(self.times_ms[row], g, topic, self, record, None, None, row, size, length)
+
+    def singles(self, rows: range) -> list[Item]:
+        """Return an item for each of these stamped events."""
+        some, (labels, table), absent = slice(rows.start, rows.stop), self.places, repeat(None)
+        numbers, offsets, _, gs = table[some].T.tolist()
+        topics, sources = zip(*map(labels.__getitem__, numbers), strict=True)
+        records = zip(sources, offsets, strict=True) if self.is_live else absent
+        sizes = map(sub, self.bytes_before[rows.start + 1 : rows.stop + 1], self.bytes_before[some])
+        fields = self.times_ms[some], gs, topics, repeat(self), records, absent, absent, rows, sizes, repeat(1)
+        return list(map(tuple.__new__, repeat(Item), zip(*fields, strict=False)))
+
+    def _unstamped(self, keys: Ints, stamps: AwaitedStamps) -> list[Item]:
+        columns = self.columns
+        sources, offsets, sizes = columns.each_source(), columns.records.offsets.tolist(), columns.records.sizes
+        refs = {source: topic_ref(source.topic_id) for source in set(sources)}
+        withins = map(tuple.__new__, repeat(Within), zip(*keys.T.tolist(), map(refs.get, sources), strict=True))
+
+        heads = self.times_ms, repeat(None), columns.topics(), repeat(self), zip(sources, offsets, strict=True)
+        tails = map(stamps.of, sources, offsets), withins, range(len(sizes)), sizes.tolist(), repeat(1)
+        return list(map(tuple.__new__, repeat(Item), zip(*heads, *tails, strict=False)))
 
 
 def gathered(pieces: Sequence[tuple[TimedRun, Ints | slice]]) -> EventColumns:
@@ -91,11 +142,18 @@ def payload_of(item: Item) -> Any:
     return item.payload if item.row is None else item.payload.events[item.row]
 
 
+def timestamp_of(item: Item) -> int:
+    """Return the Kafka timestamp of an event, or -1 for a loss."""
+    if item.row is not None:
+        return int(item.payload.columns.records.timestamps.item(item.row))
+    return item.payload.timestamp_ms if isinstance(item.payload, Event) else -1
+
+
 def record_of(item: Item) -> tuple[Source, int] | None:
     """Return the Kafka partition and offset of an event, or None for a loss."""
     if item.row is not None:
-        _, sources, offsets, _, _ = item.payload.lists
-        return sources[item.row], offsets[item.row]
+        labels, table = item.payload.places
+        return labels[table.item(item.row, LABEL)][1], table.item(item.row, OFFSET)
     if isinstance(event := item.payload, Event):
         return Source(event.kafka_topic, event.topic_id, event.partition), event.offset
     return None

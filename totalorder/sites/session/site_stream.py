@@ -10,7 +10,7 @@ from totalorder.errors import Contradiction, EventsLost, SequencerUnavailable
 from totalorder.kafka.factory import Client
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sites.core.merge import Item
+from totalorder.sites.core.items import Item
 from totalorder.sites.core.position import UNKNOWN_G, Cursor, Within
 from totalorder.sites.core.stamps import AwaitedStamps
 from totalorder.sites.federation import Site
@@ -144,7 +144,7 @@ class SiteStream:
         items = list[Item]()
         for each in timed:
             if isinstance(each, TimedRun):
-                items += each.items(stamps if self.live else None)
+                items += each.items(stamps)
             else:
                 items.append(self._item(*each, stamps))
         return items

@@ -12,8 +12,9 @@ from typing import Literal, NamedTuple
 from totalorder.errors import BrokerUnavailable, Error, SequencerUnavailable, SettingsError
 from totalorder.sequencer.wire.names import log_digest
 from totalorder.sequencer.wire.stamps import Source
+from totalorder.sites.core.lane import Lane
 from totalorder.sites.core.membership import last_slice_time
-from totalorder.sites.core.merge import Lane, Merge, Tolerance
+from totalorder.sites.core.merge import Merge, Tolerance
 from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition
 from totalorder.sites.core.saved import SiteRead
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics
@@ -248,7 +249,7 @@ class MergedStream:
             feed.moved_at = now
 
     def _has_room(self, lane: Lane) -> bool:
-        return len(lane.items) < self._capacity[0] and lane.size < self._capacity[1]
+        return lane.length < self._capacity[0] and lane.size < self._capacity[1]
 
     def _watch(self, now: float, *, is_blocked: bool) -> None:
         if not is_blocked or not any(lane.items and not lane.is_sealed for lane in self.merge.lanes.values()):

@@ -6,14 +6,17 @@ keeps its own state in one record (see `core.saved`).
 
 import logging
 import math
+from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, SettingsError, StateError
 from totalorder.sites.core import growth
+from totalorder.sites.core.items import Item
+from totalorder.sites.core.lane import Lane
 from totalorder.sites.core.membership import NEVER
-from totalorder.sites.core.merge import Delivery, Item, Lane
+from totalorder.sites.core.merge import Delivery
 from totalorder.sites.core.position import AFTER_ALL, FederationPosition
 from totalorder.sites.core.saved import Progress, Reservation, Saved, position_unknown
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics, remaining
@@ -319,17 +322,17 @@ class Subscription:
             else:
                 self._allowed, self._allowed_ms = request.reserved, request.passed_ms
 
-    def take(self, lane: Lane, max_events: int) -> tuple[Delivery, list[Item], bool]:
+    def take(self, lane: Lane, max_events: int) -> tuple[Delivery, Sequence[Item], bool]:
         """Take the item that `peek` found, and the next ones of its slice, which the same reservation covers.
 
         Returns the first delivery, up to `max_events` items, and whether a previous process may have delivered them.
         The caller increases `last_delivered` if the application receives them.
         """
         delivery, flagged = self.stream.merge.take(lane), self._flagged.get(lane.site, (0, 0))
-        items, self._active_until = [delivery.item], self._links.now() + _ACTIVE_S
+        self._active_until = self._links.now() + _ACTIVE_S
         is_redelivered = (delivery.item.slice_ms, delivery.item.g or 0) <= flagged
-        if not is_redelivered or (delivery.item.slice_ms, NEVER) <= flagged:
-            items += self.stream.merge.take_more(delivery, max_events - 1)
+        are_alike = not is_redelivered or (delivery.item.slice_ms, NEVER) <= flagged
+        items = self.stream.merge.take_more(delivery, max_events - 1 if are_alike else 0)
         self._delivered[lane.site] = (items[-1].through_ms, NEVER if items[-1].g is None else items[-1].g)
         return delivery, items, is_redelivered
 

@@ -50,8 +50,8 @@ class ThreadFollower:
             with closing(self._updates):  # type: ignore[type-var]
                 for update in self._updates:
                     if update is not None:
-                        size = sum(map(attrgetter("size"), update.items))
-                        share = max((len(update.items) or 1) / self._capacity, size / SITE_BYTES)
+                        size, length = (sum(map(attrgetter(name), update.items)) for name in ("size", "length"))
+                        share = max((length or 1) / self._capacity, size / SITE_BYTES)
                         self._put += share
                         self._outbox.append((update, share))
                         self._news.set()

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from totalorder.errors import BrokerUnavailable, StateError, SubscriptionEnded
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core import target
+from totalorder.sites.core.lane import Lane
 from totalorder.sites.core.membership import NEVER
-from totalorder.sites.core.merge import Lane
 from totalorder.sites.session.directory import at_site
 from totalorder.sites.session.ends import SiteEnds
 from totalorder.sites.session.runs import record_of

@@ -10,7 +10,7 @@ from kafka.record.default_records import DefaultRecordBatch
 from totalorder.kafka.headers import encode_headers, encode_varint
 from totalorder.kafka.producing.encoding import BATCH_BYTES, CODECS, Author, bodies_of, frame
 from totalorder.kafka.producing.queue import PartitionQueue
-from totalorder.kafka.producing.spans import Spans, decimals, joined, varints
+from totalorder.kafka.producing.spans import Spans, decimals, hexadecimals, joined, varints
 
 DATA = st.none() | st.binary(max_size=70) | st.integers(0, 20_000).map(bytes)
 RECORD = st.tuples(DATA, DATA, st.lists(st.tuples(st.text(max_size=5), DATA), max_size=2), st.integers(-1, 1 << 60))
@@ -51,6 +51,7 @@ def test_numbers_are_encoded_as_they_are_singly():
     signed = [*numbers, *(-number - 1 for number in numbers)]
     assert varints(np.array(signed)).items() == list(map(encode_varint, signed))
     assert decimals(np.array(numbers)).items() == [b"%d" % number for number in numbers]
+    assert hexadecimals(np.array(numbers)).items() == [b"%x" % number for number in numbers]
 
 
 @pytest.mark.parametrize("sizes", [[], [-1, 2], [-1] * 9, [5] * 9, range(9, 19), range(9, 20), range(-1, 300)], ids=str)
