@@ -55,7 +55,7 @@ class TimedRun:
         columns, table = self.columns, np.zeros((len(self.columns), G + 1), np.int64)
         pairs, table[:, LABEL] = np.unique(columns.topic << 32 | columns.source, return_inverse=True)
         table[:, OFFSET] = columns.records.offsets
-        if self.g is not None:
+        if self.n is not None and self.g is not None:
             table[:, N], table[:, G] = self.n, self.g
         labels = [(columns.names[pair >> 32], columns.sources[pair & 0xFFFF_FFFF]) for pair in pairs.tolist()]
         return Places(labels, table)
