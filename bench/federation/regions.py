@@ -4,11 +4,13 @@ Restarts and the backlog are measured while the jobs run. Standby samplers then 
 cannot carry three of them without adding to the latency.
 """
 
+import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import count
+from itertools import count, cycle
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
@@ -314,13 +316,28 @@ class _Trials:
 
     @contextmanager
     def _busy(self, site_rate: int) -> Iterator[None]:
-        """Publishes at the far sites during the block."""
-        rate = site_rate * len(_FAR)
-        events = [(at / rate, _FAR[at % len(_FAR)], _VALUE) for at in range(round(rate * TIMEOUT_S))]
-        before, producer = self._committed_end(ORDERED), self._deployment.publish(events)
-        self._wait(lambda: self._committed_end(ORDERED) > before + site_rate // 2, "Publishing")
-        yield
-        self._processes.crash(producer)
+        """Publishes at the far sites during the block. librdkafka leaves more of the two cores than kafka-python."""
+        from confluent_kafka import Producer
+
+        producer, ended = Producer({"bootstrap.servers": self._regions.servers(_FAR[0])}), threading.Event()
+
+        def publish(began_s: float) -> None:
+            for number, site in enumerate(cycle(_FAR)):
+                if ended.wait(began_s + number / (site_rate * len(_FAR)) - time.monotonic()):
+                    return
+                producer.produce(topic_of(site), _VALUE.encode(), str(number).encode())
+                producer.poll(0)
+
+        before = self._committed_end(ORDERED)
+        with ThreadPoolExecutor(1) as pool:
+            publishing = pool.submit(publish, time.monotonic())
+            try:
+                self._wait(lambda: self._committed_end(ORDERED) > before + site_rate, "Publishing")
+                yield
+            finally:
+                ended.set()
+        publishing.result()
+        producer.flush(TIMEOUT_S)
 
     def payment(self) -> Results:
         """Times a write at the near site and the `sync()` after it."""

@@ -3,6 +3,7 @@
 It can run with the package of another release, so it imports no other part of the benchmarks.
 """
 
+import inspect
 import os
 import random
 import sqlite3
@@ -86,7 +87,9 @@ def main() -> None:
         service = _Service(link, subscriber)
         threading.Thread(target=service.serve_commands, daemon=True).start()
         link.report(is_ready=True)
-        subscriber.run(service.handle)
+        has_batches = "batch_size" in inspect.signature(subscriber.run).parameters
+        options: dict[str, Any] = {"batch_size": 100} if has_batches else {}
+        subscriber.run(service.handle, **options)
 
 
 if __name__ == "__main__":

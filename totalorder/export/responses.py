@@ -25,7 +25,7 @@ class SyncResponses:
     """Responds from other threads until `close`. Create it once the subscriber has taken over the topic."""
 
     def __init__(self, settings: ExportSettings, topic: OrderedTopic, subscriber: Subscriber[Any]) -> None:
-        self._topic, self._subscriber = topic, subscriber
+        self._topic, self._subscriber, self._source = topic, subscriber, StreamInternals(subscriber).source
         self._requested_at = -math.inf
         self._responder: Responder | None = None
 
@@ -33,7 +33,7 @@ class SyncResponses:
         if home is not None and len(topic.state.first_offsets) == 1:
             where: dict[str, Any] = {"domain": home.domain, "bootstrap_servers": home.servers, "kafka": home.kafka}
             clients = connect(Options(topics=None, start="saved", id=settings.id, **where))
-            me = Candidate(nonce=StreamInternals(subscriber).source.options.nonce, digest=EXPORT_DIGEST, description="")
+            me = Candidate(nonce=self._source.options.nonce, digest=EXPORT_DIGEST, description="")
             self._responder = Responder(*clients, me, self._open_call, self._committed)
 
     def _open_call(self, wake: Callable[[], object]) -> SyncCall:
@@ -45,8 +45,8 @@ class SyncResponses:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a service waits for a response."""
-        return self._responder is not None and self._responder.is_busy
+        """Whether a service's response waits only for a commit. An earlier commit would delay that one."""
+        return self._responder is not None and self._responder.is_busy and self._source.tracker.awaits_acks
 
     @property
     def is_expected(self) -> bool:

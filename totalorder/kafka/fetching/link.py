@@ -82,8 +82,8 @@ class Link:
 
     def prepare(self, now: float) -> float | None:
         """Connects if necessary. Returns None if a request can be sent, and otherwise when to call again."""
-        if now < self.ready_at:
-            return self.ready_at
+        if now < (ready_at := max(self.ready_at, self._staggered_at)):
+            return ready_at
         if (wire := self.wire) is not None:
             if not wire.is_stale(now) and (now - self.asked_at < _UNUSED_S or not wire.is_over()):
                 return None
@@ -95,6 +95,13 @@ class Link:
         opened, self._opening = self._opening.future, None
         self.wire, self._has_version = opened.result(), False
         return None
+
+    @property
+    def _staggered_at(self) -> float:
+        """When the next fetch is far enough from the second connection's. Otherwise the two drift together."""
+        if self.second is None or not self.second.is_in_flight or self.stagger.delay_s == math.inf:
+            return -math.inf
+        return self.second.asked_at + self.stagger.delay_s
 
     def _open(self) -> BrokerConnection:
         def check() -> None:

@@ -3,6 +3,7 @@
 import math
 import random
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 from confluent_kafka import Producer
@@ -11,6 +12,8 @@ from waiting import wait_until
 from totalorder.demo.sites.proxy import Delay, DelayingProxy
 from totalorder.kafka.builtin.live_transport import BuiltinLiveTransport
 from totalorder.kafka.fetching.fetcher import Fetcher
+from totalorder.kafka.fetching.limits import FetchLimits
+from totalorder.kafka.fetching.link import Link
 from totalorder.kafka.fetching.staggering import SMALL_BYTES, Stagger
 from totalorder.kafka.transport import Partition
 
@@ -30,6 +33,16 @@ def test_only_small_fetches_from_a_far_broker_are_repeated(times_s, size, delay_
     for took_s in times_s:
         stagger.note(took_s, size)
     assert stagger.delay_s == delay_s
+
+
+@pytest.mark.parametrize(
+    ("delay_s", "is_in_flight", "due_at"), [(0.5, True, 7.5), (0.5, False, 7.1), (math.inf, True, 7.1)]
+)
+def test_a_fetch_keeps_its_distance_from_the_repeated_one(delay_s, is_in_flight, due_at):
+    link = Link(("localhost", 1), None, FetchLimits.of({}, wait_ms=500))
+    link.second = SimpleNamespace(asked_at=7.0, is_in_flight=is_in_flight)
+    link.stagger.delay_s, link.ready_at = delay_s, 7.1
+    assert link.prepare(7.05) == due_at
 
 
 @pytest.mark.broker
