@@ -12,11 +12,12 @@ from itertools import count
 from bank_regions.replay import Response
 
 _ACCOUNTS = ("ann", "bob", "cy", "di")
-_PAUSE_S = 0.1
 
 
 class Clients:
     """Two threads for each region. They use the regions in `banks`, and outlast any failure of a bank.
+
+    Each thread pauses for up to `pause_s` between its requests.
 
     Attributes:
         banks: The server of each region that has clients.
@@ -24,9 +25,9 @@ class Clients:
         counts: By region and "paid" or "read", how many of them found the payment.
     """
 
-    def __init__(self, producers):
+    def __init__(self, producers, pause_s):
         self.banks, self.responses, self.counts = {}, [], Counter()
-        self._producers, self._numbers = producers, count()
+        self._producers, self._pause_s, self._numbers = producers, pause_s, count()
         self._stopping, self._failures, self._threads = threading.Event(), [], []
         self._writing = threading.Lock()
 
@@ -67,7 +68,7 @@ class Clients:
 
     def _repeat(self, region, step):
         try:
-            while not self._stopping.wait(random.uniform(0, _PAUSE_S)):
+            while not self._stopping.wait(random.uniform(0, self._pause_s)):
                 if (bank := self.banks.get(region)) is not None:
                     with suppress(ConnectionError, HTTPException):
                         step(region, bank)

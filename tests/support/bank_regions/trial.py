@@ -24,6 +24,8 @@ from totalorder.kafka.kafka_python import clients as kafka
 
 TOPICS = ("deposits", "transfers")
 BOUND_S = 180
+_SLOW_JOB_FLAGS = ("--trigger-ms=5000", "--look-ms=50", "--idle-look-ms=100", "--heartbeat-ms=200")
+"""With the manual's settings, three jobs leave so little of two cores that a new region's bank never catches up."""
 _SITE_TIMEOUT_S = 8
 _SITE_TIMEOUT = f"--timeout={_SITE_TIMEOUT_S}"
 
@@ -34,7 +36,8 @@ class Trial:
     def __init__(self, stack, logs, sites, *, replicas, responses):
         self._logs, self._replicas, self._responses = logs, replicas, responses
         self._began_s = time.monotonic()
-        options = {"topics": (*TOPICS, ORDERED), "job_flags": JOB_FLAGS, "joins": False}
+        job_flags, pause_s = (JOB_FLAGS, 0.1) if len(sites) == 2 else (_SLOW_JOB_FLAGS, 2.0)
+        options = {"topics": (*TOPICS, ORDERED), "job_flags": job_flags, "joins": False}
         self._deployment = stack.enter_context(deployed([[site] for site in sites], self.say, **options))
         self._processes = self._deployment.processes
         stack.callback(self._copy_logs)
@@ -47,7 +50,7 @@ class Trial:
         for producer in self._producers.values():
             stack.callback(producer.close, timeout=1)
 
-        self.clients = Clients(self._producers)
+        self.clients = Clients(self._producers, pause_s)
         self._banks, self._events = {}, dict.fromkeys(sites, ())
         self._absences = {site: [] for site in sites}
         shutil.copy(BANK, logs)
