@@ -327,8 +327,12 @@ class Trial:
             self._export_once(region, "--verify", f"--peer={survivors[0]}")
 
         verdicts = {response: replay.judge(response) for response in self.clients.responses}
-        assert [response for response, verdict in verdicts.items() if verdict == "stale"] == [], "stale reads"
-        assert [response for response, verdict in verdicts.items() if verdict == "wrong"] == [], "changed outcomes"
+        failures = [
+            f"{verdict}: {response}, with time {replay.time_ms.get(response.payment)} in the order"
+            for response, verdict in verdicts.items()
+            if verdict in ("stale", "wrong")
+        ]
+        assert not failures, "\n".join([*failures, f"seals and rejoins: {self._absences}"])
         figures = Counter(verdicts.values()) + Counter(replay.statuses.values())
         figures += Counter(postponed=len(replay.postponed - replay.lost), lost=len(replay.lost))
         self.say(f"{', '.join(survivors)} equal the replay: {dict(figures)}")

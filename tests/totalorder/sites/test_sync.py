@@ -128,6 +128,23 @@ def test_sync_includes_postponed_events_once_another_region_has_passed_their_rej
     assert slow.got == other.got
 
 
+def test_sync_covers_a_write_that_is_sampled_just_after_a_rejoin():
+    sites = Operated()
+    service = bank(sites)
+    sealed_us(sites, service)
+    rejoined_ms = sites.admin().rejoin("us")
+    while sites.eu.time_ms < rejoined_ms - 1_500:
+        sites.rest(0.1)
+
+    sites.us.is_sampling = False
+    sites.publish(sites.us)
+    call = start_sync(service)
+    assert not ends_within(sites, call, 3)
+    sites.us.is_sampling = True
+    assert ends_within(sites, call, 10)
+    assert service.got == [("us", 1)]
+
+
 def test_sync_fails_at_a_sealed_home_even_before_the_seal_is_polled(monkeypatch):
     sites = Operated()
     monkeypatch.setattr(directory, "RETRY_S", 1_000.0)

@@ -26,6 +26,8 @@ from totalorder.subscriber.sync.waiting import Reason, SubscriberTracker, Waitin
 from totalorder.text import few
 
 _MAX_NAMED = 5
+_NEAR_REJOIN_MS = 2_000
+"""A call waits for a rejoin that is this close. An earlier write may be sampled after it, and is then not postponed."""
 
 
 @dataclass(eq=False, slots=True)
@@ -196,13 +198,15 @@ class FederationTracker(SubscriberTracker[SiteRequest]):
         lanes = self._stream.merge.lanes.values()
         others = [other for other in lanes if target.sealed_ms(other, other.newest_ms) is None and other is not lane]
         witness = min(others, key=lambda other: other.site != self._home, default=None)
-        if witness is None or (request.present is None and target.sealed_ms(lane, witness.newest_ms) is None):
+        if witness is None:
             return None
         if request.present is None:
+            if target.sealed_ms(lane, witness.newest_ms + _NEAR_REJOIN_MS) is None:
+                return None
             request.present = self._links.call(witness.site, lambda client: client.newest_ms())
         if not request.present.done() or request.present.exception() is not None:
             return None
-        return target.sealed_ms(lane, request.present.result())
+        return target.sealed_ms(lane, request.present.result() + _NEAR_REJOIN_MS)
 
     # --- reasons ------------------------------------------------------------------------------------------------------
 
