@@ -73,9 +73,11 @@ class Trials:
             order = np.array([HEAD.unpack_from(event.value or b"")[1] for event in islice(reader, plan.events)])
         check_no_gap("the replay", order, len(deployment.topics), first)
 
-        sizes = {"events": plan.events, "warm_up_s": plan.warm_up_s * _SHORT_WARM_UP}
         for row in rows:
             found = defaultdict(list)
+            # A service makes its first saves within two seconds. With Kafka as the output, the backlog would run out.
+            warm_up_s = plan.warm_up_s * (_SHORT_WARM_UP if row.service.store == "kafka" else 2 / 3)
+            sizes = {"events": plan.events, "warm_up_s": warm_up_s}
             for trial, runner in self._alternating([row]):
                 address = self.stores.create(runner.service)
                 id_ = f"backlog-{runner.name}-{trial}"

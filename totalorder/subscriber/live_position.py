@@ -96,7 +96,8 @@ class LivePosition:
     window: Window | None = None
 
     def __post_init__(self) -> None:
-        check_domain(self.confirmed.domain)
+        if len(self.confirmed.domain) > MAX_DOMAIN_CHARS:
+            check_domain(self.confirmed.domain)
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -279,7 +280,9 @@ def confirmed_of(position: AnyPosition) -> Position:
 
 def witness_of(position: object) -> Witness | None:
     """Return the batch that identifies the history of a position of either kind, if one is known."""
-    return stamped_witness(confirmed_of(position)) if isinstance(position, AnyPosition) else None
+    if isinstance(position, LivePosition):
+        return stamped_witness(position.confirmed)
+    return stamped_witness(position) if isinstance(position, Position) else None
 
 
 def with_witness(position: AnyPosition, history: Witness | Witnesses | None) -> AnyPosition:

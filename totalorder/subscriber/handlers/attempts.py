@@ -208,14 +208,17 @@ class Attempts:
         self, store: StoreConnections, event: Item, attempt: int, worker: int, history: _History | None
     ) -> _Failure | None:
         """Call the handler in a transaction and commit it, unless an earlier attempt has."""
-        unparks = self._may_be_parked(event)
+        unparks = self._plan.park is not None and self._may_be_parked(event)
         must_read = unparks or (history is not None and history.may_be_committed)
         if must_read and await self._recorder.call(partial(self._is_done, store, event, worker, unparks=unparks)):
             return None
 
-        with store.wrapping_errors("start a transaction"):
+        try:
             opening: Any = store.transaction(is_async=self._is_async)
             connection, is_open = await self._result(opening) if self._is_async else opening
+        except store.failures as error:
+            raise store.unavailable(error, "start a transaction") from error
+
         is_kept = False
         try:
             failure = await self._call(attempt, event, connection)
@@ -240,10 +243,10 @@ class Attempts:
             raise StoreUnavailable(f"{store} lost the connection, and the handler ignored the error")
         await record()
         try:
-            with store.wrapping_errors("commit"):
-                if (committing := connection.commit()) is not None:
-                    await self._result(committing)
-        except StoreUnavailable as error:
+            if (committing := connection.commit()) is not None:
+                await self._result(committing)
+        except (StoreUnavailable, *store.failures) as raised:
+            error = store.unavailable(raised, "commit") if isinstance(raised, store.failures) else raised
             failure = self._judge(error, at_commit=True)
             if failure.kind is Kind.EVENT and isinstance(error.__cause__, Exception):
                 return _Failure(Kind.EVENT, error.__cause__)

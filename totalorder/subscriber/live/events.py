@@ -11,7 +11,7 @@ from totalorder.subscriber.batch import RowBatch, stamped_texts
 from totalorder.subscriber.delivery.columns import EventColumns
 from totalorder.subscriber.delivery.effects import Tag
 from totalorder.subscriber.event import Event, Handed, Lost, TypedEvent, with_payload as with_payload
-from totalorder.subscriber.live.places import LivePositions, PositionParts, StampedPositions, expanded
+from totalorder.subscriber.live.places import LivePositions, PositionParts, StampedPositions, expanded, position_at
 from totalorder.subscriber.live_position import LivePosition, event_texts
 from totalorder.subscriber.position import Position
 
@@ -100,14 +100,14 @@ class LiveEvent(Event):
         Raises:
             Error: The reader has `max_wait_ms` or `max_buffered_events`, or the domain's name is too long.
         """
-        parts = parts_of(self)
-        if parts is None or self.origin is None:
+        parts: Any = self[_PARTS]
+        if not isinstance(parts, tuple) or self.origin is None:
             raise Error(
                 "This live event has no position: with max_wait_ms or max_buffered_events, an earlier event may still "
                 "follow, and resuming here would skip it",
                 remedy="Leave out both limits, or use the `position` of the Subscriber or Reader",
             )
-        return parts.position(self.origin)
+        return position_at(parts, self.origin)
 
     def __eq__(self, other: object) -> bool:
         return _without_parts(self) == _without_parts(other) if isinstance(other, tuple) else NotImplemented

@@ -52,6 +52,10 @@ FlatParts = tuple[Any, ...]
 """The usual PositionParts, but much cheaper: g, slice time, τ, rank, the parts of Located, and those of any window."""
 
 
+_STAMPED_FIELDS = 7
+"""The length of FlatParts without a window."""
+
+
 def expanded(parts: PositionParts | FlatParts) -> PositionParts:
     """Return either form as PositionParts."""
     if isinstance(parts, PositionParts):
@@ -59,6 +63,15 @@ def expanded(parts: PositionParts | FlatParts) -> PositionParts:
     g, time_ms, tau, rank, topic_id, partition, offset = parts[:7]
     key, record, window = (time_ms, tau, rank, partition, offset), (topic_id, partition, offset), parts[7:]
     return PositionParts(g, "e" if window else "k", key, record, window or None)
+
+
+def position_at(parts: PositionParts | FlatParts, origin: Position) -> LivePosition:
+    """Return the position for either form. A store needs one for each event, so the usual case takes no detour."""
+    if len(parts) != _STAMPED_FIELDS:
+        return expanded(parts).position(origin)
+    g, time_ms, tau, rank, topic_id, partition, offset = parts
+    record = tuple.__new__(RecordRef, (topic_ref(topic_id), partition, offset))
+    return LivePosition(origin.at(g), "k", (time_ms, tau, rank, partition, offset), record)
 
 
 def _stamped(before: Key, g: int, record: Located, key: Key) -> PositionParts:

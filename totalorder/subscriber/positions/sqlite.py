@@ -87,6 +87,10 @@ class SqlitePositions(PositionStore):
         connection = self._connections.begin()
         return Transaction(connection, lambda: connection.in_transaction)
 
+    def _keep(self, connection: Any) -> bool:
+        connection.close()  # see SqliteConnections
+        return True
+
     def _within(self, connection: Any) -> Execute:
         if not isinstance(connection, sqlite3.Connection):
             raise SettingsError(

@@ -8,7 +8,7 @@ import os
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
@@ -87,7 +87,8 @@ class _Connection(sqlite3.Connection):
     def _begin(self) -> None:
         usage = self._usage
         usage.is_idle = False
-        self.row_factory, self.text_factory = None, str
+        if self.row_factory is not None or self.text_factory is not str:
+            self.row_factory, self.text_factory = None, str
         self.execute("BEGIN IMMEDIATE")  # because upgrading a lock does not wait
         if usage.has_inserted:  # an INSERT that is ignored would report the `lastrowid` of an earlier event
             for statement in _RESET_ROWID:
@@ -155,10 +156,11 @@ class SqliteConnections:
         return connection
 
     def _file(self) -> tuple[int, int] | None:
-        with suppress(OSError):
+        try:
             found = os.stat(self._path)
-            return found.st_dev, found.st_ino
-        return None
+        except OSError:
+            return None
+        return found.st_dev, found.st_ino
 
     def _connect(self, file: tuple[int, int] | None) -> _Connection:
         # An asyncio handler may pass the connection to a thread.

@@ -136,8 +136,8 @@ class PositionStore(ABC):
     _failures: tuple[type[Exception], ...]
     """The exception types of the database driver."""
     _is_postgresql = False
-    _moved: tuple[object, str] = None, ""
-    """The last position that was written, and its text. The next write usually starts from it."""
+    _moved: tuple[Holder | None, object, Witness | None, dict[str, object]] = None, None, None, {}
+    """The holder, position, witness and parameters of the last write. The next one usually differs only in places."""
 
     def _reserved(self) -> AbstractContextManager[None]:
         """Use connections that the application cannot exhaust, during a block."""
@@ -249,8 +249,21 @@ class PositionStore(ABC):
                 raise StoreUnavailable(what, remedy=error.remedy) from error.__cause__
             raise
 
-    def _wrapping_errors(self, doing: str, remedy: str = _LOCKED) -> AbstractContextManager[None]:
-        return _WrappingErrors(self, doing, remedy)
+    @contextmanager
+    def _wrapping_errors(self, doing: str, remedy: str = _LOCKED) -> Iterator[None]:
+        """Raise a driver's error as StoreUnavailable. The steps of each event use `_unavailable`, which costs less."""
+        try:
+            yield
+        except self._failures as error:
+            raise self._unavailable(error, doing, remedy) from error
+
+    def _unavailable(self, error: Exception, doing: str, remedy: str = _LOCKED) -> StoreUnavailable:
+        """Return the error to raise for a driver's, with that as its cause."""
+        message = str(getattr(error, "orig", error))  # SQLAlchemy adds the statement, which names the table too
+        is_other = _TABLE in message and any(absent in message for absent in _ABSENT)
+        wrapped = StoreUnavailable(f"{self} cannot {doing}: {error}", remedy=_OTHER if is_other else remedy)
+        wrapped.__cause__ = error
+        return wrapped
 
     def _peek(self, holder: Holder) -> PositionRow | None:
         """Return the id's row without claiming it. Its `nonce` includes the note."""
@@ -359,12 +372,19 @@ class PositionStore(ABC):
             AlreadyDone: `position` is already committed.
             NotCommitted: `before` is not committed, because the transaction that acknowledged it was rolled back.
         """
-        with self._wrapping_errors("write a position"):
+        try:
             self._move(self._within(connection), holder, before, position, forward=forward)
+        except self._failures as error:
+            raise self._unavailable(error, "write a position") from error
 
     def _move(self, execute: Execute, holder: Holder, before: Storable, position: Storable, *, forward: bool) -> None:
-        values, (last, text) = _values(holder, position), self._moved
-        values["before"], self._moved = text if last is before else str(before), (position, values["place"])
+        last_holder, last, last_witness, last_values = self._moved
+        if last is before and last_holder is holder and last_witness is (witness := witness_of(position)):
+            values = last_values | {"place": str(position), "before": last_values["place"]}
+        else:
+            values, witness = _values(holder, position) | {"before": str(before)}, witness_of(position)
+        self._moved = holder, position, witness, values
+
         if (not forward or before < position) and execute(_MOVE, values)[0] == 1:
             return
         row = check_held(holder, _row(execute, values))
@@ -420,30 +440,13 @@ def place_chars(store: PositionStore) -> int | None:
         return store._place_chars()
 
 
-class _WrappingErrors:
-    """Turns a driver's errors into StoreUnavailable. Each event enters several, for which a generator is too slow."""
-
-    def __init__(self, store: PositionStore, doing: str, remedy: str) -> None:
-        self._store, self._doing, self._remedy = store, doing, remedy
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if error is not None and isinstance(error, self._store._failures):
-            message = str(getattr(error, "orig", error))  # SQLAlchemy adds the statement, which names the table too
-            is_other = _TABLE in message and any(absent in message for absent in _ABSENT)
-            remedy = _OTHER if is_other else self._remedy
-            raise StoreUnavailable(f"{self._store} cannot {self._doing}: {error}", remedy=remedy) from error
-
-
 class StoreConnections:
     """A store's database connections, for the handlers and for CDC. See PositionStore's methods."""
 
     def __init__(self, store: PositionStore) -> None:
         self._store, self.failures, self.create_table = store, store._failures, store._create_table
         self.own, self.within, self.wrapping_errors = store._own, store._within, store._wrapping_errors
-        self.own_connection, self.flush = store._own_connection, store._flush
+        self.own_connection, self.flush, self.unavailable = store._own_connection, store._flush, store._unavailable
         self.max_transactions, self.reserved_in_loop = store._max_transactions, store._reserved_in_loop
         self.reconnect, self.is_lost, self.keep = store._renew_connections, store._is_lost, store._keep
         self.is_postgresql, self.reset_flags = store._is_postgresql, store._reset_flags
@@ -488,7 +491,7 @@ def with_note(nonce: str, witness: Witness | None, otherwise: str = "") -> str:
     return noted if len(noted) <= _MAX_NONCE_CHARS else nonce
 
 
-def _values(holder: Holder, position: Storable | None = None) -> dict[str, Any]:
+def _values(holder: Holder, position: Storable | None = None) -> dict[str, object]:
     """Return the parameters of a statement with which a process claims its row or writes a position."""
     return {
         **vars(holder),
