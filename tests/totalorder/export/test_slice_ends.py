@@ -9,10 +9,10 @@ from totalorder.sites import consumer
 from totalorder.sites.admin import FederationAdmin
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize(("seed", "sites"), [*((seed, 3) for seed in range(5)), (0, 10)])
 @pytest.mark.parametrize(("size", "is_whole"), [(7, True), (10, True), (100, False)])
-def test_a_commit_needs_no_stamp_unless_a_slice_exceeds_a_batch(monkeypatch, seed, size, is_whole):
-    network = Network(seed=seed)
+def test_a_commit_needs_no_stamp_unless_a_slice_exceeds_a_batch(monkeypatch, seed, sites, size, is_whole):
+    network = Network([f"ap-southeast-{number}" for number in range(sites)], seed)
     monkeypatch.setattr(consumer, "KafkaLinks", lambda _, *, live, **__: SimLinks(network, live=live))
     monkeypatch.setattr("totalorder.export.events.BATCH_EVENTS", 10)
     FederationAdmin(network.federation, SimLinks(network), timeout_s=5).join(lambda site: None)

@@ -44,8 +44,8 @@ def _is_unobserved(engine: Engine) -> bool:
     if dialect.driver not in _DRIVERS or dialect.is_async or type(pool) is not QueuePool:
         return False
     listeners = pool.dispatch.checkout, pool.dispatch.checkin, pool.dispatch.reset
-    has_events = engine._has_events or Connection._has_events or dialect._has_events or any(listeners)
-    return not (has_events or pool._pre_ping or engine._should_log_info())
+    has_events = any(getattr(target, "_has_events", False) for target in (engine, dialect, Connection))
+    return not (has_events or any(listeners) or pool._pre_ping or engine._should_log_info())
 
 
 class ReusableConnection(HandlerConnection):
