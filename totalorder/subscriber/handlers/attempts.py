@@ -245,8 +245,10 @@ class Attempts:
         try:
             if (committing := connection.commit()) is not None:
                 await self._result(committing)
-        except (StoreUnavailable, *store.failures) as raised:
+        except Exception as raised:
             error = store.unavailable(raised, "commit") if isinstance(raised, store.failures) else raised
+            if not isinstance(error, StoreUnavailable):
+                raise
             failure = self._judge(error, at_commit=True)
             if failure.kind is Kind.EVENT and isinstance(error.__cause__, Exception):
                 return _Failure(Kind.EVENT, error.__cause__)

@@ -65,8 +65,8 @@ def expanded(parts: PositionParts | FlatParts) -> PositionParts:
     return PositionParts(g, "e" if window else "k", key, record, window or None)
 
 
-def position_at(parts: PositionParts | FlatParts, origin: Position) -> LivePosition:
-    """Return the position for either form. A store needs one for each event, so the usual case takes no detour."""
+def position_at(parts: tuple[Any, ...], origin: Position) -> LivePosition:
+    """Return the position for parts of either form. A store needs one for each event, so the usual case is direct."""
     if len(parts) != _STAMPED_FIELDS:
         return expanded(parts).position(origin)
     g, time_ms, tau, rank, topic_id, partition, offset = parts
