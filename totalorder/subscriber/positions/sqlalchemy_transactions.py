@@ -53,7 +53,8 @@ class Watcher(Protocol):
 def _show_statement(_cursor: object, statement: str, *arguments: Any) -> None:
     """Listen to a dialect. A listener of the connection would make each statement take half as long again."""
     connection = getattr(arguments[-1], "root_connection", None)
-    if type(connection) is HandlerConnection and (watcher := connection.watcher) and statement not in watcher.harmless:
+    watcher = connection.watcher if isinstance(connection, HandlerConnection) else None
+    if watcher is not None and statement not in watcher.harmless:
         watcher.note_statement(statement)
 
 
