@@ -98,12 +98,14 @@ def shop(monkeypatch, server):
 
 @apis(0, 1, 4)
 def test_events_share_a_transaction_without_a_round_trip_between_them(shop, mode, driver):
-    service, statements = shop(mode, driver, 40), []
+    service, sent = shop(mode, driver, 40), []
     engine = getattr(service.engine, "sync_engine", service.engine)
-    sqlalchemy.event.listen(engine, "before_cursor_execute", lambda _, __, text, *___: statements.append(text))
+    sqlalchemy.event.listen(engine, "before_cursor_execute", lambda on, _, text, *__: sent.append((on, text)))
     service.apply_statements({20: ["SELECT 1 / 0"]})
     assert (service.column(), service.parked) == ([at for at in range(40) if at != 20], 1)
     assert service.largest_batch >= 19
+    batch = next(on for on, text in sent if text == "INSERT INTO effects VALUES (5)")
+    statements = [text for on, text in sent if on is batch]  # the store saves on another connection meanwhile
     first = statements.index("INSERT INTO effects VALUES (5)")
     assert statements[first : first + 10] == [f"INSERT INTO effects VALUES ({at})" for at in range(5, 15)]
     assert service.rest() == []
