@@ -3,10 +3,12 @@
 import json
 import os
 import select
+import signal
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any
@@ -18,7 +20,7 @@ from totalorder.bench.services.task import Task
 from totalorder.bench.workload import Floats, Ints
 from totalorder.errors import Error
 
-_TIMEOUT_S, _CHECK_S = 600.0, 0.2
+_TIMEOUT_S, _CHECK_S, _TURN_S = 600.0, 0.2, 0.1
 _MAIN = (
     "import sys, totalorder.bench; totalorder.bench.__path__.insert(0, sys.argv[1]); "
     "from totalorder.bench.services.program import main; main()"
@@ -36,6 +38,11 @@ class Report:
     peak_mb: float
     rows: Floats
     """The number, send time and arrival time of each call of the handler."""
+
+    def within(self, turns: Sequence[tuple[float, float]]) -> "Report":
+        """Returns the report of a process that ran only from the start to the end of each turn."""
+        clipped = np.clip(turns, self.began_s, self.began_s + self.seconds)
+        return replace(self, seconds=float(np.diff(clipped).sum()))
 
     @property
     def numbers(self) -> Ints:
@@ -82,6 +89,16 @@ class ServiceProcess:
         fields = self._receive(is_last=True)
         return Report(**fields | {"rows": np.array(fields["rows"]).reshape(-1, 3)})
 
+    def take_turn(self, turns: list[tuple[float, float]]) -> bool:
+        """Lets a stopped process run for a moment, and notes when. Returns True once it has finished its task."""
+        began_s = time.time()
+        self._process.send_signal(signal.SIGCONT)
+        is_finished = bool(select.select([self._process.stdout], [], [], _TURN_S)[0])
+        if not is_finished:
+            self._process.send_signal(signal.SIGSTOP)
+        turns.append((began_s, time.time()))
+        return is_finished
+
     def _receive(self, *, is_last: bool) -> Any:
         output, what = self._process.stdout, f"Waiting for {self._task.id}"
         assert output is not None
@@ -89,6 +106,21 @@ class ServiceProcess:
         if not (line := output.read() if is_last else output.readline()):
             raise Error(f"Worker process failed: {self._task.id}", remedy="See its output above")
         return json.loads(line)
+
+
+def reports_by_turns(processes: Sequence[ServiceProcess], check: Check) -> list[Report]:
+    """Runs one process at a time, in short turns, so that changes in the machine's speed affect all alike."""
+    turns: dict[ServiceProcess, list[tuple[float, float]]] = {process: [] for process in processes}
+    reports: dict[ServiceProcess, Report] = {}
+
+    def have_finished() -> bool:
+        for process in processes:
+            if process not in reports and process.take_turn(turns[process]):
+                reports[process] = process.report().within(turns[process])
+        return len(reports) == len(processes)
+
+    wait_until(have_finished, "Waiting for the trials", _TIMEOUT_S, check=check, every_s=0)
+    return [reports[process] for process in processes]
 
 
 def check_no_gap(name: str, numbers: Ints, partitions: int, first: int) -> None:

@@ -1,6 +1,7 @@
 """What one process does in one trial, and how it measures itself."""
 
 import math
+import signal
 import struct
 import sys
 import time
@@ -67,6 +68,8 @@ class Task:
     warm_up_s: float = 0.0
     caught_up_s: float = -math.inf
     """It also stops at the first event that is younger than this."""
+    takes_turns: bool = False
+    """Whether it stops itself once it is ready, until its first turn."""
     profile: str | None = None
     """A file for the CPU profile."""
 
@@ -86,7 +89,7 @@ class Meter:
         self._rows = array("d")
         """The number, send time and arrival time of each event."""
         self._full = 3 * task.events
-        self._caught_up_s = task.caught_up_s
+        self._caught_up_s, self._takes_turns = task.caught_up_s, task.takes_turns
         self._next_step_s = 0.0
         self._began_s = self._began_cpu_s = self._ended_s = self._ended_cpu_s = 0.0
 
@@ -95,6 +98,8 @@ class Meter:
         self._stop = stop
         sys.stdout.write("{}\n")
         sys.stdout.flush()
+        if self._takes_turns:
+            signal.raise_signal(signal.SIGSTOP)
 
     def note(self, value: Any) -> int:
         """Records an event, and returns its number."""

@@ -2,10 +2,11 @@
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import groupby, islice
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,7 +17,7 @@ from totalorder.bench.harness.java_producer import JavaProducer
 from totalorder.bench.harness.outcome import progress
 from totalorder.bench.harness.topics import records_in
 from totalorder.bench.services.plan import RESTART_RATE, Figures, Measured, Row, ServicesPlan
-from totalorder.bench.services.process import Report, ServiceProcess, check_no_gap
+from totalorder.bench.services.process import Report, ServiceProcess, check_no_gap, reports_by_turns
 from totalorder.bench.services.stores import Stores
 from totalorder.bench.services.task import HEAD, Service, Task
 from totalorder.bench.services.transfers import leading_to
@@ -75,17 +76,35 @@ class Trials:
 
         for row in rows:
             found = defaultdict(list)
-            # A service makes its first saves within two seconds. With Kafka as the output, the backlog would run out.
-            warm_up_s = plan.warm_up_s * (_SHORT_WARM_UP if row.service.store == "kafka" else 2 / 3)
-            sizes = {"events": plan.events, "warm_up_s": warm_up_s}
-            for trial, runner in self._alternating([row]):
-                address = self.stores.create(runner.service)
-                id_ = f"backlog-{runner.name}-{trial}"
-                report = self._run(runner, id=id_, offsets=offsets, address=address, **sizes)
-                applied = self._applied(runner, address, report.numbers, order)
-                self.stores.check(runner.service, address, applied)
-                found[runner].append(_shown(id_, report.figures(applied)))
+            for trial, pairs in groupby(self._alternating([row]), itemgetter(0)):
+                own = [runner for _, runner in pairs]
+                # A broker would go on with a stopped process's transaction, and a database waits.
+                for together in [[runner] for runner in own] if row.service.store == "kafka" else [own]:
+                    for runner, figures in self._backlog_trial(together, trial, offsets, order):
+                        found[runner].append(figures)
             yield row, {role: found[runner] for role, runner in self._runners(row).items()}
+
+    def _backlog_trial(
+        self, runners: Sequence[Runner], trial: int, offsets: Mapping[str, int], order: Ints
+    ) -> Iterator[tuple[Runner, Figures]]:
+        """The runners take turns. Each gets the plan's seconds in all."""
+        plan, ids = self._plan, [f"backlog-{runner.name}-{trial}" for runner in runners]
+        addresses = [self.stores.create(runner.service) for runner in runners]
+        # A service makes its first saves within two seconds. With Kafka as the output, the backlog would run out.
+        warm_up_s = plan.warm_up_s * (_SHORT_WARM_UP if runners[0].service.store == "kafka" else 2 / 3)
+        task: dict[str, Any] = {"events": plan.events, "offsets": offsets, "takes_turns": len(runners) > 1}
+        task |= {"warm_up_s": warm_up_s, "seconds": plan.seconds * len(runners)}
+        with ExitStack() as stack:
+            processes = [
+                self._start(stack, runner, id=id_, address=address, **task)
+                for runner, id_, address in zip(runners, ids, addresses, strict=True)
+            ]
+            reports = reports_by_turns(processes, self._check) if len(runners) > 1 else [processes[0].report()]
+
+        for runner, id_, address, report in zip(runners, ids, addresses, reports, strict=True):
+            applied = self._applied(runner, address, report.numbers, order)
+            self.stores.check(runner.service, address, applied)
+            yield runner, _shown(id_, report.figures(applied))
 
     def _applied(self, runner: Runner, address: str, handled: Ints, order: Ints) -> list[int]:
         """Returns the events that must have taken effect, in order. Raises Error if a service handled the wrong ones.

@@ -14,6 +14,8 @@ from totalorder.subscriber.handlers.policy import FailurePolicy
 from totalorder.subscriber.handlers.sequential_loop import SequentialLoop
 
 _PAUSED_S = 0.05
+_BATCHES_AT_ONCE, _EVENTS_AT_ONCE = 5, 1_000
+"""Taking events costs as much as several statements, so small batches that are already waiting are taken together."""
 
 
 class BatchLoop(SequentialLoop):
@@ -28,9 +30,10 @@ class BatchLoop(SequentialLoop):
 
     async def run(self) -> None:
         """Handle events until the subscriber stops. Ending with an unacknowledged event makes it unusable."""
-        host = self._host
+        host, size = self._host, self._batch_size
+        at_once = size * max(1, min(_BATCHES_AT_ONCE, _EVENTS_AT_ONCE // size))
         try:
-            while (events := await host.next_events(self._batch_size)) is not None:
+            while (events := await host.next_events(at_once)) is not None:
                 if events and not await self._handle(events):
                     return
         finally:
@@ -55,7 +58,7 @@ class BatchLoop(SequentialLoop):
                 if self.is_interrupted():
                     continue
 
-            if (count := await self._commit_some(waiting)) is None:
+            if (count := await self._commit_some(waiting[: self._batch_size])) is None:
                 return False
             if count:
                 self._note_finished(waiting[:count])
