@@ -82,6 +82,7 @@ if TYPE_CHECKING:
         payloads as payloads,
     )
     from totalorder.subscriber.monitoring.tracing import handler_span as handler_span
+    from totalorder.subscriber.positions.django import DjangoPositions as DjangoPositions
     from totalorder.subscriber.positions.kafka import (
         KafkaPositions as KafkaPositions,
         KafkaTransaction as KafkaTransaction,
@@ -118,6 +119,7 @@ _ERRORS = (
 )
 _OF_EXTRAS = {
     **dict.fromkeys(("KafkaPositions", "KafkaTransaction"), "totalorder.subscriber.positions.kafka"),
+    "DjangoPositions": "totalorder.subscriber.positions.django",
     "SqlAlchemyPositions": "totalorder.subscriber.positions.sqlalchemy",
     **dict.fromkeys(("AccessDenied", "AsyncRelayReader", "RelayReader", "RelayUnavailable"), "totalorder.relay"),
     **dict.fromkeys(("EdgeEvent", "EdgeGroup", "Missed", "Place", "Uplink"), "totalorder.edge"),

@@ -2,19 +2,26 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from importlib.util import find_spec
 from typing import Any, ParamSpec, TypeVar, cast
 
-import numba
-from numba.core.errors import NumbaError
-
 from totalorder.errors import EnvironmentProblem
+
+if _HAS_NUMBA := find_spec("numba") is not None:
+    import numba
+    from numba.core.errors import NumbaError
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
 def compiled(function: Callable[P, R], **options: Any) -> Callable[P, R]:
-    """Like `numba.njit(cache=True)`, but it replaces damaged cache files, and also works if it cannot write any."""
+    """Like `numba.njit(cache=True)`, but it replaces damaged cache files, and also works if it cannot write any.
+
+    Without numba, the function runs as Python. That suffices for `totalorder.testing`, and the jobs require numba.
+    """
+    if not _HAS_NUMBA:
+        return function
     try:
         dispatcher: Any = numba.njit(cache=True, **options)(function)
     except RuntimeError:  # Neither the package directory nor the user's cache directory is writable.

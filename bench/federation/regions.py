@@ -58,15 +58,15 @@ class Plan(NamedTuple):
 PLANS = {
     Size.SMOKE: Plan(1, 1.0, 2_000, 2),
     Size.QUICK: Plan(1, 4.0, 100_000, 10),
-    Size.FULL: Plan(3, 4.0, 150_000, 10),
+    Size.FULL: Plan(3, 10.0, 150_000, 10),
 }
 
 
 def measure(parts: Collection[str], plan: Plan, against: Path | None) -> tuple[list[dict[str, Any]], list[str]]:
     """Returns the results of these parts' rows, and the failures of parts."""
     results, broken = [], []
-    topics = (ORDERED, *_BACKLOGS)
-    with deployed([[_NEAR], _FAR], progress, topics=topics, job_flags=JOB_FLAGS) as deployment, ExitStack() as stack:
+    options: dict[str, Any] = {"topics": (ORDERED, *_BACKLOGS), "job_flags": JOB_FLAGS, "is_long": plan.trials > 1}
+    with deployed([[_NEAR], _FAR], progress, **options) as deployment, ExitStack() as stack:
         trials = _Trials(stack, deployment, plan, against)
         trials.prepare(parts)
         methods = dict(
@@ -303,7 +303,9 @@ class _Trials:
 
         first = await_committed(1)
         began_s, began_cpu_s = time.monotonic(), cpu_seconds(usage)
-        timed = max(1, await_committed(events) - first)  # At the size of --smoke, one transaction may have all events.
+        # After its last event, a site's stream also reads the heartbeats of the idle minutes since then.
+        last = await_committed(events * 9 // 10)
+        timed = max(1, last - first)  # At the size of --smoke, one transaction may have all events.
         cpu_s, seconds = cpu_seconds(usage) - began_cpu_s, time.monotonic() - began_s
         self._processes.crash(process)
         return {"cpu_us": max(cpu_s, 0.01) / timed * 1e6, "events_per_s": timed / seconds, "timed_events": timed}

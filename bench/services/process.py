@@ -91,9 +91,10 @@ class ServiceProcess:
 
     def take_turn(self, turns: list[tuple[float, float]]) -> bool:
         """Lets a stopped process run for a moment, and notes when. Returns True once it has finished its task."""
-        began_s = time.time()
+        began_s, output = time.time(), self._process.stdout
+        assert output is not None
         self._process.send_signal(signal.SIGCONT)
-        is_finished = bool(select.select([self._process.stdout], [], [], _TURN_S)[0])
+        is_finished = bool(select.select([output], [], [], _TURN_S)[0])
         if not is_finished:
             self._process.send_signal(signal.SIGSTOP)
         turns.append((began_s, time.time()))

@@ -5,6 +5,8 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
 
+import numpy as np
+
 from totalorder.errors import (
     BrokerUnavailable,
     Contradiction,
@@ -35,6 +37,15 @@ _POLL_S = 0.25
 _RETRY_S = 1.0
 _NOTICE_S = 0.005
 """How long an open transaction may delay a service's `sync`, if services have called it lately."""
+_KEPT_BYTES = 16 << 20
+
+
+def _keep_freed_memory() -> None:
+    """Without this, glibc may return each batch's buffers to the system, and the page faults take a tenth of the time.
+
+    It keeps twice as much free memory as the largest block that was ever freed (see mallopt).
+    """
+    np.empty(_KEPT_BYTES, np.uint8)
 
 
 class Export:
@@ -78,6 +89,7 @@ class Export:
 
     def run(self) -> None:
         """Exports events until `stop`. Raises Error, after which the topic ends with a whole transaction."""
+        _keep_freed_memory()
         with closing(self.topic), cancelled_when(lambda: self._is_stopped), remedies_of_regions(self.settings):
             self._feed.prepare()
             self._check_start()

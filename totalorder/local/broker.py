@@ -85,6 +85,8 @@ class LocalBroker:
     As a context manager, it starts on entry and closes on exit. After `stop()` or `kill()`, `start()` restarts it with
     the same ports and data. It is not thread-safe."""
 
+    _tuning = SHORT_RUN
+
     def __init__(
         self,
         *,
@@ -245,7 +247,7 @@ class LocalBroker:
                     str(java.executable),
                     f"-Xmx{self._heap_mb}m",
                     "-Xms128m",
-                    *SHORT_RUN.split(),
+                    *self._tuning.split(),
                     *archive_options("broker"),
                     "-XX:+ExitOnOutOfMemoryError",
                 ),

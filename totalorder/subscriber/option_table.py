@@ -288,7 +288,9 @@ FEATURES: Mapping[str, str] = {
     "until_position": "a position as `until`",
     "Transactions": "`Transactions`",
     "blocking": "the blocking `run`",
+    "async": "the `run` of `AsyncSubscriber`",
     "KafkaPositions": "`KafkaPositions`",
+    "DjangoPositions": "`DjangoPositions`",
     "AsyncEngine": "`SqlAlchemyPositions` with only an `AsyncEngine`",
     "min_subscriptions=2": "a domain with `min_subscriptions = 2`",
     "topic_by": "a domain whose topics come from keys or headers",
@@ -402,6 +404,13 @@ COMBINATIONS: tuple[Combination, ...] = (
         Refusal(
             "A blocking handler cannot use {AsyncEngine}, which has an asyncio driver",
             "Use AsyncSubscriber with an AsyncEngine, or give the store the result of create_engine(…)",
+        ),
+    ),
+    Combination(
+        ("async", "DjangoPositions"),
+        Refusal(
+            "An asyncio handler cannot use {DjangoPositions}: Django's transactions do not work in an event loop",
+            "Use Subscriber, with concurrency= to overlap the handlers",
         ),
     ),
 )

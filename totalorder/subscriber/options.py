@@ -13,6 +13,7 @@ from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.names import live_nonce
 from totalorder.sequencer.wire.signing import Signer
 from totalorder.subscriber.event import Event
+from totalorder.subscriber.in_memory import MemoryClients, memory_clients
 from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.refusals import check_features, check_options
@@ -80,6 +81,8 @@ class Options:
     clock: Callable[[], float] = time.monotonic
     wall_clock: Callable[[], float] = time.time
     nonce: str = ""
+    memory: MemoryClients | None = None
+    """Replaces every Kafka client, if `bootstrap_servers` is the address of a MemoryDomain."""
 
     @classmethod
     def of(cls, arguments: Mapping[str, Any], without: Iterable[str] = ()) -> "Options":
@@ -91,6 +94,8 @@ class Options:
             given["kafka_topics"] = frozenset(checked_topics(given["kafka_topics"], "kafka_topics"))
         given["nonce"] = given.get("nonce") or ""
         options = cls(**given, **arguments.get("settings", {}))
+        if (memory := memory_clients(options)) is not None:
+            options = replace(options, memory=memory)
         return options if options.nonce else options.with_new_nonce()
 
     def with_new_nonce(self) -> "Options":
@@ -116,6 +121,11 @@ class Options:
     def late_limits(self) -> list[str]:
         """The names of the given options that allow an event to be delivered out of order."""
         return self.changed("max_wait_ms", "max_buffered_events")
+
+    @property
+    def has_brokers(self) -> bool:
+        """Whether any Kafka client can connect to `bootstrap_servers`. In a test, the clients may be replaced."""
+        return self.transport is None and self.memory is None
 
     def reads(self, kafka_topic: str) -> bool:
         """Return whether `kafka_topics` allows reading a Kafka topic's events."""

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from sim.kafka import SimTransport
+from totalorder.testing.kafka import SimTransport
 
 
 @contextmanager

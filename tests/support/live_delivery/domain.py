@@ -1,11 +1,11 @@
 """A small in-memory domain whose sampler keeps writing the slice log while its job is stopped."""
 
-from sim.kafka import SimTransport
 from sim.samplers import sample_as_standby
 from sim.small_domain import Simulation
 
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Reader
+from totalorder.testing.kafka import SimTransport
 
 
 class LiveSimulation(Simulation):

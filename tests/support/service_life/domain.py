@@ -14,7 +14,6 @@ from types import SimpleNamespace
 
 import typer
 from consumer_groups.simulated import GROUP, PLACES, GroupSimulation
-from sim.kafka import SimTransport
 from sim.receipts import receipts_of
 
 from service_life.model import Effect, Model, Published
@@ -26,6 +25,7 @@ from totalorder.kafka.builtin import live_transport, transport as builtin
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.positions import kafka as kafka_positions
 from totalorder.subscriber.standby import turn
+from totalorder.testing.kafka import SimTransport
 
 DEAD_LETTERS = Partition("parked", 0)
 POSITION_TOPIC = "s.position"

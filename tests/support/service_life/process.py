@@ -13,7 +13,6 @@ from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 
 import sqlalchemy
-from sim.kafka import SimCrash
 from waiting import BOUND_S
 
 import totalorder as to
@@ -21,6 +20,7 @@ from service_life.domain import DEAD_LETTERS, POSITION_TOPIC, LifeDomain, Shared
 from service_life.model import Effect, Observed, Violation, require
 from service_life.plan import DRAWN, OF_RUN, Serve, Service
 from totalorder.errors import BrokerUnavailable, Error
+from totalorder.testing.kafka import SimCrash
 
 _STALL_S, _STALL_CPU_S = 90.0, 2.0
 """A process has stalled if it calls no handler for both times. Simulated time passes while a thread awaits the CPU."""

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from sim.kafka import SimCrash
+from totalorder.testing.kafka import SimCrash
 
 
 @dataclass

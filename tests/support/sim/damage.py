@@ -5,14 +5,14 @@ from itertools import accumulate, islice
 
 from kafka.errors import OffsetOutOfRangeError
 from live_delivery.domain import LiveSimulation
-from sim.cuts import Cut
-from sim.kafka import SimTransport
 
 from totalorder.kafka import losses
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import encode_request
 from totalorder.sequencer.wire.damage import Damage, skip_of
 from totalorder.streaming.source.damage import split_request
+from totalorder.testing.cuts import Cut
+from totalorder.testing.kafka import SimTransport
 
 
 class DamagedDomain(LiveSimulation):

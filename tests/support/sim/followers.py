@@ -4,7 +4,6 @@ import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
-from sim.kafka import SimTransport
 from sim.retention import batch_of
 
 from totalorder.errors import BatchesMissing, BrokerUnavailable, EventsLost, SettingsError
@@ -12,6 +11,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Event, Lost, Position, Reader
 from totalorder.subscriber.fetch.stamps_scanner import LAST_RECORDS
 from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.testing.kafka import SimTransport
 
 if TYPE_CHECKING:
     from sim.simulation import Simulation

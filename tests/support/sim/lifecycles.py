@@ -6,7 +6,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from greenlet import GreenletExit
-from sim.kafka import SimCrash
 from sim.process import Delivery, FaultyTransport, Process, passed_over, polled
 from sim.stores import end
 
@@ -25,6 +24,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Grant, Renew, encode_request
 from totalorder.subscriber import LiveEvent, Subscriber
 from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
+from totalorder.testing.kafka import SimCrash
 
 if TYPE_CHECKING:
     from sim.simulation import Simulation

@@ -14,7 +14,6 @@ import pyarrow as pa
 from builders.lineage_log import CrashedHere, MemoryTables
 from sim.audits import check_audits
 from sim.cuts import read_cuts
-from sim.kafka import SimKafka
 from sim.receipts import receipts_of
 from sim.simulation import Simulation
 from sim.truth import Truth
@@ -22,6 +21,7 @@ from sim.truth import Truth
 from totalorder.kafka.transport import Partition
 from totalorder.sinks.decode import RECORD_KEY, SCHEMAS, LogRecord, event_ranges, with_reads
 from totalorder.sinks.writer import LineageWriter, RowCounts
+from totalorder.testing.kafka import SimKafka
 
 _READS = pa.schema([SCHEMAS["events"].field(name) for name in (*RECORD_KEY, "event_time", "read_crc32")])
 _KINDS = {

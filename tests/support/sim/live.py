@@ -7,7 +7,6 @@ its events their true stamps, so that sim/checker.py judges it like any other.
 import random
 from itertools import combinations, takewhile
 
-from sim.kafka import SimTransport
 from sim.process import Delivery, passed_over
 from sim.receipts import receipts_of
 
@@ -17,6 +16,7 @@ from totalorder.sequencer.wire.position import decode_saved
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber import Event, LiveEvent, Lost, Reader, parse_position
+from totalorder.testing.kafka import SimTransport
 
 
 def _place(event):

@@ -13,7 +13,6 @@ from pathlib import Path
 from types import ModuleType
 
 from greenlet import GreenletExit, greenlet
-from sim.kafka import SimKafka, SimTransport
 from sim.samplers import sample_as_standby
 from sim.scheduler import Turns
 from sim.sequencer import Domain, SimSequencer
@@ -21,6 +20,7 @@ from sim.sequencer import Domain, SimSequencer
 from totalorder import subscriber as current
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Retire, encode_request
+from totalorder.testing.kafka import SimKafka, SimTransport
 
 ID, TOPICS = "s", ["a", "b", "c"]
 _LEASE_S = 100_000

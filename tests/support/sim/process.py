@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from greenlet import GreenletExit, greenlet
-from sim.kafka import SimCrash, SimTransport
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost, PassedOver, Subscriber
+from totalorder.testing.kafka import SimCrash, SimTransport
 
 if TYPE_CHECKING:
     from sim.simulation import Simulation

@@ -10,7 +10,6 @@ from itertools import takewhile
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from sim.kafka import SimTransport
 from sim.simulation import Simulation
 from sim.truth import Item, Truth
 
@@ -21,6 +20,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost, Position, Reader, Subscriber
 from totalorder.subscriber.fetch import stamps_scanner
 from totalorder.subscriber.session import reader_session
+from totalorder.testing.kafka import SimTransport
 
 READERS = 3
 """The number of Readers for each checked run."""

@@ -3,14 +3,13 @@
 import json
 from typing import NamedTuple
 
-from sim.kafka import SimKafka
-
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.receipts import OUTCOMES
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost
+from totalorder.testing.kafka import SimKafka
 
 
 class Receipt(NamedTuple):

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from builders.recovery_history import canonical
-from sim.cuts import Cut, read_cuts, taken
+from sim.cuts import read_cuts, taken
 from sim.sequencer import SimSequencer, identity_of
 
 from totalorder.errors import EventsLost, StateError
@@ -27,6 +27,7 @@ from totalorder.sequencer.wire.control import (
 from totalorder.sequencer.wire.cuts import Cut as PublicCut, CutsAssembler
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
+from totalorder.testing.cuts import Cut
 
 
 @dataclass

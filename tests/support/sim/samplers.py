@@ -1,16 +1,13 @@
 """Samplers of the slice log on a SimKafka: the job's own, and rivals that race it with late and stale records."""
 
 import random
-from collections.abc import Iterable, Iterator
 
 import numpy as np
-from sim.kafka import SimKafka
 
 from totalorder.kafka.transport import Partition
-from totalorder.sequencer.slice_author import Sample, SliceAuthor
-from totalorder.sequencer.wire.slices.log import SliceLog, find_key
-from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.streaming.source.sampling.division import SampleDivider
+from totalorder.testing.kafka import SimKafka
+from totalorder.testing.sampler import SimSampler
 
 YEAR_MS = 365 * 86_400_000
 
@@ -32,55 +29,17 @@ class SimTimeClient:
         """There is nothing to free."""
 
 
-class SimSampler:
-    """One sampler process. It reads the log from the newest key record on, as a starting process does."""
-
-    def __init__(self, kafka: SimKafka, topic: str, *, is_standby: bool = False, divides: bool = False) -> None:
-        """Without `divides`, it writes backlogs, as release 0.6.0 does."""
-        self._divide = SampleDivider(SimTimeClient(kafka)) if divides else None
-        self.kafka, self.at = kafka, Partition(topic, 0)
-        self.author, self.log = SliceAuthor(is_standby=is_standby), SliceLog()
-        key = find_key(self.read, kafka.begin(self.at), kafka.end(self.at))
-        self.log.next_offset = kafka.end(self.at) if key is None else key.at
-        self.catch_up()
-
-    def read(self, begin: int, end: int) -> Iterator[tuple[int, bytes | None]]:
-        """Yield the log's records in a range of offsets."""
-        return ((one.offset, one.value) for one in self.kafka.records(self.at, begin, end - begin) if one.offset < end)
-
-    def catch_up(self) -> None:
-        """Read the log to its end."""
-        for offset, value in self.read(self.log.next_offset, self.kafka.end(self.at)):
-            self.log.add(offset, value)
-
-    def append(self, values: Iterable[bytes | None]) -> None:
-        """Append records and read the log through them."""
-        for value in values:
-            self.kafka.append(self.at, value=value)
-        self.catch_up()
-
-    def samples(self, sources, ends, clock_ms: int) -> list[bytes]:
-        """Return the records for one sample."""
-        return self.author.samples(self.log, [Sample(sources, np.array(ends, np.int64), clock_ms)], self._divide)
-
-    def write(self, layout: Layout, starts: list[int], ends: list[int], clock_ms: int) -> None:
-        """Append the job's sample, after a key record if one is due. Append a heartbeat if nothing has advanced."""
-        self.catch_up()
-        self.author.want(layout, np.array(starts, np.int64))
-        if (key := self.author.key(self.log)) is not None:
-            self.append([key])
-        self.author.keep_up(self.log.time_ms, clock_ms)
-        records = self.samples(layout.sources, ends, clock_ms)
-        if not records and clock_ms + self.author.ahead_ms >= self.log.time_ms + layout.heartbeat_ms:
-            records = [self.author.heartbeat(clock_ms)]
-        self.append(records)
+def new_sampler(kafka: SimKafka, topic: str, *, is_standby: bool = False, divides: bool = False) -> SimSampler:
+    """Without `divides`, it writes backlogs, as release 0.6.0 does."""
+    divide = SampleDivider(SimTimeClient(kafka)) if divides else None
+    return SimSampler(kafka, topic, is_standby=is_standby, divide=divide)
 
 
 def sample_as_standby(sequencer) -> None:
     """Take one offset sample for a stopped SimSequencer, as `totalorder sample` does."""
     kafka = sequencer.kafka
     if (sampler := sequencer.standby) is None:
-        sampler = SimSampler(kafka, sequencer.names.slices, is_standby=True, divides=sequencer.divides)
+        sampler = new_sampler(kafka, sequencer.names.slices, is_standby=True, divides=sequencer.divides)
         sequencer.standby = sampler
     sampler.catch_up()
     if (key := sampler.author.key(sampler.log)) is not None:
@@ -104,7 +63,7 @@ class Rivals:
         rng = self.rng
         if not self._samplers or rng.random() < 0.05:
             wrong_ms = rng.choice([0, 0, 30, -YEAR_MS, YEAR_MS])
-            started = SimSampler(self.kafka, self.topic, is_standby=True, divides=self._divide)
+            started = new_sampler(self.kafka, self.topic, is_standby=True, divides=self._divide)
             self._samplers = [*self._samplers[-1:], (started, wrong_ms)]
         sampler, wrong_ms = rng.choice(self._samplers)
         if sampler.log.next_offset < self.kafka.begin(sampler.at):

@@ -1,23 +1,20 @@
-"""The sequencer job on a SimKafka: offset samples, cuts, the engine, the wire codec, and crashes between writes."""
+"""The simulated job with faults: samples that take time, partial batches, and crashes between writes."""
 
 import random
-import zlib
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field, replace
 from itertools import chain, islice
 
 import numpy as np
 from builders.chunks import chunk_of
-from sim.cuts import Cut, Look
-from sim.kafka import SimKafka
-from sim.samplers import SimSampler
+from sim.cuts import Look
+from sim.samplers import new_sampler
 from sim.snapshots import Snapshots
 
 from totalorder.jobs.reading.chunk import decode, encode
 from totalorder.kafka.transport import Partition, Record
-from totalorder.sequencer.batch import Batch, Row
-from totalorder.sequencer.engine import Effects, EngineConfig, State, initial_state, step
+from totalorder.sequencer.batch import Batch
+from totalorder.sequencer.engine import Effects, State, step
 from totalorder.sequencer.snapshot import encode_parts
 from totalorder.sequencer.state import decode_cold, decode_hot, encode_cold, encode_hot
 from totalorder.sequencer.wire.control import (
@@ -26,40 +23,28 @@ from totalorder.sequencer.wire.control import (
     Grant,
     Retire,
     Skip,
-    answer_key,
-    encode_answer,
     encode_request,
 )
 from totalorder.sequencer.wire.cuts import CutEncoder
-from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.signing import RETIRE, Signatures
 from totalorder.sequencer.wire.slices.log import find_key
-from totalorder.sequencer.wire.slices.records import Layout
 from totalorder.sequencer.wire.stamps import Source
-from totalorder.sequencer.wire.stamps_codec import WireRecord, encode_stamps
+from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.streaming.source.batches import to_batch
 from totalorder.streaming.source.slice_queue import PendingSlices, SliceQueue
-from totalorder.subscriber.fetch.topic_names import topic_of
+from totalorder.testing.cuts import Cut
+from totalorder.testing.job import KEY_EVERY, DomainSettings, SimJob, Write
+from totalorder.testing.sampler import SimSampler
 
 LINKS = (Grant, Ended)
-KEY_EVERY = 5
-"""The maximum distance between key cuts."""
 MAX_LATE_CUTS = 2
 """The limit on stale versions of one cut number. Readers of cuts remember a few more versions than this."""
-Write = tuple[Partition, bytes | None, bytes, tuple[tuple[str, bytes], ...]]
 
 
 @dataclass(frozen=True)
-class Domain:
-    """Fixed settings of a simulated domain."""
+class Domain(DomainSettings):
+    """Adds the settings that can change."""
 
-    name: str = "d"
-    stamps_partitions: int = 2
-    shards: int = 1
-    min_subscriptions: int = 1
-    topic_by: str = "topic"
-    keyframe_every: int = 4
-    max_part_bytes: int = 600_000
     keys: tuple[str, ...] = ()
     """The keys that may sign requests. If there are none, requests need no signature."""
     splits: tuple[tuple[int, int], ...] = ()
@@ -80,30 +65,20 @@ def identity_of(incarnation: int) -> str:
 
 
 @dataclass
-class SimSequencer:
+class SimSequencer(SimJob):
     """The simulated job. `look` appends an offset sample to the slice log, and `run` processes a batch.
 
     A batch that crashed is repeated. A batch takes whole slices of the log. If a single backlog is too large, the batch
     takes part of it and the next batch starts with the rest.
     """
 
-    kafka: SimKafka
     domain: Domain
-    event_topics: list[str]
     rng: random.Random
-    time_ms: int = 1_000_000
-    incarnation: int = 1
-    identity: str = "simulated"
-    """The identity of the checkpoint."""
+    _: KW_ONLY
     claimed_at: int = -1
     """The control offset of the job's claim. The first incarnation makes no claim."""
-    states: list[State] = field(default_factory=list)
-    offsets: dict[Partition, int] = field(default_factory=dict)
-    starts: dict[Source, int] = field(default_factory=dict)
-    """The start offsets of event partitions whose first records expired before they were read."""
     batches: list[Cut] = field(default_factory=list)
     """The cuts of all completed batches, with cut n at index n - 1. Some had nothing to stamp."""
-    topic_order: tuple[str, ...] = ()
     backlog_above: int = 1
     """Larger slices are backlogs. By default `run` may split any slice, and so hardly any is delivered live."""
     divides: bool = False
@@ -144,25 +119,16 @@ class SimSequencer:
     """The sampler of `sample_as_standby`."""
 
     def __post_init__(self) -> None:
-        self.names = DomainTopics(domain=self.domain.name)
-        for name in (self.names.control, self.names.grants, self.names.cuts):
-            self.kafka.create(name, 1)
-        for name in (self.names.stamps, self.names.positions, self.names.receipts):
-            self.kafka.create(name, self.domain.stamps_partitions)
-        self.kafka.ids.setdefault(self.names.slices, f"{self.names.slices}-1")
-        self.kafka.create(self.names.slices, 1)
-        self._sampler: SimSampler | None = None
+        super().__post_init__()
         self._queue: SliceQueue | None = None
-        self._layout: Layout | None = None
         self._queued: tuple[Source, ...] = ()
         self._next_slice = 0
         self._read_keys()
-        self._encoder = CutEncoder(key_every=KEY_EVERY)
         self._published: Cut | None = None
         self._late_cuts: list[tuple[Cut, WireRecord]] = []
         """The cuts of processes that crashed before writing them to the write-ahead log."""
         self.snapshots = Snapshots(self)
-        self.go_on_with([initial_state(self.config(shard)) for shard in range(self.domain.shards)])
+        self.go_on_with(self.states)
 
     def _read_keys(self) -> None:
         keys = self.domain.keys
@@ -175,20 +141,6 @@ class SimSequencer:
         self.domain = replace(self.domain, keys=keys)
         self._read_keys()
         self.restart()
-
-    def config(self, shard: int) -> EngineConfig:
-        """Return the fixed configuration of a shard."""
-        return EngineConfig(
-            domain=self.domain.name,
-            identity=self.identity,
-            incarnation=self.incarnation,
-            stamps_partitions=self.domain.stamps_partitions,
-            shards=self.domain.shards,
-            shard=shard,
-            min_subscriptions=self.domain.min_subscriptions,
-            topic_by=self.domain.topic_by,
-            keyframe_every=self.domain.keyframe_every,
-        )
 
     def go_on_with(self, states: Sequence[State]) -> None:
         """Replace the shards' states, both in memory and in the checkpoint."""
@@ -230,34 +182,14 @@ class SimSequencer:
 
     def look(self) -> None:
         """Sample the end offsets, one partition at a time. Append them to the slice log."""
-        asked, ends = {}, {}
-        topics = [self.names.control, *self.event_topics]
-        partitions = [
-            Partition(topic, number, self.kafka.ids[topic])
-            for topic in topics
-            for number in range(self.kafka.topics.get(topic, 0))
-        ]
-        for partition in partitions:
-            if partition not in self.offsets:
-                self.offsets[partition] = begin = self.kafka.begin(partition)
-                self.starts |= {partition.source: begin} if begin else {}
+        asked, ends, partitions = {}, {}, self._partitions()
         for partition in self.rng.sample(partitions, len(partitions)):
             self.meanwhile()
             asked[partition], ends[partition] = self.kafka.moment, self.kafka.end(partition)
         if not self.remembered or self.remembered[-1].ends != ends:
             self.remembered.append(Look(ends, asked, self.kafka.moment))
-        layout = Layout(
-            topics=tuple(Counter(at.source.kafka_topic for at in dict.fromkeys(partitions)).items()),
-            topic_order=self.topic_order,
-            topic_by=self.domain.topic_by,
-            backlog_above=self.backlog_above,
-            heartbeat_ms=200,
-            incarnation=self.incarnation,
-        )
-        self._layout = layout = layout if layout != self._layout else self._layout
-        self._sampler = self._sampler or SimSampler(self.kafka, self.names.slices, divides=self.divides)
-        places = [Partition.of(source) for source in layout.sources]
-        self._sampler.write(layout, [self.offsets[at] for at in places], [ends[at] for at in places], self.time_ms)
+        self._sampler = self._sampler or new_sampler(self.kafka, self.names.slices, divides=self.divides)
+        self._append_sample(self._sampler, {at: ends[at] for at in partitions})
 
     def _pending(self) -> PendingSlices:
         """Return the slices of the log that no batch has taken. Call `look` first."""
@@ -304,14 +236,6 @@ class SimSequencer:
             # If both versions have the same end offsets, nothing shows which one the next cut continues.
             if late.number < cut.number or late.ends_elsewhere(cut):
                 self._send_cut(record)
-
-    def _encoded(self, cut: Cut) -> WireRecord:
-        public = cut.public(self.kafka, self.domain.name, self.incarnation)
-        return self._encoder.encode(public, now_s=self.time_ms / 1000)
-
-    def _send_cut(self, record: WireRecord) -> None:
-        cuts = Partition(self.names.cuts, 0)
-        self.kafka.append(cuts, value=record.value, headers=record.headers, timestamp_ms=self.time_ms)
 
     def _losses(self) -> dict[Partition, tuple[int, int]]:
         """Return the deleted offset range of each event partition, from where the next batch would start."""
@@ -363,10 +287,6 @@ class SimSequencer:
             return None
         times = pending.times[: len(slices)]
         return Cut(len(self.batches) + 1, self.time_ms, pending.topic_order, slices, begins, ends, times)
-
-    def _records(self, partition: Partition, begin: int, end: int) -> Iterator[Record]:
-        records = self.kafka.records(partition, begin, end - begin)
-        return (record for record in records if record.offset < end)
 
     def _part(self, records: list[Record], size: int) -> list[Record]:
         """Return `size` records of a slice, taking a prefix of each partition."""
@@ -424,7 +344,7 @@ class SimSequencer:
 
     def batch(self, cut: Cut) -> Batch:
         """Return a cut's records as engine input, in random order."""
-        rows = [self._row(record, slice_) for slice_, records in enumerate(cut.slices) for record in records]
+        rows = self._rows(cut)
         self.rng.shuffle(rows)
         if not self.packs:
             return Batch.of(cut.time_ms, rows, cut=cut.number, topic_order=cut.topic_order, by_slice=True)
@@ -468,34 +388,16 @@ class SimSequencer:
         self.planned = None
         self.restart()
 
-    def _row(self, record: Record, slice_: int) -> Row:
-        control = record.topic == self.names.control
-        return Row(
-            record.topic,
-            record.partition,
-            record.offset,
-            record.timestamp_ms,
-            "" if control else topic_of(record, self.domain.topic_by) or "",
-            zlib.crc32(record.value) if record.value is not None else 0,
-            (record.value or b"") if control else None,
-            slice_,
-            record.topic_id,
-        )
-
     def _writes(self, after: State, effects: Effects) -> list[list[Write]]:
         """Return the batch's writes as ordered streams, including a snapshot of the new state if one was requested."""
-        streams: list[list[Write]] = [
-            [(Partition(self.names.grants, 0), answer_key(a), encode_answer(a), ()) for a in effects.answers]
-        ]
-        for stamped in effects.stamps:
-            at = Partition(self.names.stamps, stamped.partition)
-            most = self.rng.choice([900, 1_500, 600_000]) if self.recuts else self.domain.max_part_bytes
-            parts = encode_stamps(stamped, most)
-            streams.append([(at, None, part.value, part.headers) for part in parts])
+        streams = self._streams(effects)
         if effects.asked_at is not None and self.names.state in self.kafka.topics:
             at, most = Partition(self.names.state, 0), self.rng.choice([200, 600_000])
             streams.append([(at, None, part.value, part.headers) for part in encode_parts(after, most)])
         return streams
+
+    def _max_part_bytes(self) -> int:
+        return self.rng.choice([900, 1_500, 600_000]) if self.recuts else self.domain.max_part_bytes
 
     def _interleaved(self, outputs: Sequence[Sequence[Write]]) -> list[Write]:
         streams = [list(stream) for stream in outputs]

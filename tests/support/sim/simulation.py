@@ -15,7 +15,6 @@ from unittest.mock import patch
 
 from sim.compaction import Cleaner
 from sim.followers import Followers
-from sim.kafka import SimKafka
 from sim.keys import CONTROL_KEYS, Keys
 from sim.lifecycles import START_MS, Lives, Slot
 from sim.live import LiveReaders
@@ -38,6 +37,7 @@ from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.fetch import damage
 from totalorder.subscriber.receipts import log as receipts
 from totalorder.subscriber.session import session, startup
+from totalorder.testing.kafka import SimKafka
 
 FAULTS = {
     "races": 0.8,

@@ -4,11 +4,11 @@ import random
 from collections.abc import Iterable
 from typing import Any
 
-from sim.kafka import SimKafka, SimTransport
 from sim.sequencer import Domain, SimSequencer
 
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber import AsyncSubscriber, Event, Subscriber
+from totalorder.testing.kafka import SimKafka, SimTransport
 
 
 class Simulation:

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, NamedTuple
 from unittest.mock import patch
 
 from greenlet import GreenletExit
-from sim.kafka import SimCrash
 
 from totalorder.errors import StoreUnavailable
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, LiveEvent, Lost, SqlitePositions
 from totalorder.subscriber.positions import sqlite, sqlite_connections
+from totalorder.testing.kafka import SimCrash
 
 if TYPE_CHECKING:
     from sim.lifecycles import Slot

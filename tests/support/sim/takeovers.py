@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from greenlet import GreenletExit, greenlet
-from sim.kafka import SimKafka, SimTransport
 from sim.process import polled
 from sim.scheduler import Turns
 from sim.sequencer import Domain, SimSequencer
@@ -23,6 +22,7 @@ from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.control import decode_answer
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost, Subscriber
+from totalorder.testing.kafka import SimKafka, SimTransport
 
 ID = "s"
 TOPICS = ["a", "b", "c"]

@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from sim.cuts import Cut
 from sim.keys import is_signed
 from sim.sequencer import Domain
 
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.subscriber.fetch.topic_names import topic_of
+from totalorder.testing.cuts import Cut
 
 _FIELDS = {
     "subscribe": {"v", "kind", "id", "generation", "nonce", "topics", "lease_s", "stamps_ends"},

@@ -5,7 +5,6 @@ import random
 from collections.abc import Callable
 
 import pytest
-from sim.kafka import SimKafka, SimTransport
 
 from totalorder.cli.app import main
 from totalorder.kafka.transport import Partition
@@ -13,6 +12,7 @@ from totalorder.sequencer.batch import Batch, Row
 from totalorder.sequencer.engine import EngineConfig, State, initial_state, step
 from totalorder.sequencer.wire.control import Retired, Skipped, encode_answer
 from totalorder.sequencer.wire.stamps_codec import encode_stamps
+from totalorder.testing.kafka import SimKafka, SimTransport
 
 DOMAIN, STAMPS, PARTITIONS, BATCHES = "shop", "shop.stamps", 4, 5
 TOPICS = [f"topic-with-a-longer-name-{number}" for number in range(6)]

@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 import pytest
 from ordered_topics.simulated import copy_headers
-from sim.kafka import SimKafka, SimTransport
 
 from totalorder.cli.app import main
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.api.dead_letter import DeadLetterHeader, Headers, ParkedEvent
+from totalorder.testing.kafka import SimKafka, SimTransport
 
 Run = Callable[..., tuple[int, str, str]]
 PARKING = "billing.parked"

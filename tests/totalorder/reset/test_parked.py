@@ -6,12 +6,12 @@ from contextlib import closing
 import pytest
 from harness.concurrent_runs import System, number
 from kafka.errors import TopicAuthorizationFailedError
-from sim.kafka import SimTransport
 
 import totalorder as to
 from totalorder.kafka.transport import Partition
 from totalorder.reset import procedure
 from totalorder.subscriber.options import Options
+from totalorder.testing.kafka import SimTransport
 
 ONE_AT_A_TIME = {"concurrency": None, "keys": None}
 MODES = pytest.mark.parametrize(

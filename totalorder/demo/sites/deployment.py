@@ -150,6 +150,10 @@ class Deployment:
         self.processes.until(lambda: all(holds(one.status) for one in processes), what=what, timeout_s=TIMEOUT_S)
 
 
+class _LongRunBroker(LocalBroker):
+    _tuning = "-XX:+UseSerialGC"
+
+
 @contextmanager
 def deployed(
     clusters: Sequence[Sequence[str]],
@@ -158,14 +162,17 @@ def deployed(
     topics: Sequence[str] = (),
     job_flags: Sequence[str] = ("--trigger-ms=1000",),
     joins: bool = True,
+    is_long: bool = False,
 ) -> Iterator[Deployment]:
     """Starts one broker for each list of site names and one job for each site.
 
-    Each job reads its site's event topic and `topics`. With `joins`, the sites then become members.
+    Each job reads its site's event topic and `topics`. With `joins`, the sites then become members. With
+    `is_long`, the brokers compile fully, as in production, which pays after a few minutes.
     """
     with ExitStack() as stack:
         on_progress(f"starting {len(clusters)} Kafka brokers")
-        brokers = [stack.enter_context(closing(LocalBroker(heap_mb=_HEAP_MB))) for _ in clusters]
+        kind = _LongRunBroker if is_long else LocalBroker
+        brokers = [stack.enter_context(closing(kind(heap_mb=_HEAP_MB))) for _ in clusters]
         for broker in brokers:
             stack.callback(broker.kill)  # Its data is not needed again, and a graceful stop takes seconds.
         with ThreadPoolExecutor() as pool:

@@ -196,7 +196,7 @@ class CallGuard:
         if error is None:
             self._vacancy.append(None)
             return
-        cause: Error | None = self._defect(error)
+        cause: Error | None = self.defect(error)
         try:
             if cause is None and self.failure is None:
                 cause = self.explain(error)
@@ -212,11 +212,12 @@ class CallGuard:
         try:
             yield
         except AssertionError as error:
-            if (defect := self._defect(error)) is None:
+            if (defect := self.defect(error)) is None:
                 raise
             raise defect from error
 
-    def _defect(self, error: BaseException) -> Defect | None:
+    def defect(self, error: BaseException) -> Defect | None:
+        """Return the Defect to raise for a failed internal assertion, or None for any other error."""
         stopped = (
             f"No more events are delivered and no position is saved. Create a new {self._kind}: {self._restart_hint}"
         )

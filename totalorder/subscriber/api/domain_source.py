@@ -23,6 +23,8 @@ from totalorder.subscriber.session.stamped import StampedSession
 
 def connect(options: Options) -> Transport:
     """Return a Kafka client for the domain that the options name."""
+    if options.memory is not None:
+        return options.memory.transport()
     from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
 
     own, timeout_s = DomainTopics(domain=options.domain).own(), min(CONNECT_TIMEOUT_S, options.start_timeout_s)
@@ -45,9 +47,9 @@ class DomainSource(StreamSource):
         options.check_one_domain()
         super().__init__(options)
         self._cursor = Cursor(self, self.clock)
-        self._topic_list = (
-            None if options.transport else DomainTopicList(self.name, options.bootstrap_servers, options.kafka or {})
-        )
+        self._topic_list = None
+        if options.has_brokers:
+            self._topic_list = DomainTopicList(self.name, options.bootstrap_servers, options.kafka or {})
 
     def _use_cursor(self) -> None:
         """Serve `take_at_once` from the cursor. Call it once the filter is known."""
@@ -59,6 +61,8 @@ class DomainSource(StreamSource):
 
     def _connect_live(self) -> Transport:
         """Return the second Kafka client that live delivery needs."""
+        if self.options.memory is not None:
+            return self.options.memory.transport()
         options, new = self.options, live_transport_of(self.options.client)
         return options.live_transport or new(options.bootstrap_servers, options.kafka, **_limits(options))
 

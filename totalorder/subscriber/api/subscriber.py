@@ -74,7 +74,7 @@ class Subscriber(Hostable[Handed]):
         id: The name of the subscription. One process holds it at a time: the newest takes over, and the older one stops
             with Fenced.
         domain: The name of the domain.
-        bootstrap_servers: The Kafka brokers, as comma-separated `host:port` pairs.
+        bootstrap_servers: The Kafka brokers, as comma-separated `host:port` pairs, or the address of a MemoryDomain.
         live: Whether to deliver each event as soon as the slice log fixes its place, without waiting for its stamp
             (docs/guides/live.md). Most services should set it. The events and their order are the same, but each is a
             LiveEvent, which has no `g`, `n` or `entries`, and whose `position` is a LivePosition. `ack` does not wait
@@ -83,11 +83,11 @@ class Subscriber(Hostable[Handed]):
         initial: Where an id starts that has no saved position, like Kafka's `auto.offset.reset`: "now", "earliest", a
             position, a Published or a datetime. It has no effect once a process of the id has started, even after
             `unsubscribe`, or if `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
-        positions: A position store (SqlitePositions, SqlAlchemyPositions or KafkaPositions). `run` or `ack` then writes
-            the position in the application's transaction, so each event takes effect exactly once, even across crashes.
-            A new process resumes from the store. The position in Kafka follows it every two seconds, or every
-            `save_interval_s`. Once an id uses a store, it cannot be opened without one unless `start` gives a new
-            starting point.
+        positions: A position store (SqlitePositions, SqlAlchemyPositions, DjangoPositions or KafkaPositions). `run` or
+            `ack` then writes the position in the application's transaction, so each event takes effect exactly once,
+            even across crashes. A new process resumes from the store. The position in Kafka follows it every two
+            seconds, or every `save_interval_s`. Once an id uses a store, it cannot be opened without one unless `start`
+            gives a new starting point.
 
     Args for choosing events:
         group_id: The Kafka consumer group that this subscriber replaces (docs/guides/migrating.md). The constructor
@@ -255,6 +255,8 @@ class Subscriber(Hostable[Handed]):
             while not self._try_open(options):
                 options = options.with_new_nonce()
             self._resources = resources.pop_all()
+        if options.memory is not None:
+            options.memory.note_open(self)
 
     def _try_open(self, options: Options) -> bool:
         """Return False if a standby must start again, because the previous process still has locks in the store."""
@@ -364,11 +366,12 @@ class Subscriber(Hostable[Handed]):
                 remedy="Call ack(event, within=connection) in the transaction that holds the event's effects",
             )
         try:
-            try:
-                (self._source.marked_filter or self._source).write_position(within, event)
-            except AssertionError:
-                with self._guard.reporting_defects():  # entering it for each event would cost more
-                    raise
+            (self._source.marked_filter or self._source).write_position(within, event)
+        except AssertionError as error:
+            if (defect := self._guard.defect(error)) is None:
+                raise
+            self._guard.failure = defect
+            raise defect from error
         except (Fenced, StateError, Defect) as error:
             self._guard.failure = error
             raise

@@ -26,6 +26,8 @@ from totalorder.subscriber.positions.failures import Cause, cause_of
 from totalorder.subscriber.positions.store import StoreConnections
 
 T = TypeVar("T")
+_MEMORY_WAIT_S = 0.001
+"""The delay before any retry in a MemoryDomain, so that tests do not wait."""
 _REDELIVERED = "The event is not acknowledged and will be redelivered to the next Subscriber with this id"
 _REJECTED = (
     f"{_REDELIVERED}. If the handler catches the error of a statement, run that statement in a savepoint. Otherwise "
@@ -123,7 +125,7 @@ class Attempts:
             history = history or _History(Retries(self._store, can_park=can_park))
             if (wait_s := self._after(failure, event, attempt, history)) is not None:
                 self._histories[event.sequence] = history
-                return wait_s
+                return wait_s if self._host.source.options.memory is None else _MEMORY_WAIT_S
             history.parks = failure.error, attempt
 
     def _judge(self, error: Exception, *, in_handler: bool = False, at_commit: bool = False) -> _Failure:
@@ -208,7 +210,7 @@ class Attempts:
         self, store: StoreConnections, event: Item, attempt: int, worker: int, history: _History | None
     ) -> _Failure | None:
         """Call the handler in a transaction and commit it, unless an earlier attempt has."""
-        unparks = self._plan.park is not None and self._may_be_parked(event)
+        unparks = self._may_be_parked(event)
         must_read = unparks or (history is not None and history.may_be_committed)
         if must_read and await self._recorder.call(partial(self._is_done, store, event, worker, unparks=unparks)):
             return None

@@ -176,7 +176,7 @@ def _offline_partitions(options: Options) -> list[str]:
     from totalorder.kafka.connection.metadata import MetadataClient  # importing the library must not import a client
 
     servers, kafka = options.bootstrap_servers, options.kafka or {}
-    if options.transport is not None or not (listed := DomainTopicList(options.domain, servers, kafka).look_up(None)):
+    if not options.has_brokers or not (listed := DomainTopicList(options.domain, servers, kafka).look_up(None)):
         return []
 
     try:

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.sequencer.wire.control import Answer, Retired
@@ -87,18 +87,23 @@ class EndTracker(Observer):
 
     def open(self, wake: Callable[[], object], *, needs_acks: bool) -> Request:
         """Start to wait for the end offsets that Kafka returns to a request which is sent from now on."""
-        if (options := self._options).transport is not None:
+        if self._options.transport is not None:
             raise SettingsError("Waiting for the end needs a Kafka client of its own", remedy="Omit transport")
         with self.lock:
             if not self.horizon.is_used:
-                from totalorder.kafka.log.ends import DomainEnds  # importing the library must not import a client
-
-                kafka = DomainEnds(options.domain, options.bootstrap_servers, options.kafka or {})
+                kafka = self._connect()
                 threading.Thread(target=self._serve, args=[kafka], name="totalorder-sync", daemon=True).start()
                 self.horizon.is_used = True
             self.requests.append(request := Request(needs_acks, wake))
             self._changed.notify()
         return request
+
+    def _connect(self) -> "DomainEnds":
+        if (options := self._options).memory is not None:
+            return cast("DomainEnds", options.memory.domain_ends())
+        from totalorder.kafka.log.ends import DomainEnds  # importing the library must not import a client
+
+        return DomainEnds(options.domain, options.bootstrap_servers, options.kafka or {})
 
     def drop(self, request: Request) -> None:
         """Stop serving a request."""

@@ -5,7 +5,6 @@ from itertools import accumulate, pairwise
 import numpy as np
 from builders.slices import key_value, layout_of
 from hypothesis import given, strategies as st
-from sim.kafka import SimKafka
 from sim.samplers import SimTimeClient
 from structlog.testing import capture_logs
 
@@ -15,6 +14,7 @@ from totalorder.sequencer.slice_author import Sample, SliceAuthor
 from totalorder.sequencer.wire.slices.log import SliceLog
 from totalorder.streaming.source.sampling import division
 from totalorder.streaming.source.sampling.division import MAX_PARTS, SampleDivider
+from totalorder.testing.kafka import SimKafka
 
 NOW_MS = 1_790_000_000_000
 AGES = st.integers(-3, 8) | st.integers(0, 10**9)

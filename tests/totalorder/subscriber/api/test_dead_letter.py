@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from harness.handler_apis import HandlerApi, rest, sim_with
 from harness.logs import by_us
-from sim.kafka import SimCrash
 from sim.receipts import receipts_of
 from sim.small_domain import Simulation
 
@@ -14,6 +13,7 @@ from totalorder.errors import BrokerUnavailable, Error, HandlerFailed, SettingsE
 from totalorder.kafka.transport import Partition, Record
 from totalorder.subscriber import Event, Lost, Retry
 from totalorder.subscriber.api.dead_letter import HEADER, KEY_HEADER, DeadLetterHeader, ParkedEvent
+from totalorder.testing.kafka import SimCrash
 
 PARKING = "s.parked"
 AT = Partition(PARKING, 0)

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 
 import pytest
-from sim.kafka import SimKafka, SimTransport
 from sim.receipts import receipts_of
 from sim.small_domain import Simulation
 from sim.takeovers import place
@@ -12,6 +11,7 @@ from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Event, Lost, Subscriber
+from totalorder.testing.kafka import SimKafka, SimTransport
 
 Take = Callable[[Subscriber[Event | Lost]], list[Event | Lost]]
 """Returns the result of one call."""

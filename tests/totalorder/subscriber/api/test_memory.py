@@ -5,11 +5,11 @@ from unittest.mock import patch
 
 import pytest
 from live_delivery.domain import LiveSimulation
-from sim.kafka import SimTransport
 
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.fetch.ready_queue import ReadyQueue
+from totalorder.testing.kafka import SimTransport
 
 pytestmark = pytest.mark.slow
 BUDGET, EVENT = 2 << 20, 20_000

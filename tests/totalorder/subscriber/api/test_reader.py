@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 from harness.logs import by_us
-from sim.kafka import SimTransport
 from sim.small_domain import Simulation, take
 
 from totalorder.errors import Contradiction, Error, EventsLost, SettingsError
 from totalorder.kafka.transport import Partition, Record
 from totalorder.subscriber import Event, Lost, Position, Reader
 from totalorder.subscriber.fetch import seek, stamps_scanner
+from totalorder.testing.kafka import SimTransport
 
 
 def reader_of(

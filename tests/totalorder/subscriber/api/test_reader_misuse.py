@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from harness.fork import in_a_fork
 from harness.two_threads import within
-from sim.kafka import SimTransport
 from sim.small_domain import Simulation
 
 from totalorder.errors import Error
 from totalorder.subscriber import Reader
+from totalorder.testing.kafka import SimTransport
 
 CALLS: list[Callable[[Reader[Any]], object]] = [
     lambda reader: reader.poll(60),

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from sim.kafka import SimTransport
 from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import (
@@ -23,6 +22,7 @@ from totalorder.errors import (
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.control import Unsubscribe, encode_request
 from totalorder.subscriber import Event, Position, Subscriber
+from totalorder.testing.kafka import SimTransport
 
 
 @pytest.mark.parametrize("m", [1, 2])

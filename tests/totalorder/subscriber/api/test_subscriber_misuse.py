@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from harness.fork import in_a_fork
 from harness.two_threads import within
-from sim.kafka import SimTransport
 from sim.small_domain import Simulation, take
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.call_guard import CallGuard
+from totalorder.testing.kafka import SimTransport
 
 NAN = float("nan")
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from builders.delivery_input import Row, grant, stamped
-from sim.kafka import SimKafka, SimTransport
 
 from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Partition, Record
@@ -16,6 +15,7 @@ from totalorder.sequencer.wire.stamps_codec import encode_stamps
 from totalorder.subscriber.delivery.effects import PauseEvents, ReadEvents, ReadStamps, RereadStamps, ResumeEvents
 from totalorder.subscriber.delivery.event_partition import GONE
 from totalorder.subscriber.fetch.fetcher import DomainFetcher
+from totalorder.testing.kafka import SimKafka, SimTransport
 
 STAMPS, GRANTS, CUTS = (Partition(f"d.{topic}", 0) for topic in ("stamps", "grants", "cuts"))
 GRANT = grant("a", g=1, clock={"a": 0})

@@ -8,10 +8,10 @@ from contextlib import closing
 import pytest
 from consumer_groups.simulated import PLACES
 from live_delivery.domain import values
-from sim.kafka import SimCrash
 
 from totalorder import SqlitePositions
 from totalorder.kafka.transport import Partition
+from totalorder.testing.kafka import SimCrash
 
 
 class Switches:

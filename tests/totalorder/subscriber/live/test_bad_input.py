@@ -4,14 +4,15 @@ import numpy as np
 import pytest
 from kafka.errors import TopicAuthorizationFailedError
 from live_delivery.domain import LiveSimulation, drain, values
-from sim.kafka import SimTransport
-from sim.samplers import YEAR_MS, SimSampler
+from sim.samplers import YEAR_MS
 
 from totalorder.errors import Contradiction, Error
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.slice_author import Sample
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber import Lost
+from totalorder.testing.kafka import SimTransport
+from totalorder.testing.sampler import SimSampler
 
 A0 = Partition("a", 0)
 

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 from live_delivery.domain import LiveSimulation, drain, values
-from sim.kafka import SimTransport
 
 from totalorder.subscriber.live.schedule import StampSchedule
 from totalorder.subscriber.session.session import Session
+from totalorder.testing.kafka import SimTransport
 
 SLICE_S, SLICE_EVENTS = 0.01, 40
 

@@ -4,13 +4,13 @@ import random
 
 import pytest
 from live_delivery.domain import CutSimulation, LiveSimulation, drain, values
-from sim.kafka import SimTransport
 
 from totalorder.errors import SequencerUnavailable
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Retire, encode_request
 from totalorder.subscriber.delivery import budget
 from totalorder.subscriber.live.ordering import run_builder
+from totalorder.testing.kafka import SimTransport
 
 A0, CONTROL = Partition("a", 0), Partition("d.control", 0)
 

@@ -7,12 +7,12 @@ from contextlib import closing
 
 import pytest
 from live_delivery.domain import LiveSimulation, drain, values
-from sim.kafka import SimTransport
 
 from totalorder.errors import Contradiction, SettingsError
 from totalorder.sequencer.wire import stamps_codec
 from totalorder.subscriber import Position, SqlitePositions
 from totalorder.subscriber.session import startup
+from totalorder.testing.kafka import SimTransport
 
 OUTSIDE = r'Event outside kafka_topics: b\[0\]@0.*Add "b" to kafka_topics'
 

@@ -5,7 +5,6 @@ from collections import Counter
 import pytest
 from kafka.errors import OffsetOutOfRangeError
 from live_delivery.domain import LiveSimulation, drain, values
-from sim.kafka import SimTransport
 
 from totalorder.errors import Contradiction, EventsLost
 from totalorder.kafka.block import RecordBlock
@@ -14,6 +13,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.subscriber.fetch import shared
 from totalorder.subscriber.fetch.shared import FetchedEvents
+from totalorder.testing.kafka import SimTransport
 
 A0 = Partition("a", 0)
 

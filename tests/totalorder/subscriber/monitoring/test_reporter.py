@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from harness.logs import by_us
-from sim.kafka import SimTransport
 from sim.sequencer import Domain
 from sim.small_domain import Simulation, await_ready, take
 
@@ -14,6 +13,7 @@ from totalorder.errors import BrokerUnavailable, EventsLost, Fenced
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.subscriber import Changed, Event, Granted, Lost, Stalled, Subscriber, Wait
+from totalorder.testing.kafka import SimTransport
 
 
 class Recorder:

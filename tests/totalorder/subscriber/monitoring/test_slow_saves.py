@@ -6,11 +6,11 @@ from itertools import islice
 
 import pytest
 from live_delivery.domain import LiveSimulation
-from sim.kafka import SimTransport
 from sim.small_domain import Simulation, take
 
 from totalorder.subscriber import SqlitePositions
 from totalorder.subscriber.monitoring.slow_saves import BATCH_EVENTS, WINDOW_S
+from totalorder.testing.kafka import SimTransport
 
 SAVE_S = 0.1
 EVENTS = round(2.5 * WINDOW_S / SAVE_S)

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 from harness.logs import by_us
-from sim.kafka import SimTransport
 from sim.small_domain import Simulation
 
 from totalorder.kafka.kafka_python.domain_topics import TopicList
@@ -14,6 +13,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Retire, encode_request
 from totalorder.subscriber import Reader
 from totalorder.subscriber.monitoring.topic_checks import warn_of_unread
+from totalorder.testing.kafka import SimTransport
 
 Logged = Callable[[], list[str]]
 EXACT = "(names match exactly; use pattern= or --pattern for a regular expression)"

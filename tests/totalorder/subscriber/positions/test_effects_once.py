@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any, Self
 
 import pytest
-from sim.kafka import SimTransport
 from sim.small_domain import Simulation
 from sqlalchemy import Connection, create_engine
 
@@ -23,6 +22,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Event, SqlitePositions
 from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions
 from totalorder.subscriber.positions.store import PositionStore
+from totalorder.testing.kafka import SimTransport
 
 pytestmark = pytest.mark.slow
 

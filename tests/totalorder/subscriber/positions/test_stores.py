@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 import sqlalchemy
 from harness.postgres import NotFound, postgres
-from sim.kafka import SimCrash
 from sim.receipts import receipts_of
 from sim.small_domain import Simulation, await_ready
 from waiting import BOUND_S, wait_until
@@ -25,6 +24,7 @@ from totalorder.subscriber.positions.kafka_log import KafkaPositionLog
 from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions
 from totalorder.subscriber.positions.store import Holder
 from totalorder.subscriber.positions.store_sync import StoreSync
+from totalorder.testing.kafka import SimCrash
 
 pytestmark = pytest.mark.may_skip("PostgreSQL is not installed")  # CI installs it only after `make test`.
 

@@ -3,12 +3,12 @@
 import json
 
 import pytest
-from sim.kafka import SimCrash
 from sim.receipts import receipts_of
 from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import stamps_partition
+from totalorder.testing.kafka import SimCrash
 
 POSITIONS = Partition("d.positions", stamps_partition("s", 2))
 

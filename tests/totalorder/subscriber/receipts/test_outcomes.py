@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 from live_delivery.domain import CutSimulation, drain, values
 from sim.audits import DuckAuditor, ask_all
-from sim.kafka import SimCrash
 from sim.lineage import lineage_of
 from sim.receipts import receipts_of
 from sim.small_domain import await_ready, take
@@ -24,6 +23,7 @@ from totalorder.subscriber.live.ordering.machine import LiveMachine
 from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.live.unconfirmed import Unconfirmed
 from totalorder.subscriber.payloads import json
+from totalorder.testing.kafka import SimCrash
 
 BOUND_S = 30
 QUICKLY = Retry(times=3, first_s=0.001)

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
-from sim.kafka import SimKafka, SimTransport
 from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import BrokerUnavailable, Fenced
 from totalorder.kafka.compacted import read_compacted_to_end
 from totalorder.kafka.transport import Partition, Record
 from totalorder.subscriber import Event, Lost, Reader
+from totalorder.testing.kafka import SimKafka, SimTransport
 
 AT = Partition("saved", 0)
 

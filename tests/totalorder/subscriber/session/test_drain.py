@@ -6,12 +6,12 @@ import random
 from typing import Any
 
 import pytest
-from sim.kafka import SimTransport
 from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.transport import Partition, Record
 from totalorder.subscriber import Event, Subscriber
+from totalorder.testing.kafka import SimTransport
 
 
 def drained(subscriber: Subscriber[Any]) -> list[Any]:

@@ -6,9 +6,9 @@ from datetime import UTC, datetime
 
 import pytest
 from live_delivery.domain import LiveSimulation, drain, values
-from sim.kafka import SimCrash
 
 import totalorder as to
+from totalorder.testing.kafka import SimCrash
 
 
 @pytest.fixture

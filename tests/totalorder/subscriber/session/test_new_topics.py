@@ -11,7 +11,6 @@ from types import SimpleNamespace
 
 import pytest
 from sim.audits import DuckAuditor, ask_all
-from sim.kafka import SimCrash, SimTransport
 from sim.lineage import lineage_of
 from sim.recovery import recover
 from sim.small_domain import Simulation
@@ -22,6 +21,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import decode_saved
 from totalorder.sinks.schema import TABLES
+from totalorder.testing.kafka import SimCrash, SimTransport
 
 PATTERN = "a|new.*"
 

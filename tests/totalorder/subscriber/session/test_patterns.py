@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 from harness.logs import by_us
-from sim.kafka import SimTransport
 from sim.small_domain import Simulation, take
 
 from totalorder.errors import BrokerUnavailable, Fenced, Rejected, SequencerUnavailable, SettingsError
@@ -16,6 +15,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Ended, Grant
 from totalorder.sequencer.wire.limits import MAX_KAFKA_TOPICS
 from totalorder.subscriber import AsyncSubscriber, Event, Reader, Retry, Subscriber
+from totalorder.testing.kafka import SimTransport
 
 
 def subscriber_of(

@@ -4,11 +4,11 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
-from sim.kafka import SimTransport
 from sim.small_domain import Simulation
 
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.session.reservation_sizer import ReservationSizer
+from totalorder.testing.kafka import SimTransport
 
 EVENTS, EACH_S = 2_000, 0.001
 

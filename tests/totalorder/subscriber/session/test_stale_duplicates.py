@@ -5,13 +5,13 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from sim.kafka import SimCrash, SimTransport
 from sim.small_domain import Simulation
 
 from totalorder.errors import BrokerUnavailable, Contradiction, SubscriptionEnded
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.control import Skipped, decode_answer
 from totalorder.subscriber import Lost, Reader, Subscriber
+from totalorder.testing.kafka import SimCrash, SimTransport
 
 GRANTS = Partition("d.grants", 0)
 

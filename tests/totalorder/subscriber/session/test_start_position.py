@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 from harness.logs import by_us
-from sim.kafka import SimCrash, SimTransport
 from sim.receipts import receipts_of
 from sim.small_domain import Simulation, take
 
 from totalorder.errors import EventsLost, Fenced, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Partition, Record
 from totalorder.subscriber import Event, Lost, Position, Reader, Subscriber, parse_position
+from totalorder.testing.kafka import SimCrash, SimTransport
 
 
 def history(rounds: int = 10, **domain: object) -> Simulation:

@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
-from sim.kafka import SimCrash, SimTransport
 from sim.small_domain import Simulation, await_ready, take
 
 from totalorder.errors import BrokerUnavailable, Fenced, SequencerUnavailable, SubscriptionEnded, WireError
@@ -12,6 +11,7 @@ from totalorder.kafka.transport import Partition
 from totalorder.sequencer.wire.control import Ended, Unsubscribe, decode_answer, encode_request
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.subscriber import Event, Subscriber
+from totalorder.testing.kafka import SimCrash, SimTransport
 
 
 class Stalling(SimTransport):

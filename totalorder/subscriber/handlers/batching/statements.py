@@ -13,15 +13,17 @@ class Effect(Enum):
 
     NONE = auto()
     SUBTRANSACTION = auto()
-    """It starts one of SQLAlchemy's savepoints."""
+    """It starts one of the library's savepoints."""
     STATE = auto()
     """It may change settings or the schema, or create something that lasts until the commit."""
     COMMIT = auto()
 
 
+OWN_SAVEPOINT = "sa_savepoint_"
+"""How the names of SQLAlchemy's savepoints start. It ends each before the handler returns, and so does Django."""
 _WORD = re.compile(r"\w+")
 _QUOTED = re.compile(r"""'[^']*+'|"[^"]*+"|(\$\w*\$).*?\1|--[^\n]*+|/\*.*?\*/""", re.DOTALL)
-_START = re.compile(r"(?:\A|;)[\s(]*+(\w+)(\s+(?:to\s+)?(?:savepoint\s+)?sa_savepoint_)?")
+_START = re.compile(rf"(?:\A|;)[\s(]*+(\w+)(\s+(?:to\s+)?(?:savepoint\s+)?{OWN_SAVEPOINT})?")
 _PLAIN = frozenset(("select", "insert", "update", "delete", "merge", "replace", "with", "values", "table", "show"))
 _HARMLESS = _PLAIN | {"notify", "lock"}
 _HIDDEN_STATE = re.compile(r"\bset_config\b|\binto\s+(?:local\s+|global\s+)?temp(?:orary)?\b|\bpg_temp\b")

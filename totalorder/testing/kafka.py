@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 
 import numpy as np
+import numpy.typing as npt
 
 from totalorder.errors import Error, EventsLost
 from totalorder.kafka.transport import Partition, Record
@@ -129,7 +130,7 @@ class SimKafka:
         id_ = partition.topic_id or self.ids.get(partition.topic, "")
         return self.history.get(partition._replace(topic_id=id_), [])
 
-    def offsets_at(self, asked: Sequence[tuple[str, int]], time_ms: int) -> np.ndarray:
+    def offsets_at(self, asked: Sequence[tuple[str, int]], time_ms: int) -> npt.NDArray[np.int64]:
         """Return each partition's first offset with at least this timestamp, or -1. Open transactions count."""
         logs = [self.logs.get(Partition(*at), []) for at in asked]
         return np.array([next((one.offset for one in log if one.timestamp_ms >= time_ms), -1) for log in logs])
@@ -188,7 +189,7 @@ class SimTransport:
         self.silent_s = 0.0
         self.sent: list[str] = []
 
-    def partitions(self, topic: str, *, once: bool = False) -> int:
+    def partitions(self, topic: str, *, once: bool = False) -> int:  # noqa: ARG002
         return self.kafka.topics.get(topic, 0)
 
     def topic_id(self, topic: str) -> str:
@@ -201,7 +202,7 @@ class SimTransport:
     def beginning_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
         return {partition: self.kafka.begin(partition) for partition in partitions}
 
-    def end_offsets(self, partitions: Iterable[Partition], *, once: bool = False) -> dict[Partition, int]:
+    def end_offsets(self, partitions: Iterable[Partition], *, once: bool = False) -> dict[Partition, int]:  # noqa: ARG002
         return {partition: self.kafka.end(partition) for partition in partitions}
 
     def offsets_at(self, partitions: Iterable[Partition], time_ms: int) -> dict[Partition, int]:
@@ -289,7 +290,7 @@ class SimTransport:
         value: bytes | None,
         *,
         headers: Sequence[tuple[str, bytes | None]] = (),
-        timeout_s: float | None = None,
+        timeout_s: float | None = None,  # noqa: ARG002
     ) -> int:
         assert not self.closed
         if partition.topic in self.refused:

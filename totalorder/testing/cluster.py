@@ -1,0 +1,169 @@
+"""A SimKafka and its job that any thread may use, and the Kafka clients of one Subscriber on them."""
+
+import random
+import re
+import threading
+import time
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.kafka.transport import Partition, Record
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.subscriber import Subscriber
+from totalorder.subscriber.standby.election import key_of
+from totalorder.testing.job import HEARTBEAT_MS, DomainSettings, SimJob
+from totalorder.testing.kafka import SimCrash, SimKafka, SimTransport
+
+_WAIT_S = 0.01
+"""The longest wait of a poll. A live subscriber has two clients, and waits in only one."""
+_RECORDS_AT_ONCE = 500
+
+
+class Cluster:
+    """The job runs in the thread of whichever client polls next. Hold `changed` to use `kafka` or `job`."""
+
+    def __init__(self, domain: str) -> None:
+        self.changed, self.kafka = threading.Condition(), SimKafka()
+        self.job = SimJob(self.kafka, DomainSettings(name=domain, stamps_partitions=1), [], time_ms=_now_ms())
+        self.subscribers = 0
+        """How many have started so far."""
+        self._sampled = -1, 0
+        """The number of records before the job's last run, and the time of that run."""
+
+    def run_job(self) -> None:
+        """Run a batch if anything was written, or else write a heartbeat if one is due."""
+        with self.changed:
+            moment, now_ms = self.kafka.moment, _now_ms()
+            if moment != self._sampled[0] or now_ms >= self._sampled[1] + HEARTBEAT_MS:
+                self.job.time_ms, self._sampled = now_ms, (moment, now_ms)
+                if self.job.run():
+                    self.changed.notify_all()
+
+    def sample(self) -> None:
+        """Put everything that was written so far before all later records in the order."""
+        with self.changed:
+            self.job.time_ms = _now_ms()
+            self.job.look()
+            self.changed.notify_all()
+
+    def append(self, partition: Partition, **fields: Any) -> int:
+        """Write a record, and return its offset."""
+        with self.changed:
+            self.changed.notify_all()
+            return self.kafka.append(partition, **{"timestamp_ms": _now_ms(), **fields})
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+class Clients:
+    """The MemoryClients of one Subscriber. After `is_crashed` is set, its polls and writes raise SimCrash."""
+
+    def __init__(self, cluster: Cluster, subscriber_id: str) -> None:
+        self.cluster, self.election_key = cluster, key_of(subscriber_id)
+        self.is_crashed = False
+        self.subscriber: Subscriber[Any] | None = None
+
+    def note_open(self, subscriber: Subscriber[Any]) -> None:
+        """See MemoryClients."""
+        self.subscriber = subscriber
+        self.cluster.subscribers += 1
+
+    def transport(self) -> SimTransport:
+        """See MemoryClients."""
+        return _Transport(self)
+
+    def domain_ends(self) -> "_DomainEnds":
+        """See MemoryClients."""
+        return _DomainEnds(self.cluster)
+
+    def log_reader(self) -> "_LogReader":
+        """See MemoryClients."""
+        return _LogReader(self.cluster)
+
+    def log_writer(self, partition: Partition) -> "_LogWriter":
+        """See MemoryClients."""
+        return _LogWriter(self.cluster, partition)
+
+
+class _Transport(SimTransport):
+    def __init__(self, clients: Clients) -> None:
+        self._clients, self._cluster = clients, clients.cluster
+        kafka, run_job = self._cluster.kafka, self._cluster.run_job
+        super().__init__(kafka, random.Random(0), lambda _: run_job(), most=_RECORDS_AT_ONCE, fair=True)
+
+    def _is_killed(self) -> bool:
+        return self._clients.is_crashed
+
+    def poll(self, timeout_s: float) -> list[Record]:
+        with self._cluster.changed:
+            if (records := super().poll(0)) or timeout_s <= 0:
+                return records
+            self._cluster.changed.wait(min(timeout_s, _WAIT_S))
+            return super().poll(0)
+
+    def send(
+        self,
+        partition: Partition,
+        key: bytes | None,
+        value: bytes | None,
+        *,
+        headers: Sequence[tuple[str, bytes | None]] = (),
+        timeout_s: float | None = None,  # noqa: ARG002
+    ) -> int:
+        """A crashed process still ends its turn, so that a standby need not wait for its silence."""
+        with self._cluster.changed:
+            if self._clients.is_crashed and key != self._clients.election_key:
+                raise SimCrash
+            return self._cluster.append(partition, key=key, value=value, headers=headers)
+
+
+class _Client:
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._kafka = cluster, cluster.kafka
+
+    def close(self) -> None:
+        """There is no connection."""
+
+
+class _DomainEnds(_Client):
+    def ends(self, topics: Collection[str], pattern: str | None, _topic_by: str) -> dict[Source, int]:
+        with self._cluster.changed:
+            names = [name for name in self._cluster.job.event_topics if name in topics or _matches(pattern, name)]
+            counts, ids = self._kafka.topics, self._kafka.ids
+            partitions = [Partition(name, number, ids[name]) for name in names for number in range(counts[name])]
+            return {at.source: self._kafka.end(at) for at in partitions}
+
+    def first_records(self, ranges: Mapping[Source, tuple[int, int]]) -> dict[Source, int]:
+        """Every offset has a record."""
+        return {source: begin for source, (begin, _) in ranges.items()}
+
+
+def _matches(pattern: str | None, name: str) -> bool:
+    return pattern is not None and re.fullmatch(pattern, name) is not None
+
+
+class _LogReader(_Client):
+    def ends(self, partitions: Collection[NamedPartition]) -> dict[NamedPartition, int]:
+        return {at: self._kafka.end(Partition(*at)) for at in partitions}
+
+    def follow(self, partition: NamedPartition, offset: int) -> list[Record]:
+        at = Partition(*partition)
+        with self._cluster.changed:
+            self._cluster.changed.wait_for(lambda: self._kafka.end(at) > offset, 10 * _WAIT_S)
+            return self._kafka.records(at, offset, _RECORDS_AT_ONCE)
+
+
+class _LogWriter(_Client):
+    def __init__(self, cluster: Cluster, partition: Partition) -> None:
+        super().__init__(cluster)
+        self._partition = partition
+        self.reached: int | None = None
+
+    def send(self, value: bytes, *, key: bytes) -> None:
+        self.reached = self._cluster.append(self._partition, key=key, value=value) + 1
+
+    def await_acknowledged(self, timeout_s: float) -> None:
+        """A write is durable at once."""

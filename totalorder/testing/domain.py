@@ -1,0 +1,286 @@
+"""`MemoryDomain`: a domain in memory, for the application's own Subscriber."""
+
+import asyncio
+import inspect
+import re
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, Self
+
+from totalorder.errors import Error, SettingsError, StateError, SyncTimeout
+from totalorder.kafka.transport import Partition
+from totalorder.subscriber import Subscriber
+from totalorder.subscriber.api.dead_letter import ParkedEvent
+from totalorder.subscriber.in_memory import DOMAINS, SCHEME
+from totalorder.subscriber.options import Options
+from totalorder.subscriber.standby.forwarder import is_database
+from totalorder.subscriber.validation import check_count, check_name, check_seconds
+from totalorder.testing.cluster import Clients, Cluster
+from totalorder.testing.events import Headers, encoded, encoded_headers
+from totalorder.testing.kafka import SimCrash
+
+_TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
+_NOT_SIMULATED = ("group_id", "export", "federation", "transport", "live_transport")
+_USE_LOCAL = "Test that with a LocalDomain, which runs Kafka and the job"
+_CHECK_S = 0.005
+
+
+class MemoryDomain:
+    """Kafka and a sequencer in memory. It needs no Java, no extra and no network.
+
+        with MemoryDomain(domain="shop") as domain:
+            domain.publish("orders", {"id": 1})
+            domain.run_until_idle(lambda: serve(domain.bootstrap_servers))
+
+    A Subscriber or AsyncSubscriber of this process uses it if it is given its `bootstrap_servers`. The engine, the
+    delivery and `run` are the real ones. Events are ordered as they were published, and retries do not wait. A Reader,
+    KafkaPositions, `group_id`, `export` and `federation` are refused. Any thread may call the methods.
+
+    Args:
+        topics: Topics to create at once. Others are created when they are published to or subscribed to by name.
+        domain: The domain's name.
+        partitions: The number of partitions of each topic.
+
+    Attributes:
+        domain: The domain's name.
+        bootstrap_servers: The address to give to a Subscriber. No other Kafka client can use it.
+
+    Raises:
+        SettingsError: A name or the number of partitions is invalid.
+    """
+
+    domain: str
+    bootstrap_servers: str
+
+    def __init__(self, topics: Iterable[str] = (), *, domain: str = "totalorder", partitions: int = 1) -> None:
+        check_name("test", domain)
+        check_count("partitions", partitions)
+        if isinstance(topics, str):
+            raise SettingsError(f"topics must be a list of names: {topics!r}", remedy='Write it like ["orders"]')
+        self.domain, self.bootstrap_servers = domain, SCHEME + secrets.token_hex(8)
+        self._cluster, self._partitions, self._published = Cluster(domain), partitions, 0
+        self._clients: list[Clients] = []
+        """Those of the subscribers that have not closed or crashed, including standbys."""
+
+        for topic in topics:
+            self._create(topic)
+        self._cluster.sample()
+        DOMAINS[self.bootstrap_servers] = self._connect
+
+    def close(self) -> None:
+        """Make the address invalid. Subscribers that are still open crash."""
+        DOMAINS.pop(self.bootstrap_servers, None)
+        self._crash_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    # --- topics -------------------------------------------------------------------------------------------------------
+
+    def publish(
+        self,
+        topic: str,
+        value: object = None,
+        *,
+        key: object = None,
+        headers: Headers = (),
+        partition: int = 0,
+        timestamp_ms: int | None = None,
+    ) -> int:
+        """Publish an event after all earlier ones.
+
+        Args:
+            topic: The topic.
+            value: As for `make_event`.
+            key: As for `make_event`. It does not choose the partition.
+            headers: As for `make_event`.
+            partition: The partition.
+            timestamp_ms: The Kafka timestamp. None is the current time.
+
+        Returns:
+            The event's offset.
+
+        Raises:
+            SettingsError: The topic or the partition is invalid, or a value cannot be encoded.
+        """
+        fields: dict[str, Any] = {"key": encoded(key), "value": encoded(value), "headers": encoded_headers(headers)}
+        if timestamp_ms is not None:
+            fields["timestamp_ms"] = timestamp_ms
+        if partition not in range(self._partitions):
+            raise SettingsError(f"No partition {partition!r} in {topic}", remedy="Give the domain more `partitions`")
+
+        with self._cluster.changed:
+            self._create(topic)
+            offset = self._cluster.append(Partition(topic, partition), **fields)
+            self._published += 1
+            self._cluster.sample()
+        return offset
+
+    def _create(self, topic: str) -> None:
+        with self._cluster.changed:
+            if topic not in self._cluster.job.event_topics:
+                self._check_new(topic)
+                self._cluster.kafka.create(topic, self._partitions)
+                self._cluster.job.event_topics.append(topic)
+
+    def _check_new(self, topic: str) -> None:
+        if not isinstance(topic, str) or not _TOPIC.fullmatch(topic):
+            remedy = "Use at most 249 letters, digits, '.', '_' and '-'"
+            raise SettingsError(f"Invalid topic name: {topic!r:.300}", remedy=remedy)
+        if topic in self._cluster.kafka.topics:
+            raise SettingsError(f"Topic is in use: {topic} exists, for another purpose", remedy="Use another name")
+
+    def create_dead_letter_topic(self, topic: str) -> None:
+        """Create a topic for the argument `park` of `run`, as `totalorder parked create` does."""
+        with self._cluster.changed:
+            if topic not in self._cluster.kafka.policies:
+                self._check_new(topic)
+                self._cluster.kafka.create(topic, 1)
+                self._cluster.kafka.policies[topic] = "compact"
+
+    def parked(self, topic: str) -> list[ParkedEvent]:
+        """Return the events that are parked in a dead-letter topic.
+
+        Each has the event's `key`, `value` and `headers`. Its `about` has `topic`, `offset`, `attempts` and `error`.
+
+        Raises:
+            SettingsError: There is no such dead-letter topic.
+        """
+        with self._cluster.changed:
+            if topic not in self._cluster.kafka.policies:
+                remedy = "Call create_dead_letter_topic() before the service starts"
+                raise SettingsError(f"Dead-letter topic does not exist: {topic!r}", remedy=remedy)
+            latest = {record.key: record for record in self._cluster.kafka.ever(Partition(topic, 0))}
+        return [ParkedEvent.read(record) for record in latest.values() if record.value is not None]
+
+    # --- subscribers --------------------------------------------------------------------------------------------------
+
+    def _connect(self, options: Options) -> Clients:
+        refused = options.changed(*_NOT_SIMULATED)
+        if not options.id:
+            refused.append("a Reader")
+        if options.positions is not None and not is_database(options.positions):
+            refused.append("KafkaPositions")
+        if refused:
+            raise SettingsError(f"A MemoryDomain cannot simulate {refused[0]}", remedy=_USE_LOCAL)
+        if options.domain != self.domain:
+            raise SettingsError(
+                f"Wrong domain: the Subscriber has {options.domain!r}, and the MemoryDomain is named {self.domain!r}",
+                remedy="Give both the same `domain`",
+            )
+
+        clients = Clients(self._cluster, options.id)
+        with self._cluster.changed:
+            for topic in options.topics if isinstance(options.topics, list | tuple | set | frozenset) else ():
+                self._create(topic)
+            self._clients.append(clients)
+        return clients
+
+    def _running(self) -> list[Subscriber[Any]]:
+        """Return the subscribers that have started, and have not stopped, failed or crashed."""
+        with self._cluster.changed:
+            started = [clients.subscriber for clients in self._clients if clients.subscriber is not None]
+        return [one for one in started if not (one._closed or one.stopped or one._guard.failure)]
+
+    def wait_until_idle(self, timeout_s: float = 30.0) -> None:
+        """Wait until every running subscriber has handled all events, including those that its handlers publish.
+
+        Use it for services that run in other threads. In their own event loop, await the subscriber's `sync` instead.
+
+        Raises:
+            StateError: No subscriber is running.
+            SyncTimeout: A subscriber has not finished within `timeout_s`.
+        """
+        check_seconds("timeout_s", timeout_s)
+        if not (subscribers := self._running()):
+            raise StateError("No subscriber is running", remedy="Start the service first, or call run_until_idle()")
+        self._sync(subscribers, time.monotonic() + timeout_s)
+
+    def _sync(self, subscribers: list[Subscriber[Any]], deadline: float) -> None:
+        published = -1
+        while published != self._published:
+            if (left_s := deadline - time.monotonic()) <= 0:
+                raise SyncTimeout("The service is not idle: events are still being published", remedy="Find the loop")
+            published = self._published
+            for subscriber in subscribers:
+                subscriber.sync(round(left_s, 1) or left_s)
+
+    def run_until_idle(self, service: Callable[[], object], *, crash: bool = False, timeout_s: float = 30.0) -> None:
+        """Call a service's function, and stop its subscribers once they have handled all events.
+
+        Call it again to restart the service.
+
+        Args:
+            service: A function or coroutine function that opens a subscriber, and returns when that has stopped. It
+                runs in the calling thread. Its errors propagate.
+            crash: Whether to end with `crash` instead of a graceful stop.
+            timeout_s: How long the subscribers may take.
+
+        Raises:
+            StateError: The function has not opened a subscriber of this domain.
+            SyncTimeout: A subscriber has not finished within `timeout_s`. It has crashed.
+        """
+        check_seconds("timeout_s", timeout_s)
+        ended, others = threading.Event(), self._cluster.subscribers
+        with ThreadPoolExecutor(1, "totalorder-testing") as pool:
+            ending = pool.submit(self._end_when_idle, ended, time.monotonic() + timeout_s, crash=crash)
+            try:
+                _call(service)
+            except* SimCrash:
+                pass
+            finally:
+                ended.set()
+        ending.result()
+        if self._cluster.subscribers == others:
+            raise StateError(
+                "The service has not opened a subscriber of this MemoryDomain",
+                remedy="Give its Subscriber the domain's `bootstrap_servers`",
+            )
+
+    def _end_when_idle(self, ended: threading.Event, deadline: float, *, crash: bool) -> None:
+        while not ended.wait(_CHECK_S):
+            try:
+                if subscribers := self._running():
+                    self._sync(subscribers, deadline)
+                elif time.monotonic() >= deadline:
+                    raise SyncTimeout("The service has not ended", remedy="Make it return when its subscriber stops")
+            except SyncTimeout:
+                self._crash_all()
+                raise
+            except Error:  # the service has ended or failed, and raises its own error
+                continue
+
+            if subscribers and crash:
+                self._crash_all()
+            for subscriber in () if crash else subscribers:
+                with suppress(Error):
+                    subscriber.stop(drain=True)
+
+    def crash(self) -> None:
+        """Kill every open subscriber, as `kill -9` would: it saves nothing more to Kafka.
+
+        It ends at its next request to Kafka, with an exception that `run_until_idle` absorbs. In a handler, this call
+        raises that exception itself, so the handler's transaction rolls back.
+        """
+        subscribers = self._running()
+        self._crash_all()
+        if any(subscriber._guard.is_handling for subscriber in subscribers):
+            raise SimCrash
+
+    def _crash_all(self) -> None:
+        with self._cluster.changed:
+            while self._clients:
+                self._clients.pop().is_crashed = True
+            self._cluster.changed.notify_all()
+
+
+def _call(service: Callable[[], object]) -> None:
+    if inspect.iscoroutine(result := service()):
+        asyncio.run(result)
