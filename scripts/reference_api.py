@@ -8,6 +8,7 @@ import inspect
 import re
 import textwrap
 from collections.abc import Iterator
+from importlib import import_module
 from types import ModuleType
 from typing import Any
 
@@ -32,6 +33,7 @@ SECTIONS = {
     "Position stores": (
         "SqlitePositions",
         "SqlAlchemyPositions",
+        "DjangoPositions",
         "KafkaPositions",
         "KafkaTransaction",
         "PositionStore",
@@ -44,6 +46,12 @@ SECTIONS = {
     "DataFrames": ("spark.register",),
     "Relay clients": ("RelayReader", "AsyncRelayReader"),
     "Edge groups": ("EdgeGroup", "EdgeEvent", "Missed", "Place", "Uplink"),
+    "Testing a service": (
+        "testing.make_event",
+        "testing.MemoryDomain",
+        "testing.check_handler",
+        "testing.ReplicasDiffer",
+    ),
     "A domain or broker for tests": ("LocalDomain", "LocalBroker", "LocalCluster"),
 }
 TOP = """# Python API
@@ -96,8 +104,8 @@ def page() -> str:
 
 def named(name: str) -> Any:
     package, _, member = name.partition(".")
-    if package in ("cdc", "spark"):
-        return getattr(getattr(totalorder, package), member)
+    if package in ("cdc", "spark", "testing"):
+        return getattr(import_module(f"totalorder.{package}"), member)
     return getattr(totalorder if name in dir(totalorder) else totalorder.subscriber, name)
 
 

@@ -35,6 +35,7 @@ PACKAGES = (
     "totalorder.edge",
     "totalorder.cdc",
     "totalorder.spark",
+    "totalorder.testing",
     "totalorder.broker",
 )
 """Everything that these export is public."""

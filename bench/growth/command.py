@@ -9,13 +9,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
+from statistics import median_low
 
 import numpy as np
 
 from totalorder.bench.domain import Domain
 from totalorder.bench.harness.outcome import Outcome, Request, Table, progress
 from totalorder.bench.harness.plots import Panel, draw
-from totalorder.bench.harness.usage import best_of, timed
+from totalorder.bench.harness.usage import median_of, timed
 from totalorder.bench.workload import Workload
 from totalorder.sequencer.batch import Batch
 from totalorder.sequencer.state import State, decode_cold, decode_hot, encode_cold, encode_hot
@@ -134,9 +135,9 @@ def measure(scale: Scale) -> Point:
     domain = Domain(workload, min_subscriptions=1, events=_SETTLE + BATCH * (_REPEATS + 1))
     subscribing = _subscribe(domain, workload, scale)
     domain.run(domain.next_batch(_SETTLE))
-    batch_s, entries = min(_batch(domain) for _ in range(_REPEATS))
-    (hot, cold), save_s = best_of(_REPEATS, lambda: (encode_hot(domain.state.hot), encode_cold(domain.state.cold)))
-    recovered, recovery_s = best_of(_REPEATS, lambda: State(hot=decode_hot(hot), cold=decode_cold(cold)))
+    batch_s, entries = median_low(_batch(domain) for _ in range(_REPEATS))
+    (hot, cold), save_s = median_of(_REPEATS, lambda: (encode_hot(domain.state.hot), encode_cold(domain.state.cold)))
+    recovered, recovery_s = median_of(_REPEATS, lambda: State(hot=decode_hot(hot), cold=decode_cold(cold)))
     domain.state = recovered
     first_s, _ = _batch(domain)
     return Point(

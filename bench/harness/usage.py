@@ -22,13 +22,13 @@ def timed(work: Callable[[], T]) -> tuple[T, float]:
     return made, time.thread_time() - began
 
 
-def best_of(tries: int, work: Callable[[], T]) -> tuple[T, float]:
-    """Returns the last result and the shortest time of `tries` calls, since garbage collection slows down only some."""
-    made, least = timed(work)
-    for _ in range(tries - 1):
+def median_of(trials: int, work: Callable[[], T]) -> tuple[T, float]:
+    """Returns the last result and the median time of several calls."""
+    times = []
+    for _ in range(trials):
         made, seconds = timed(work)
-        least = min(least, seconds)
-    return made, least
+        times.append(seconds)
+    return made, sorted(times)[trials // 2]
 
 
 def descendants(pid: int) -> list[Any]:

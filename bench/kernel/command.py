@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from totalorder.bench.harness.outcome import Outcome, Request, Table, cell, progress
-from totalorder.bench.harness.usage import best_of
+from totalorder.bench.harness.usage import median_of
 from totalorder.bench.kernel.twin import PlainStamper
 from totalorder.bench.workload import SHAPES, Ints, Workload, co_subscriptions, sequencing_groups
 from totalorder.sequencer.kernel import Groups, Recency, stamp_run, warm
@@ -21,7 +21,7 @@ _REPEATS = 5
 
 
 def run(request: Request) -> Outcome:
-    """Measures CPU time for both shapes. The best repetition counts, because other load can only slow it down."""
+    """Measures CPU time for both shapes, as the median of several repetitions."""
     subscribers, events, twin_events = request.size.pick(
         smoke=(200, 2_000, 500), quick=(10_000, 200_000, 5_000), full=(10_000, 1_000_000, 20_000)
     )
@@ -57,11 +57,11 @@ def _measured(members: list[Ints], events: Ints, twin_events: int) -> tuple[floa
     groups = _as_groups(members)
     warm()
     progress(f"  compiled kernel, {len(events):,} events, {_REPEATS} times")
-    entries, seconds = best_of(_REPEATS, lambda: _stamped(groups, events))
+    entries, seconds = median_of(_REPEATS, lambda: _stamped(groups, events))
     progress(f"  plain Python, {twin_events:,} events, {_REPEATS} times")
     plain = events[:twin_events].tolist()
     by_topic = dict(enumerate(peers.tolist() for peers in members))
-    _, twin_seconds = best_of(_REPEATS, lambda: _twin(by_topic, plain))
+    _, twin_seconds = median_of(_REPEATS, lambda: _twin(by_topic, plain))
     return len(events) / seconds, twin_events / twin_seconds, entries / len(events)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 COOKBOOK = Path(__file__).parents[2] / "docs/cookbook"
-SCRIPTS = sorted({path.name for path in COOKBOOK.glob("*.py")} - {"bank.py"})  # uvicorn runs the bank
+SCRIPTS = sorted({path.name for path in COOKBOOK.glob("*.py")} - {"bank.py", "test_bank.py"})  # for uvicorn and pytest
 
 
 @pytest.mark.parametrize("script", SCRIPTS)

@@ -51,6 +51,7 @@ def test_completion_offers_every_public_name() -> None:
     edge = {"EdgeEvent", "EdgeGroup", "Missed", "Place", "Uplink"}
     assert set(dir(totalorder)) == {
         *totalorder.__all__,
+        "DjangoPositions",
         "KafkaPositions",
         "KafkaTransaction",
         "SqlAlchemyPositions",

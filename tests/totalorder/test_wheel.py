@@ -1,5 +1,6 @@
 """A base install of the wheel has the files that the docs mention, and commands name the extra that they need."""
 
+import shutil
 import stat
 import zipfile
 from pathlib import Path
@@ -97,3 +98,17 @@ def test_fetching_jars_without_ivy_is_a_message(base: FreshPython) -> None:
 def test_base_commands_need_no_extra(base: FreshPython, words: list[str]) -> None:
     """They get as far as creating a client, which rejects the setting."""
     assert "Unknown Kafka client setting: kafka.akcs" in base.run("totalorder", *words, "--kafka", "akcs=1", code=2)
+
+
+def test_the_banks_tests_need_only_the_wheel_and_its_own_libraries(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    libraries = ("pytest", "httpx2", "fastapi", "aiokafka", "sqlalchemy[asyncio]", "aiosqlite")
+    python = FreshPython(tmp_path, "totalorder", also=libraries)
+    python.install_shared_wheel(tmp_path_factory)
+    python.environment |= {"PATH": str(python.bin), "JAVA_HOME": ""}
+    for name in ("bank.py", "test_bank.py"):
+        shutil.copy(ROOT / "docs/cookbook" / name, tmp_path)
+
+    assert "No module named 'numba'" in python.run("python", "-c", "import numba", code=1)
+    assert "4 passed" in python.run("python", "-m", "pytest", "-q", "test_bank.py")

@@ -444,13 +444,14 @@ def _consequence(job: JobStatus, delivery: DeliveryStatus) -> str:
     if delivery.state == "unknown":
         return "It is unknown whether live delivery continues"
     if delivery.state == "stopped" and job.standby_sampling:
-        return "Delivery has stopped at a backlog that only the job can order"
+        return "Delivery has stopped at an oversized slice that only the job can order"
     if delivery.state == "stopped":
         return "Delivery has stopped, because no standby sampler (`totalorder sample`) runs"
 
     continues = "Live delivery continues"
     if delivery.backlog_topics:
-        continues = f"Only the job can order a backlog of {few(delivery.backlog_topics, _NAMED)}. Other topics continue"
+        named = few(delivery.backlog_topics, _NAMED)
+        continues = f"Only the job can order an oversized slice of {named}. Other topics continue"
     left_s = delivery.limits[0].left_s if delivery.limits else None
     if left_s is None:
         return continues

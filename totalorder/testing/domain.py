@@ -112,6 +112,8 @@ class MemoryDomain:
         """
         fields: dict[str, Any] = {"key": encoded(key), "value": encoded(value), "headers": encoded_headers(headers)}
         if timestamp_ms is not None:
+            if type(timestamp_ms) is not int:
+                raise SettingsError(f"Invalid timestamp_ms: {timestamp_ms!r}", remedy="Pass whole milliseconds")
             fields["timestamp_ms"] = timestamp_ms
         if partition not in range(self._partitions):
             raise SettingsError(f"No partition {partition!r} in {topic}", remedy="Give the domain more `partitions`")

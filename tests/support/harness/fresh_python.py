@@ -54,12 +54,14 @@ def installed(name: str) -> bool:
 class FreshPython:
     """A virtual environment in `root`/venv that has pip, the build tools and what `requirement` needs, as links."""
 
-    def __init__(self, root: Path, requirement: str, *, has_compiler: bool = True) -> None:
+    def __init__(self, root: Path, requirement: str, *, also: tuple[str, ...] = (), has_compiler: bool = True) -> None:
+        """`also` names further packages to install."""
         self.root = self.folder = root
         venv.create(root / "venv", with_pip=False)
         self.bin = root / "venv" / "bin"
         self.site = Path(sysconfig.get_path("purelib", vars={"base": str(root / "venv")}))
-        for name in {split_extras(one)[0] for one in needed_by(requirement)} - {"totalorder"} | TOOLS:
+        wanted = needed_by(requirement).union(also, *map(needed_by, also))
+        for name in {split_extras(one)[0] for one in wanted} - {"totalorder"} | TOOLS:
             self._link(importlib.metadata.distribution(name))
         pip = self.bin / "pip"
         pip.write_text(f'#!/bin/sh\nexec {self.bin}/python -m pip "$@"\n')

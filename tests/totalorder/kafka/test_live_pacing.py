@@ -124,10 +124,17 @@ def test_the_pause_is_short_only_where_a_slice_is_due(slice_due_pause_s, expecte
     assert pauses_s == expected_s
 
 
-def test_the_pause_is_long_only_after_a_slice_with_many_events():
-    limits = FetchLimits(wait_ms=0, pause_s=5, slice_due_pause_s=1, busy_pause_s=9)
-    pauses_s = [
-        limits.pause_after(records, has_slice=has_slice, is_slice_due=True)
-        for records, has_slice in [(3, True), (100, True), (100, False)]
-    ]
-    assert pauses_s == [5, 9, 1]
+@pytest.mark.parametrize(
+    ("records", "elapsed_s", "has_slice", "expected_s"),
+    [
+        pytest.param(20, 0.001, True, 0.005, id="few events"),
+        pytest.param(100, 1, True, 0.005, id="a burst after a quiet second"),
+        pytest.param(100, 0.01, False, 0.001, id="without their slice"),
+        pytest.param(60, 0.01, True, 0.02, id="6,000 events/s"),
+        pytest.param(120, 0.01, True, 0.015, id="12,000 events/s"),
+        pytest.param(300, 0.01, True, 0.01, id="30,000 events/s"),
+    ],
+)
+def test_a_busy_reader_pauses_until_a_fetch_pays(records, elapsed_s, has_slice, expected_s):
+    limits = FetchLimits(wait_ms=0, pause_s=0.005, slice_due_pause_s=0.001, busy_pauses_s=(0.01, 0.02))
+    assert limits.pause_after(records, elapsed_s, has_slice=has_slice, is_slice_due=True) == pytest.approx(expected_s)

@@ -114,7 +114,7 @@ def test_a_backlog_holds_up_only_the_subscriptions_of_its_topics():
 
     delivery = status.delivery
     assert (delivery.state, delivery.backlog_topics, delivery.waiting) == ("live_only", ("bulk",), ("keyed", "loader"))
-    assert "Only the job can order a backlog of bulk. Other topics continue" in status.problems[0].what
+    assert "Only the job can order an oversized slice of bulk. Other topics continue" in status.problems[0].what
 
 
 def test_a_clock_that_is_ahead_does_not_hide_a_standby_sampler():

@@ -19,7 +19,7 @@ _OUTCOMES = {
     "filtered": "filtered out",
     "unacknowledged": "delivered, but not acknowledged before its process closed",
     "unstarted": "not started before its process closed",
-    "skipped": "skipped, because compaction had removed it",
+    "skipped": "removed by compaction",
 }
 _STATES = {
     "waiting": "waiting",

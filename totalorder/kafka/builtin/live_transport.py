@@ -14,8 +14,8 @@ from totalorder.kafka.transport import Partition
 
 _PAUSE_S, _SLICE_DUE_PAUSE_S = 0.0055, 0.003
 """See FetchLimits. The next slice takes at least a sample's interval, so fetching sooner would only cost CPU time."""
-_BUSY_PAUSE_S = 0.011
-"""A fetch and its slices cost as much CPU time as 150 events. A busy reader halves that for 3 ms more latency."""
+_BUSY_PAUSES_S = 0.011, 0.02
+"""They save a quarter to a half of a busy reader's CPU time, and add 3 to 8 ms to its latency."""
 
 
 class BuiltinLiveTransport(BuiltinTransport):
@@ -56,7 +56,7 @@ class BuiltinLiveTransport(BuiltinTransport):
     def _pacing(self, kafka: Mapping[str, str]) -> dict[str, Any]:
         if (fixed_ms := plain_names(kafka).get(BACKOFF)) is not None:
             return {"pause_s": int(fixed_ms) / 1000}
-        pauses = {"pause_s": _PAUSE_S, "slice_due_pause_s": _SLICE_DUE_PAUSE_S, "busy_pause_s": _BUSY_PAUSE_S}
+        pauses = {"pause_s": _PAUSE_S, "slice_due_pause_s": _SLICE_DUE_PAUSE_S, "busy_pauses_s": _BUSY_PAUSES_S}
         return {**pauses, "staggers": True}
 
     def _confirm(self, topics: Collection[str]) -> bool:

@@ -10,8 +10,10 @@ from totalorder.kafka.config import client_settings
 IDLE_MS = 500
 """How long the broker holds a fetch while no records arrive. It then responds to the first byte."""
 _SHORTEST_MS, _LONGEST_MS, _PARTITION_MS = 5, 200, 0.2
-_BUSY_RECORDS = 32
-"""A reader of about 5,000 events/s gets so many with each fetch."""
+_BUSY_RECORDS, _BUSY_PER_S = 32, 5_000
+"""A reader is busy if a fetch has brought this many records, and they have arrived at this rate."""
+_RECORDS_PER_FETCH = 180
+"""A fetch and its slices cost as much CPU time as 150 events, so a busy reader waits for more than that."""
 _MAX_INT = (1 << 31) - 1
 
 
@@ -25,8 +27,8 @@ class FetchLimits:
     """The pause after a fetch that brought records, but few."""
     slice_due_pause_s: float | None = None
     """The pause instead, if the broker has a slice log and the fetch brought only events, whose slice is then due."""
-    busy_pause_s: float | None = None
-    """The pause instead, if the fetch brought a slice and many events."""
+    busy_pauses_s: tuple[float, float] | None = None
+    """The shortest and longest pause instead, if the fetch brought a slice and many events."""
     staggers: bool = False
     """Whether a far broker gets a second fetch. See `staggering`."""
     checks_names: bool = True
@@ -61,11 +63,17 @@ class FetchLimits:
                 )
         return cls(**(defaults | given))
 
-    def pause_after(self, records: int, *, has_slice: bool, is_slice_due: bool) -> float:
-        """Returns the pause after a fetch. `is_slice_due` is whether the slices of its events come from this broker."""
+    def pause_after(self, records: int, elapsed_s: float, *, has_slice: bool, is_slice_due: bool) -> float:
+        """Returns the pause after a fetch, which has ended `elapsed_s` after the previous one.
+
+        `is_slice_due` is whether the slices of its events come from this broker.
+        """
         if not has_slice:
             return self.slice_due_pause_s if is_slice_due and self.slice_due_pause_s is not None else self.pause_s
-        return self.busy_pause_s if records >= _BUSY_RECORDS and self.busy_pause_s is not None else self.pause_s
+        if self.busy_pauses_s is None or records < max(_BUSY_RECORDS, _BUSY_PER_S * elapsed_s):
+            return self.pause_s
+        shortest_s, longest_s = self.busy_pauses_s
+        return min(longest_s, max(shortest_s, elapsed_s * _RECORDS_PER_FETCH / records))
 
     def hold(self, partitions: int, *, is_idle: bool, unchanged_s: float) -> tuple[int, int]:
         """Returns for how many milliseconds the broker may hold a fetch, and how many bytes end that wait.

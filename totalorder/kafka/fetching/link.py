@@ -40,7 +40,7 @@ class Link:
         """A response that has not been handled. Handle it before the next request, whose response overwrites it."""
         self.asked_at = self.ready_at = -math.inf
         """When the last request was sent, and before when no other may be."""
-        self._serves_slices = False
+        self._serves_slices, self._paused_at = False, -math.inf
         self.expected_at = math.inf
         """From when the broker counts as silent."""
         self.failures, self.reason = 0, ""
@@ -77,7 +77,8 @@ class Link:
     def pause(self, now: float, records: int, *, has_slice: bool, at_most_s: float = math.inf) -> None:
         """Delays the next request after a fetch that brought all the records that the broker had."""
         self._serves_slices |= has_slice
-        pause_s = self._limits.pause_after(records, has_slice=has_slice, is_slice_due=self._serves_slices)
+        elapsed_s, self._paused_at = now - self._paused_at, now
+        pause_s = self._limits.pause_after(records, elapsed_s, has_slice=has_slice, is_slice_due=self._serves_slices)
         self.ready_at = max(self.ready_at, now + min(at_most_s, pause_s))
 
     def prepare(self, now: float) -> float | None:

@@ -125,4 +125,4 @@ def test_the_warning_names_a_slice_that_only_the_job_can_order(caplog):
         assert subscriber.poll(1) is None
         sim.write("a", "x")
     (message,) = warnings(caplog)
-    assert "its next events are in a backlog" in message
+    assert "its next events are in an oversized slice" in message

@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 import sqlalchemy
+from django.db import connections, transaction
+from harness.django_databases import use_database
 from harness.postgres import NotFound, postgres
 from sim.receipts import receipts_of
 from sim.small_domain import Simulation, await_ready
@@ -20,6 +22,7 @@ from totalorder.errors import AlreadyDone, Error, Fenced, NotCommitted, Settings
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Event, Lost, Position, PositionStore, SqlitePositions, Subscriber
 from totalorder.subscriber.positions import sqlalchemy as sqlalchemy_positions
+from totalorder.subscriber.positions.django import DjangoPositions
 from totalorder.subscriber.positions.kafka_log import KafkaPositionLog
 from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions
 from totalorder.subscriber.positions.store import Holder
@@ -39,10 +42,14 @@ class Shop:
         self.engine = sqlalchemy.create_engine(url or f"sqlite:///{path}")
         number = "SERIAL" if url else "INTEGER"
         self.change(f"CREATE TABLE IF NOT EXISTS effects (number {number} PRIMARY KEY, value TEXT)")
+        if kind == "django":
+            use_database("shop", self.engine.url)
 
     def store(self, **settings: bool) -> PositionStore:
         if self.kind == "sqlite":
             return SqlitePositions(self.path, **settings)
+        if self.kind == "django":
+            return DjangoPositions("shop", **settings)
         return SqlAlchemyPositions(self.engine, **settings)
 
     @contextmanager
@@ -50,6 +57,9 @@ class Shop:
         if self.kind == "sqlite":
             with closing(sqlite3.connect(self.path)) as connection, connection:
                 yield connection
+        elif self.kind == "django":
+            with transaction.atomic("shop"):
+                yield connections["shop"]
         else:
             with self.engine.begin() as engine_connection:
                 yield engine_connection
@@ -59,7 +69,10 @@ class Shop:
         for event in events:
             statement = "INSERT INTO effects (value) VALUES (:value)"
             values = {"value": event.value.decode() if isinstance(event, Event) and event.value else "lost"}
-            connection.execute(statement if self.kind == "sqlite" else sqlalchemy.text(statement), values)
+            if self.kind == "django":
+                connection.cursor().execute(statement.replace(":value", "%(value)s"), values)
+            else:
+                connection.execute(statement if self.kind == "sqlite" else sqlalchemy.text(statement), values)
 
     def commit(self, subscriber: Subscriber[Any], *events: Any, fails: bool = False) -> None:
         """Apply events and acknowledge the last one in one transaction.
@@ -112,15 +125,18 @@ def server() -> Iterator[Callable[[], str]]:
         pytest.skip(str(missing))
 
 
-@pytest.fixture(params=["sqlite", "sqlalchemy", "postgresql"])
+@pytest.fixture(
+    params=["sqlite", "sqlalchemy", "postgresql", "django", pytest.param("django postgresql", marks=pytest.mark.slow)]
+)
 def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
-    url = request.getfixturevalue("server")() if request.param == "postgresql" else ""
-    made = Shop(tmp_path / "shop.db", request.param, url)
+    url = request.getfixturevalue("server")() if "postgresql" in request.param else ""
+    made = Shop(tmp_path / "shop.db", request.param.split()[0], url)
     yield made
     made.engine.dispose()
+    connections.close_all()
 
 
-@pytest.fixture(params=["sqlite", "sqlalchemy"])
+@pytest.fixture(params=["sqlite", "sqlalchemy", "django"])
 def file(request: pytest.FixtureRequest, tmp_path: Path) -> Shop:
     """Provide a database that can be copied and locked as a whole."""
     return Shop(tmp_path / "shop.db", request.param)
@@ -799,7 +815,7 @@ def test_connection_to_another_file_is_reported(file: Shop, tmp_path: Path) -> N
     with pytest.raises(StoreUnavailable, match="the connection uses another database"):
         other.commit(mine, event)
     assert other.effects == []
-    file.commit(mine, event)
+    Shop(file.path, file.kind).commit(mine, event)
     assert file.effects == ["1"]
 
 
@@ -848,7 +864,7 @@ def test_misuse_is_reported(file: Shop, tmp_path: Path) -> None:
     event, other = polled(mine), polled(plain)
     wrong: list[tuple[Subscriber[Any], Any, Any, str]] = [
         (mine, event, None, "ack.event, within=connection"),
-        (mine, event, "x", "is not a sqlite3.Connection|is not a sqlalchemy.Connection"),
+        (mine, event, "x", "is not a sqlite3.Connection|is not a sqlalchemy.Connection|is not Django's connection"),
         (plain, other, "x", "Pass a position store"),
     ]
     for which, what, within, message in wrong:
