@@ -26,8 +26,6 @@ class Cluster:
     def __init__(self, domain: str) -> None:
         self.changed, self.kafka = threading.Condition(), SimKafka()
         self.job = SimJob(self.kafka, DomainSettings(name=domain, stamps_partitions=1), [], time_ms=_now_ms())
-        self.subscribers = 0
-        """How many have started so far."""
         self._sampled = -1, 0
         """The number of records before the job's last run, and the time of that run."""
 
@@ -69,7 +67,6 @@ class Clients:
     def note_open(self, subscriber: Subscriber[Any]) -> None:
         """See MemoryClients."""
         self.subscriber = subscriber
-        self.cluster.subscribers += 1
 
     def transport(self) -> SimTransport:
         """See MemoryClients."""

@@ -64,7 +64,7 @@ class MemoryDomain:
         self.domain, self.bootstrap_servers = domain, SCHEME + secrets.token_hex(8)
         self._cluster, self._partitions, self._published = Cluster(domain), partitions, 0
         self._clients: list[Clients] = []
-        """Those of the subscribers that have not closed or crashed, including standbys."""
+        """Those of every Subscriber so far, in the order of creation."""
 
         for topic in topics:
             self._create(topic)
@@ -74,7 +74,7 @@ class MemoryDomain:
     def close(self) -> None:
         """Make the address invalid. Subscribers that are still open crash."""
         DOMAINS.pop(self.bootstrap_servers, None)
-        self._crash_all()
+        self._crash()
 
     def __enter__(self) -> Self:
         return self
@@ -185,10 +185,9 @@ class MemoryDomain:
             self._clients.append(clients)
         return clients
 
-    def _running(self) -> list[Subscriber[Any]]:
-        """Return the subscribers that have started, and have not stopped, failed or crashed."""
-        with self._cluster.changed:
-            started = [clients.subscriber for clients in self._clients if clients.subscriber is not None]
+    def _running(self, first: int = 0) -> list[Subscriber[Any]]:
+        """Return the subscribers from this index on that have started, and have not stopped, failed or crashed."""
+        started = [each.subscriber for each in self._clients[first:] if each.subscriber and not each.is_crashed]
         return [one for one in started if not (one._closed or one.stopped or one._guard.failure)]
 
     def wait_until_idle(self, timeout_s: float = 30.0) -> None:
@@ -230,38 +229,43 @@ class MemoryDomain:
             SyncTimeout: A subscriber has not finished within `timeout_s`. It has crashed.
         """
         check_seconds("timeout_s", timeout_s)
-        ended, others = threading.Event(), self._cluster.subscribers
+        ended, first = threading.Event(), len(self._clients)
         with ThreadPoolExecutor(1, "totalorder-testing") as pool:
-            ending = pool.submit(self._end_when_idle, ended, time.monotonic() + timeout_s, crash=crash)
+            ending = pool.submit(self._end_when_idle, first, ended, time.monotonic() + timeout_s, crash=crash)
             try:
                 _call(service)
             except* SimCrash:
                 pass
             finally:
                 ended.set()
+                for subscriber in self._running(first):  # the service has left it open
+                    subscriber.stop()
+
         ending.result()
-        if self._cluster.subscribers == others:
+        if not any(clients.subscriber for clients in self._clients[first:]):
             raise StateError(
                 "The service has not opened a subscriber of this MemoryDomain",
                 remedy="Give its Subscriber the domain's `bootstrap_servers`",
             )
 
-    def _end_when_idle(self, ended: threading.Event, deadline: float, *, crash: bool) -> None:
+    def _end_when_idle(self, first: int, ended: threading.Event, deadline: float, *, crash: bool) -> None:
+        """End the subscribers from the index `first` on. Earlier ones run in other threads, and may publish too."""
         while not ended.wait(_CHECK_S):
             try:
-                if subscribers := self._running():
-                    self._sync(subscribers, deadline)
+                if own := self._running(first):
+                    self._sync(self._running(), deadline)
                 elif time.monotonic() >= deadline:
                     raise SyncTimeout("The service has not ended", remedy="Make it return when its subscriber stops")
             except SyncTimeout:
-                self._crash_all()
+                self._crash(first)
                 raise
             except Error:  # the service has ended or failed, and raises its own error
                 continue
 
-            if subscribers and crash:
-                self._crash_all()
-            for subscriber in () if crash else subscribers:
+            if own and crash:
+                self._crash(first)
+                continue
+            for subscriber in own:
                 with suppress(Error):
                     subscriber.stop(drain=True)
 
@@ -271,15 +275,14 @@ class MemoryDomain:
         It ends at its next request to Kafka, with an exception that `run_until_idle` absorbs. In a handler, this call
         raises that exception itself, so the handler's transaction rolls back.
         """
-        subscribers = self._running()
-        self._crash_all()
-        if any(subscriber._guard.is_handling for subscriber in subscribers):
+        self._crash()
+        if any(each.subscriber and each.subscriber._guard.is_handling for each in self._clients):
             raise SimCrash
 
-    def _crash_all(self) -> None:
+    def _crash(self, first: int = 0) -> None:
         with self._cluster.changed:
-            while self._clients:
-                self._clients.pop().is_crashed = True
+            for clients in self._clients[first:]:
+                clients.is_crashed = True
             self._cluster.changed.notify_all()
 
 

@@ -130,6 +130,10 @@ def test_a_service_in_another_thread_can_be_awaited(domain):
             domain.publish("a")
             domain.wait_until_idle(BOUND_S)
             assert len(seen) == count
+        domain.run_until_idle(service(domain, lambda _: None, id="other"), crash=True)
+        domain.publish("a")
+        domain.wait_until_idle(BOUND_S)
+        assert len(seen) == 4
         subscriber.stop()
         wait_until(lambda: not thread.is_alive(), "the service stops")
 
