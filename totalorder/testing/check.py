@@ -136,7 +136,7 @@ class _Comparison:
         events = [self._service.events[index] for index in indexes]
         lines = [f"Replicas differ with seed {seed}. These events show it:"]
         lines += [f"  events[{index}]: {_described(event)}" for index, event in zip(indexes, events, strict=True)]
-        lines += [*self._circumstances(indexes, schedule), *_differences(*self._found)]
+        lines += ["The results differ:", *_differences(*self._found), *self._circumstances(indexes, schedule)]
         is_reordered = schedule.ranks is not None
         remedy = "Make `keys` name every row that the handler reads or writes" if is_reordered else _NOT_DETERMINISTIC
 
@@ -162,10 +162,10 @@ def _described(event: Event) -> str:
 
 def _differences(expected: Outcome, found: Outcome | HandlerFailed) -> Iterator[str]:
     if isinstance(found, HandlerFailed):
-        yield f"Only in the second replica, {found.what}"
+        yield f"  only in the second replica: {found.what}"
         return
     if found.parked != expected.parked:
-        yield f"The first replica parked the events {expected.parked}, and the second {found.parked}."
+        yield f"  the first replica parked the events {expected.parked}, and the second {found.parked}"
 
     if isinstance(expected.state, list) and isinstance(found.state, list):
         first, second = Counter(map(repr, expected.state)), Counter(map(repr, found.state))
