@@ -140,7 +140,7 @@ class _Comparison:
         is_reordered = schedule.ranks is not None
         remedy = "Make `keys` name every row that the handler reads or writes" if is_reordered else _NOT_DETERMINISTIC
 
-        error = ReplicasDiffer("\n".join(lines), remedy=remedy)
+        error = ReplicasDiffer("\n".join(lines).removesuffix("."), remedy=remedy)
         error.seed, error.events = seed, events
         return error
 
