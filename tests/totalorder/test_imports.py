@@ -1,4 +1,4 @@
-"""Modules form no cycle, and directories stay small. `make lint` checks the layers, which pyproject.toml lists."""
+"""Modules form no cycle. `make lint` checks the layers, which pyproject.toml lists."""
 
 import ast
 import subprocess

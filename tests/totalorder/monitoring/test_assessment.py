@@ -95,7 +95,7 @@ def test_a_broker_comes_before_its_effects():
         ({}, "live_only", "Live delivery continues"),
         ({"heartbeat": Heartbeat(job=(10, OLD_MS))}, "stopped", "no standby sampler"),
         ({"heartbeat": Heartbeat(job=None, standby_ms=OLD_MS)}, "stopped", "no standby sampler"),
-        ({"backlog_slices": BacklogSlices(frozenset({"orders"}))}, "stopped", "at a backlog"),
+        ({"backlog_slices": BacklogSlices(frozenset({"orders"}))}, "stopped", "at an oversized slice"),
         ({"backlog_slices": BacklogSlices(is_complete=False)}, "unknown", "unknown whether"),
     ],
 )
