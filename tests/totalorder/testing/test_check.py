@@ -85,7 +85,9 @@ def test_a_write_that_depends_on_the_process_is_found():
     assert "crashed before the commit" in error.what
 
 
-@pytest.mark.parametrize(("park", "text"), [(False, "only in the second replica: the handler failed"), (True, "parked the events")])
+@pytest.mark.parametrize(
+    ("park", "text"), [(False, "only in the second replica: the handler failed"), (True, "parked the events")]
+)
 def test_a_failure_that_depends_on_the_order_is_found(park, text):
     def strict(event, connection):
         if "source" in event.payload:
