@@ -57,8 +57,11 @@ def shop(monkeypatch, server):
 @pytest.mark.parametrize(("driver", "mode"), [("psycopg", "sequential"), ("psycopg2", "threads")])
 def test_events_share_a_connection_but_not_a_transaction(shop, driver, mode):
     service, transactions = shop(driver, mode), set()
+    connected = threading.Barrier(8 if mode == "threads" else 1, timeout=BOUND_S)
 
     def then(at, connection):
+        if at < connected.parties:  # no connection is kept while another thread is connecting
+            connected.wait()
         transactions.add(connection.exec_driver_sql("SELECT txid_current()").scalar())
         if at == 20:
             connection.exec_driver_sql("SELECT 1 / 0")
