@@ -70,5 +70,7 @@ def test_subscribers_agree_and_the_audits_hold():
             command("lineage", "--domain", site, "-b", servers, "--tables", str(root), "--until-caught-up")
         command("audit", "--tables", str(root))
         *results, last = map(json.loads, command("audit", "--federation", deployment.direct, "--json").splitlines())
-        assert [result["verdict"] for result in results] == ["holds"] * 3
-        assert (results[1]["rows_examined"], last) == (2 * 270 + 180, {"without_slice_time": 0})
+        assert [result["verdict"] for result in results] == ["holds"] * 4
+        assert results[1]["rows_examined"] == 2 * 270 + 180
+        assert (last["without_slice_time"], last["not_checked"]) == (0, [])
+        assert set(last["tables_end_ms"]) == set(SITES)
