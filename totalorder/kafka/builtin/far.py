@@ -37,7 +37,11 @@ class FarMetadata(MetadataClient):
         self._starts_until = 0.0
 
     def _known_leaders(self, names: frozenset[str], left_s: float) -> Cluster:
-        return super()._known_leaders(names | self._own, left_s)
+        """Leaders that are still fresh also serve a request about fewer topics."""
+        names |= self._own
+        if self._leaders is not None and names <= self._leaders[0] and time.monotonic() < self._refresh_at_s:
+            return self._leaders[1]
+        return super()._known_leaders(names, left_s)
 
     def _own_topics(self, names: Collection[str]) -> Mapping[str, TopicMetadata]:
         """Return the own topics if they may stand in for a request about `names`."""

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Literal
 
 from totalorder.errors import EventsLost, HistoryLost, SettingsError
-from totalorder.kafka.scan import read_range
+from totalorder.kafka.scan import RangeCache, read_onward
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import KEY_EVERY, SliceLog, find_key
@@ -132,9 +132,7 @@ class HistoryCheck:
         def polled(records: list[Record]) -> None:
             self._others([record for record in records if record.topic != at.topic], bool(records))
 
-        def read(begin: int, end: int) -> list[tuple[int, bytes | None]]:
-            return [(one.offset, one.value) for one in read_range(self._transport, at, begin, end, polled)]
-
+        read = RangeCache(lambda begin, end: read_onward(self._transport, at, begin, end, polled))
         with suppress(EventsLost, SettingsError):  # a client that is not live needs no permission to read slices
             if not self._transport.partitions(at.topic):
                 return None

@@ -2,13 +2,14 @@
 
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from totalorder.errors import Error, EventsLost
 from totalorder.kafka.block import EMPTY, Fetched, RecordBlock, poll_blocks
 from totalorder.kafka.compacted import unread_yet
 from totalorder.kafka.live import HoleReporter, RestingTransport, truncated_by
 from totalorder.kafka.losses import CorruptRecords
-from totalorder.kafka.scan import read_range
+from totalorder.kafka.scan import RangeCache, read_onward
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.damage import Damage
 from totalorder.sequencer.wire.names import DomainTopics
@@ -96,7 +97,7 @@ class LiveFeed:
             return (reach is not None and key.at < end - reach) or self._is_before(key, before)
 
         try:
-            key = find_key(lambda begin, stop: self._values(log, begin, stop), first, end, accepts) if before else None
+            key = find_key(RangeCache(partial(self._read_onward, log)), first, end, accepts) if before else None
         except EventsLost:
             return  # retention or a deletion came in between
         self._log, self._is_log_paused, self.is_from_start = log, False, key is None
@@ -109,11 +110,11 @@ class LiveFeed:
         ends = zip(key.layout.sources, key.ends.tolist(), strict=True)
         return any(end < offsets.get(CONTROL if at.topic == self._names.control else at, 0) for at, end in ends)
 
-    def _values(self, log: Partition, begin: int, stop: int) -> list[tuple[int, bytes | None]]:
-        return [(record.offset, record.value) for record in self.read_range(log, begin, stop)]
-
     def read_range(self, partition: Partition, begin: int, stop: int) -> list[Record]:
         """Return a partition's records from offset `begin` up to `stop`. The log must not be open."""
+        return [record for record in self._read_onward(partition, begin, stop) if record.offset < stop]
+
+    def _read_onward(self, partition: Partition, begin: int, stop: int) -> list[Record]:
         deadline = self._clock() + self._timeout_s
 
         def polled(_: list[Record]) -> None:
@@ -123,7 +124,7 @@ class LiveFeed:
                 raise unread_yet(partition.topic, self._timeout_s, "outage_timeout_s")
 
         try:
-            return read_range(self._transport, partition, begin, stop, polled)
+            return read_onward(self._transport, partition, begin, stop, polled)
         except Error as error:
             if _is_denied(error):
                 raise self._denied(error) from error

@@ -205,6 +205,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
 
     def _check_there(self, start: Position, log: StampsScanner) -> None:
         """Raise SettingsError if `start` is after the last stamp, because events in between would be skipped."""
+        if start.g <= max(log.witnesses, default=0):
+            return  # the search has seen a batch that reaches it, which saves two round trips
         _, present = log.last_marks()
         is_known = present > 0 or not any(log.ends.values())
         if is_known and start.g > present:
