@@ -238,7 +238,7 @@ class _Trials:
         for row, other in (
             (Row("export", "An export's restart : other release, ms", "ms", 0.5, 0.2), "export-other"),
             (Row("direct", "A direct subscriber's restart : other release, ms", "ms", 0.5, 0.2), "direct-other"),
-            (Row("moving", "The same without standby=True, ms", "ms"), "direct-other"),
+            (Row("moving", "The same without standby=True, ms", "ms", 0.5, 0.2), "direct-other"),
         ):
             yield result_of(row, found[row.name], found.get(other, ()))
 

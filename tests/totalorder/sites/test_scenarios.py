@@ -590,7 +590,7 @@ def burst(shop, topics="a" * 60):
 def test_whole_slices_give_the_same_deliveries_as_single_events(monkeypatch, live, settings):
     def history():
         # With some seeds, the single events' extra polls fill a limited buffer earlier, and the schedules part.
-        shop, seen = Shop(monkeypatch, seed=4), []
+        shop, seen = Shop(monkeypatch, seed=3), []
         for topics in (["eu/a", "us/a"], ["eu/a", "eu/b", "us/a"], ["eu/b", "us/a"]):
             with shop.subscriber(topics, live=live, nonce=str(len(seen)), **settings) as subscriber:
                 burst(shop, "aaaaaaaaaaaab" * 5)

@@ -73,6 +73,10 @@ class Ownership(ABC):
 
     # --- taking over --------------------------------------------------------------------------------------------------
 
+    def look_at(self, site: str) -> "Future[list[Saved]]":
+        """Start reading the id's records at a site, without a claim."""
+        return self._directory.links.call(site, partial(self._exchange, None, site))
+
     def _claim(self, sites: set[str], *, after: int, resumes: bool, timeout_s: float) -> Saved | None:
         """Do `take_over` at these sites, and at all that the records there name."""
         directory = self._directory

@@ -51,6 +51,11 @@ class StoredPosition:
         row = self._store.claim(self._holder, None)  # generation 0 claims nothing
         return 0 if row is None else row.generation
 
+    def unclaimed(self) -> FederationPosition | None:
+        """Return the position in the id's row, which another process may still move. Call it before `claim`."""
+        row = self._store.claim(self._holder, None)
+        return None if row is None else FederationPosition.parse(row.position)
+
     def claim(self, process: Process) -> FederationPosition | None:
         """Make the process the owner of the row, and return its position, if there is a row. Raises Fenced."""
         self._holder = replace(self._holder, **process._asdict())

@@ -15,7 +15,7 @@ from totalorder.sequencer.wire.stamps import Source
 from totalorder.sites.core.lane import Lane
 from totalorder.sites.core.membership import last_slice_time
 from totalorder.sites.core.merge import Merge, Tolerance
-from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition
+from totalorder.sites.core.position import AFTER_ALL, UNKNOWN_G, Cursor, FederationPosition, Within
 from totalorder.sites.core.saved import SiteRead
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics
 from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory, at_site
@@ -46,6 +46,17 @@ class SiteWait(NamedTuple):
     site: str
     frontier_ms: int
     waited_s: float
+
+
+class _Origin(NamedTuple):
+    """The arguments of `KafkaLinks.follow`, which determine all that a stream yields."""
+
+    site: str
+    log: str
+    topics: frozenset[str]
+    g: int
+    within: Within | None
+    cursor: Cursor | None
 
 
 @dataclass
@@ -83,6 +94,8 @@ class MergedStream:
         self._capacity = (max_events + 1, max_bytes) if options.late_limits else (options.max_buffered, SITE_BYTES)
         """The events and the bytes at which a lane is full."""
         self._feeds: dict[str, _Feed] = {}
+        self._ahead: dict[_Origin, ThreadFollower] = {}
+        """The streams of `read_ahead`. Nothing has been taken from them."""
         self.news: deque[News] = deque()
         """Notifications for the callbacks."""
         self._tick_at = 0.0
@@ -164,6 +177,22 @@ class MergedStream:
 
     def begin(self, start: FederationPosition, schedule: Schedule) -> None:
         """Start merging after a position. The directory must be connected to the schedule's sites."""
+        self.merge = self.directory.merge = self._merge_after(start, schedule)
+
+    def read_ahead(self, start: FederationPosition, schedule: Schedule) -> None:
+        """Open the streams that `begin` would need for this position. It uses only those that it would open itself."""
+        merge = self._merge_after(start, schedule)
+        for site, topics in merge.topics.items():
+            self.directory.federation.site(site)
+            origin = self._origin(site, topics, merge.lanes.get(site))
+            self._ahead[origin] = self._links.follow(*origin)
+
+    def _origin(self, site: str, topics: frozenset[str], lane: Lane | None) -> _Origin:
+        if lane is None:
+            return _Origin(site, self._log(site), topics, UNKNOWN_G, None, None)
+        return _Origin(site, self._log(site), topics, *lane.start, lane.cursor)
+
+    def _merge_after(self, start: FederationPosition, schedule: Schedule) -> Merge:
         federation, membership = self.directory.federation, self.directory.membership
         start.check_federation(federation.name)
 
@@ -181,7 +210,7 @@ class MergedStream:
                     remedy='The site has different events now. Use start="earliest" or start="now"',
                 )
         merge.learn(membership)
-        self.merge = self.directory.merge = merge
+        return merge
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -191,6 +220,8 @@ class MergedStream:
             self._open_feeds(now)
         for site, feed in self._feeds.items():
             self._fill(site, feed, now)
+        while self._ahead:
+            self._ahead.popitem()[1].close()
 
     def peek(self) -> Lane | None:
         """Return the lane of the next item, or None if there is none yet. Raises the error of a site that is needed."""
@@ -227,10 +258,8 @@ class MergedStream:
         if feed.follower is None:
             if feed.error is not None or now < feed.retry_at:
                 return
-            start = lane.start if lane else (UNKNOWN_G, None)
-            feed.follower = self._links.follow(
-                site, self._log(site), feed.topics, *start, lane.cursor if lane else None
-            )
+            origin = self._origin(site, feed.topics, lane)
+            feed.follower = self._ahead.pop(origin, None) or self._links.follow(*origin)
         try:
             while (lane is None or self._has_room(lane)) and (update := feed.follower.take()) is not None:
                 is_news = lane is None or update.frontier_ms > lane.frontier_ms or bool(update.items)

@@ -11,16 +11,16 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from totalorder.errors import BrokerUnavailable, SettingsError, StateError
+from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError
 from totalorder.sites.core import growth
 from totalorder.sites.core.items import Item
 from totalorder.sites.core.lane import Lane
 from totalorder.sites.core.membership import NEVER
 from totalorder.sites.core.merge import Delivery
 from totalorder.sites.core.position import AFTER_ALL, FederationPosition
-from totalorder.sites.core.saved import Progress, Reservation, Saved, position_unknown
+from totalorder.sites.core.saved import Progress, Reservation, Saved, current, position_unknown
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics, remaining
-from totalorder.sites.session.directory import RETRY_S
+from totalorder.sites.session.directory import RETRY_S, WAIT_S
 from totalorder.sites.session.moving_home import MovingOwnership
 from totalorder.sites.session.ownership import FixedOwnership, Ownership
 from totalorder.sites.session.store import StoredPosition
@@ -37,6 +37,8 @@ _REFRESH_S = 5.0
 """How often the position is saved while nothing is acknowledged, and copied to the other sites."""
 _LIVE_SAVE_S = 0.2
 """With `live`, an acknowledgement returns at once, and is saved in the background within this time."""
+_GUESS_S = 3.0
+"""How long a start waits for the record at its home before it goes on without reading ahead."""
 _START_NOW = 'start="now" (--start now) discards all pending events and starts with new ones'
 
 
@@ -96,7 +98,10 @@ class Subscription:
             start.check_federation(self._directory.federation.name)
         self._check_room(topics)
         sites = {*topics, *self.stream.watched}
-        self._connect_first(sites)
+        self._directory.use(sites)
+        if start == "saved":
+            self._read_ahead(topics)
+        self._directory.connect(sites, timeout_s)
         self._check_file(topics)
         if self.stored is not None:
             members = self._directory.membership.members
@@ -119,15 +124,10 @@ class Subscription:
                 raise position_unknown(unknown[0])
             position = self.stream.locate(topics, self._options.initial if resumes else start)
 
-        if self.topics != topics:
-            self._directory.connect(sites, timeout_s)
         position = self._position = self._with_new_sites(position, topics, progress if resumes else None)
         self.stream.begin(position, self._schedule)
         if resumes and self._passed_ms:
             self.stream.merge.pass_over(self._passed_ms)
-        if self.ownership.is_fixed:
-            self.stream.read(self._links.now())
-        self._directory.connect(sites, timeout_s)
 
         self._passed_ms = self._passed_ms if resumes else 0
         if self.stored is not None:
@@ -136,15 +136,28 @@ class Subscription:
             self._append(topics)
         self._publish()
 
-    def _connect_first(self, sites: set[str]) -> None:
-        """A fixed home needs only its own site to resume, so the streams can start while the others are verified."""
-        directory, timeout_s = self._directory, self._options.start_timeout_s
-        if isinstance(self.ownership, FixedOwnership):
-            directory.use(sites)
-            directory.connect([self.ownership.home], timeout_s)
-            if sites <= directory.membership.members.keys():
-                return
-        directory.connect(sites, timeout_s)
+    def _read_ahead(self, topics: Topics) -> None:
+        """Open the streams where the id will probably resume, because the takeover needs many far round trips too.
+
+        This only guesses. The takeover decides the position, and meets any error again.
+        """
+        directory = self._directory
+        home = self.ownership.home or min(topics, key=directory.federation.ranks.__getitem__)
+        deadline = self._links.now() + min(_GUESS_S, self._options.start_timeout_s)
+        directory.poll()
+        records = self.ownership.look_at(home)
+        while not records.done() and not directory.is_skipped(home) and self._links.now() < deadline:
+            self._links.wait(WAIT_S)
+            directory.poll()
+        if not records.done():
+            return
+
+        directory.poll()
+        with suppress(Error):
+            for saved in current(records.result())[:1]:
+                if saved.progress is not None:
+                    stored = None if self.stored is None else self.stored.unclaimed()
+                    self.stream.read_ahead(stored or saved.progress.position, saved.progress.schedule)
 
     def _with_new_sites(
         self, position: FederationPosition, topics: Topics, former: Progress | None
