@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
+from statistics import median_high
 from typing import Any, TypeVar
 
 _TICKS = os.sysconf("SC_CLK_TCK")
@@ -28,7 +29,7 @@ def median_of(trials: int, work: Callable[[], T]) -> tuple[T, float]:
     for _ in range(trials):
         made, seconds = timed(work)
         times.append(seconds)
-    return made, sorted(times)[trials // 2]
+    return made, median_high(times)
 
 
 def descendants(pid: int) -> list[Any]:
