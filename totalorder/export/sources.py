@@ -36,6 +36,8 @@ def domains_of(settings: ExportSettings, choice: TopicFilter | None = None) -> d
     if settings.federation is None:
         return {"": SourceDomain(settings.domain, settings.bootstrap_servers, settings.kafka, choice)}
     federation, found = Federation.load(settings.federation), {}
+    if settings.home is not None:
+        federation.site(settings.home)  # raises for an unknown name, before the export creates its topics
     for name, topics in federation.topics_by_site(settings.topics).items():
         site = federation.site(name)
         found[name] = SourceDomain(site.domain, site.bootstrap_servers, dict(site.kafka), TopicFilter(tuple(topics)))

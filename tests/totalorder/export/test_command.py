@@ -58,6 +58,14 @@ def test_a_mistake_is_reported_before_anything_connects(words, message, capsys):
     assert (end.value.code, message in capsys.readouterr().err) == (2, True)
 
 
+def test_an_unknown_home_is_refused_before_the_topic_is_created(tmp_path, capsys):
+    file = tmp_path / "sites.toml"
+    file.write_text('name = "bank"\n[sites.eu]\nrank = 1\ndomain = "eu"\nbootstrap_servers = "127.0.0.1:1"\n')
+    with pytest.raises(SystemExit) as end:
+        main(["export", "a", "--id=x", "--to=out", f"--federation={file}", "--home=ue", "-b", "127.0.0.1:1"])
+    assert (end.value.code, "Unknown site" in capsys.readouterr().err) == (2, True)
+
+
 @pytest.mark.parametrize(
     ("words", "flags"),
     [
