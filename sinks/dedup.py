@@ -25,11 +25,25 @@ def unseen(table: str, known: pa.Table, incoming: pa.Table) -> pa.Table:
 
 
 def unseen_and_contrary(table: str, known: pa.Table, incoming: pa.Table) -> tuple[pa.Table, pa.Table]:
-    """Like `unseen`, but for untrusted rows: it also returns the conflicting rows instead of raising an error."""
+    """Like `unseen`, but for untrusted rows: it also returns the conflicting rows instead of raising an error.
+
+    A row whose `Table.added` columns are all null conflicts with no row in those columns. An earlier release has
+    dropped them, for example a subscriber that sent the receipts in its predecessor's position record.
+    """
     rows, indexes, repeated = _by_key(table, known, incoming)
     firsts = rows.take(pa.array(np.flatnonzero(~repeated)[np.cumsum(~repeated) - 1]))
-    same = np.logical_and.reduce([_same(_flat(rows[name]), _flat(firsts[name])) for name in rows.column_names])
+
+    added = TABLES[table].added
+    is_unknown = _are_null(rows, added) | _are_null(firsts, added)
+    same = np.ones(len(rows), np.bool_)
+    for name in rows.column_names:
+        same &= _same(_flat(rows[name]), _flat(firsts[name])) | (is_unknown & (name in added))
     return _taken(incoming, indexes[~repeated]), _taken(incoming, indexes[~same])
+
+
+def _are_null(rows: pa.Table, names: tuple[str, ...]) -> npt.NDArray[np.bool_]:
+    """Returns whether each row is null in all of these columns."""
+    return np.asarray(np.logical_and.reduce([rows[name].is_null().to_numpy() for name in names]), dtype=np.bool_)
 
 
 def _by_key(

@@ -516,6 +516,43 @@ def test_conflicting_receipt_is_logged_and_skipped(size: int) -> None:
     assert contents(tables) == written_at_once(world)
 
 
+def with_outcomes(receipts: Receipts, **changes: Any) -> Receipts:
+    ones = np.ones(len(receipts), np.int64)
+    return replace(receipts, **{"has_outcomes": True, "outcome": ones, "attempts": ones} | changes)
+
+
+@pytest.mark.parametrize("size", [1, 1000])
+@pytest.mark.parametrize("is_bare_first", [False, True])
+def test_copy_of_a_receipt_without_its_outcomes_is_a_duplicate(is_bare_first: bool, size: int) -> None:
+    """A process of a release before 0.7.0 drops them when it sends the receipts in its predecessor's position."""
+    world, tables = busy_world(), MemoryTables()
+    bare = world.deliver("t", "ab")
+    first, second = (bare, with_outcomes(bare)) if is_bare_first else (with_outcomes(bare), bare)
+    world.report(first)
+    once = written_at_once(world)
+    world.report(second)
+
+    with capture_logs() as said:
+        assert run_once(world, tables, size=size).unusable == 0
+    assert not said
+    assert contents(tables) == once
+
+
+@pytest.mark.parametrize("differs_in", ["g", "attempts", "error"])
+def test_only_missing_outcomes_excuse_a_difference_between_receipts(differs_in: str) -> None:
+    world = busy_world()
+    bare = world.deliver("t", "ab")
+    ones = np.ones(len(bare), np.int64)
+    copies = {
+        "g": replace(bare, g=bare.g + 1),
+        "attempts": with_outcomes(bare, attempts=ones + 1),
+        "error": with_outcomes(bare, error=ones, errors=("", "KeyError")),
+    }
+    world.report(with_outcomes(bare))
+    world.report(copies[differs_in])
+    assert run_once(world, MemoryTables()).unusable == 1
+
+
 def test_unusable_receipts_are_left_out_and_counted_and_the_first_is_named() -> None:
     world, tables = busy_world(), MemoryTables()
     once = written_at_once(world)

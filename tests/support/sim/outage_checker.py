@@ -27,11 +27,13 @@ def check(sim: OutageSimulation) -> None:
             effects = [value for (value,) in connection.execute("SELECT value FROM effects ORDER BY rowid")]
         assert effects == order, "the effects are not those of a sequential replay"
 
-    seen = set()
-    for receipt in sorted(receipts_of(sim.kafka, ID), key=lambda one: (one.generation, one.sequence)):
+    receipts, seen = receipts_of(sim.kafka, ID, has_earlier=sim.has_earlier), set()
+    for receipt in sorted(receipts, key=lambda one: (one.generation, one.sequence)):
         assert receipt.redelivered or receipt.g not in seen, f"{receipt} repeats without a tag"
         seen.add(receipt.g)
     assert seen == set(g_of.values()), "receipts are missing"
+    if sim.has_earlier:
+        lineage_of(sim)  # It fails if the lineage job takes an earlier release's copy of a receipt for a conflict.
 
 
 def _check_processes(sim, g_of, grants) -> None:

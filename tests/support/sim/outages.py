@@ -48,7 +48,7 @@ class _Transport(SimTransport):
 
     def __init__(self, sim):
         super().__init__(sim.kafka, sim.rng, sim.pass_time, most=sim.rng.choice([5, 50]), fair=sim.rng.random() < 0.7)
-        self._turns = sim.turns
+        self._sim, self._turns = sim, sim.turns
 
     def _between_others(self, call, *arguments, **named):
         self._turns.let_others()
@@ -61,7 +61,11 @@ class _Transport(SimTransport):
 
     def poll(self, timeout_s):
         self._turns.let_others()
-        return super().poll(timeout_s)
+        return super().poll(0.0 if self._sim.is_timed and self._has_unread() else timeout_s)
+
+    def _has_unread(self) -> bool:
+        """Kafka returns such records at once, but a simulated poll would take its whole timeout for a few of them."""
+        return any(offset < self.kafka.end(at) for at, offset in self.positions.items() if at not in self.paused)
 
     def send(self, *arguments, **named):
         return self._between_others(super().send, *arguments, **named)
@@ -88,13 +92,15 @@ class OutageSimulation:
         has_pattern = self.domain.topic_by == "topic" and rng.random() < 0.25
         self._choice = {"pattern": "|".join(self.topics)} if has_pattern else {"topics": self.topics}
         self._has_standby, self._expires = rng.random() < 0.7, rng.random() < 0.2
-        self._earlier = earlier or current
+        self._earlier, self.has_earlier = earlier or current, earlier is not None
 
         self.database = folder / f"{seed}.db" if rng.random() < 0.5 else None
         if self.database:
             with closing(sqlite3.connect(self.database)) as connection:
                 connection.execute("CREATE TABLE effects (value)")
         self.now, self.is_job_up = 0.0, True
+        self.is_timed = False
+        """Whether processes must deliver within a time limit. Only a poll with nothing to read then takes long."""
         self.published: list[bytes] = []
         """The values of the subscribed topics."""
         self.processes: list[Process] = []
@@ -184,7 +190,7 @@ class OutageSimulation:
 
     def finish(self) -> None:
         """Resume without the job, twice. Then let the job return, and close."""
-        self.turns.are_over = True
+        self.turns.are_over = self.is_timed = True
         if self._expires:  # an expired id needs the job
             self.is_job_up = True
             self._open(self._new(current, is_live=True)).close()

@@ -48,13 +48,15 @@ class Receipt(NamedTuple):
         return (self.sequence, *self[3:8], self.redelivered, self.lost) == (event.sequence, *place, *told)
 
 
-def receipts_of(kafka: SimKafka, id: str) -> list[Receipt]:  # noqa: A002
+def receipts_of(kafka: SimKafka, id: str, *, has_earlier: bool = False) -> list[Receipt]:  # noqa: A002
     """Return all receipts ever written for an id, ordered by process (nonce) and delivery.
 
-    Duplicates must be equal and are returned once.
+    Duplicates must be equal and are returned once. With `has_earlier`, a release before 0.7.0 has run, which sends its
+    predecessor's carried receipts without their outcomes. Such a copy must be equal in everything else.
     """
     partition = Partition("d.receipts", stamps_partition(id, kafka.topics["d.receipts"]))
     found: dict[tuple[str, int], Receipt] = {}
+    bare: dict[tuple[str, int], Receipt] = {}
     for record in kafka.ever(partition):
         receipts = decode_receipts(record.value, {name: value or b"" for name, value in record.headers})
         assert receipts.domain == "d"
@@ -81,7 +83,13 @@ def receipts_of(kafka: SimKafka, id: str) -> list[Receipt]:  # noqa: A002
                 bool(receipts.inferred[row]),
                 bool(receipts.before_grant[row]),
             )
-            assert found.setdefault((receipt.nonce, receipt.sequence), receipt) == receipt, "duplicate receipts differ"
+            copies = bare if has_earlier and not receipts.has_outcomes else found
+            first = copies.setdefault((receipt.nonce, receipt.sequence), receipt)
+            assert first == receipt, f"duplicate receipts differ: {first} and {receipt}"
+
+    for at, receipt in bare.items():
+        full = found.setdefault(at, receipt)
+        assert full._replace(outcome=None, attempts=0, error="") == receipt, f"copies differ: {full} and {receipt}"
     return [found[at] for at in sorted(found)]
 
 
