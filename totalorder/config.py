@@ -25,6 +25,7 @@ from pydantic_settings import (
 
 from totalorder.config_file import CLIENT_TABLES, leaves, read_tables, too_deep
 from totalorder.errors import SettingsError
+from totalorder.kafka.topic_names import is_topic_name
 from totalorder.sequencer.wire.limits import MAX_SHARDS, MAX_STAMPS_PARTITIONS
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.starting_offsets import parse_starting_offsets
@@ -51,7 +52,6 @@ _CLIENT_VARIABLE = re.compile(
 _SERVICE_LINK = re.compile(r".+_(?:service_host|service_port(?:_.+)?|port_\d+_.+)|.+_(?:bootstrap|driver|ui|app)_port")
 """Variables that Kubernetes defines for a service with a name such as totalorder-kafka-bootstrap."""
 
-_TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _TOPIC_BY = re.compile(r'topic|key|header:(?:"(?P<quoted>.+)"|(?P<plain>.+))', re.DOTALL)
 _NEEDED_SPACE = re.compile(r"\[(?:\\.|[^]\\])*\]|\(\?#[^)]*\)|(?P<space>\s)(?![?*])")
 """Matches a space that a regular expression requires, and the parts in which a space may mean something else."""
@@ -240,7 +240,7 @@ class Settings(BaseSettings):
     def _topic_names(cls, value: tuple[str, ...], field: ValidationInfo) -> tuple[str, ...]:
         hint = "; patterns are for topic_pattern" if field.field_name == "topics" else ""
         for name in value:
-            if not _TOPIC.fullmatch(name) or name in (".", ".."):
+            if not is_topic_name(name):
                 raise ValueError(f"{name!r} is not the name of a Kafka topic{hint}")
         if len(set(value)) < len(value):
             raise ValueError("a topic is listed twice")

@@ -12,7 +12,8 @@ from totalorder.export import records
 from totalorder.export.settings import ExportSettings
 from totalorder.export.state import TopicState
 from totalorder.kafka.producing.inspector import TopicInspector
-from totalorder.kafka.producing.state import State, StateWriter, check_topic_name
+from totalorder.kafka.producing.state import State, StateWriter
+from totalorder.kafka.topic_names import check_topic_name
 from totalorder.kafka.transport import Record
 from totalorder.sites.core.membership import Membership
 from totalorder.sites.core.position import FederationPosition
@@ -39,7 +40,7 @@ class Peer(NamedTuple):
         """Parses SITE or SITE/TOPIC. The default is the name of the export's own topic."""
         name, slash, topic = text.partition("/")
         if slash:
-            check_topic_name("the peer", topic)
+            check_topic_name(topic, "the peer")
         return cls(federation.site(name), topic or settings.to)
 
     def __str__(self) -> str:

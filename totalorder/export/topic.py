@@ -18,7 +18,8 @@ from totalorder.kafka.block import Ints
 from totalorder.kafka.kafka_python import replication
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic
 from totalorder.kafka.producing.inspector import TopicInfo
-from totalorder.kafka.producing.state import State, StateWriter, check_topic_name
+from totalorder.kafka.producing.state import State, StateWriter
+from totalorder.kafka.topic_names import check_topic_name
 from totalorder.kafka.transport import Record
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event, Lost, event_label
@@ -40,7 +41,7 @@ class OrderedTopic(StateWriter):
     """It includes the open transaction. `take_over` sets it."""
 
     def __init__(self, settings: ExportSettings, *, resets: bool = False, copies: bool = False) -> None:
-        check_topic_name("--to", settings.to)
+        check_topic_name(settings.to, "--to")
         super().__init__(settings.position_topic, *settings.target(), replicas=settings.replicas)
         self.name, self._settings, self._resets = settings.to, settings, resets
         self._copies = copies

@@ -1,7 +1,6 @@
 """Runs a whole domain on the local machine, for `totalorder dev` and for users' own tests."""
 
 import os
-import re
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -14,6 +13,7 @@ from totalorder.errors import BrokerUnavailable, Error, SettingsError
 from totalorder.extras import missing_extra
 from totalorder.kafka.kafka_python.clients import admin, kafka_errors
 from totalorder.kafka.kafka_python.topic_creation import NewTopic, create
+from totalorder.kafka.topic_names import check_topic_name
 from totalorder.local.broker import HOST, LocalBroker, free_port
 from totalorder.local.jars import jar_paths
 from totalorder.local.processes import Processes
@@ -23,7 +23,6 @@ from totalorder.user_input import user_path
 _READY = {"sequence": "sequencer ready", "lineage": "lineage ready", "relay": "Serving ", "export": "exporting to"}
 """The text that each command logs when it is ready."""
 _STOP_TIMEOUT_S = 30.0
-_TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 
 
 class _Site(NamedTuple):
@@ -97,10 +96,7 @@ class LocalDomain:
         if isinstance(topics, str) or not self.topics:
             raise SettingsError(f"topics must be a list of names: {topics!r}", remedy='Write it like ["orders"]')
         for topic in self.topics:
-            if not _TOPIC.fullmatch(topic):
-                raise SettingsError(
-                    f"Invalid topic name: {topic!r}", remedy="Use at most 249 letters, digits, '.', '_' and '-'"
-                )
+            check_topic_name(topic)
         if partitions < 1:
             raise SettingsError(f"partitions must be at least 1: {partitions}")
         if isinstance(sites, str):

@@ -2,7 +2,6 @@
 
 import asyncio
 import inspect
-import re
 import secrets
 import threading
 import time
@@ -12,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Self
 
 from totalorder.errors import Error, SettingsError, StateError, SyncTimeout
+from totalorder.kafka.topic_names import check_topic_name
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.dead_letter import ParkedEvent
@@ -23,7 +23,6 @@ from totalorder.testing.cluster import Clients, Cluster
 from totalorder.testing.events import Headers, encoded, encoded_headers
 from totalorder.testing.kafka import SimCrash
 
-_TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _NOT_SIMULATED = ("group_id", "export", "federation", "transport", "live_transport")
 _USE_LOCAL = "Test that with a LocalDomain, which runs Kafka and the job"
 _CHECK_S = 0.005
@@ -133,9 +132,7 @@ class MemoryDomain:
                 self._cluster.job.event_topics.append(topic)
 
     def _check_new(self, topic: str) -> None:
-        if not isinstance(topic, str) or not _TOPIC.fullmatch(topic):
-            remedy = "Use at most 249 letters, digits, '.', '_' and '-'"
-            raise SettingsError(f"Invalid topic name: {topic!r:.300}", remedy=remedy)
+        check_topic_name(topic)
         if topic in self._cluster.kafka.topics:
             raise SettingsError(f"Topic is in use: {topic} exists, for another purpose", remedy="Use another name")
 

@@ -164,6 +164,8 @@ def test_bad_input_is_refused(domain):
     domain.create_dead_letter_topic("parked")
     for topic, fields, message in (
         ("a b", {}, "Invalid topic name"),
+        (".", {}, "Invalid topic name"),
+        ("..", {}, "Invalid topic name"),
         ("shop.control", {}, "Topic is in use"),
         ("parked", {}, "Topic is in use"),
         ("a", {"partition": 1}, "No partition 1"),

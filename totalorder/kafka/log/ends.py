@@ -1,7 +1,6 @@
 """Finds where the Kafka topics of a subscriber end, and how far a domain has stamped them."""
 
 import math
-import re
 import time
 from collections.abc import Mapping
 
@@ -10,6 +9,7 @@ from totalorder.kafka.connection.ends import EndsClient, Selection
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList, TopicList
 from totalorder.kafka.log.reader import LogReader
 from totalorder.kafka.topic_ids import NamedPartition
+from totalorder.kafka.topic_names import is_topic_name
 from totalorder.kafka.transport import headers_of
 from totalorder.sequencer.wire.cuts import KEY_EVERY, Cut, CutsAssembler
 from totalorder.sequencer.wire.names import DomainTopics
@@ -17,7 +17,6 @@ from totalorder.sequencer.wire.stamps import Source
 
 _TIMEOUT_S = 5.0
 _RELIST_S = 5.0
-_KAFKA_NAME = re.compile(r"(?!\.\.?$)[A-Za-z0-9._-]{1,249}")
 
 
 class DomainEnds:
@@ -48,7 +47,7 @@ class DomainEnds:
             listed = TopicList(frozenset(), topic_by) if topic_by == "topic" else self._listed()
             topic_by, names = topic_by or listed.topic_by or "", listed.names - self._own
             if topic_by in ("topic", ""):
-                names = frozenset(filter(_KAFKA_NAME.fullmatch, topics if topic_by else topics | names))
+                names = frozenset(filter(is_topic_name, topics if topic_by else topics | names))
             selection = Selection(names | also, pattern if topic_by in ("topic", "") else None, self._own)
             self._selected = given, math.inf if topic_by == "topic" else time.monotonic() + _RELIST_S, selection
         return self._client.current_ends(self._selected[2])

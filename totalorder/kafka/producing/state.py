@@ -5,7 +5,6 @@ allows one writer of a state at a time (docs/adr/0051).
 """
 
 import json
-import re
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cached_property
@@ -15,22 +14,13 @@ from totalorder.errors import LimitExceeded, SettingsError, StateError
 from totalorder.kafka.kafka_python import replication, topic_creation
 from totalorder.kafka.producing.inspector import TopicInfo, TopicInspector
 from totalorder.kafka.producing.writer import TransactionalWriter
+from totalorder.kafka.topic_names import check_topic_name
 from totalorder.sequencer.wire.safe_json import parse_json
 
 VERSION = 1
 KEY = b"position"
 MAX_STATE_BYTES = 500_000
 State = dict[str, Any]
-_TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
-
-
-def check_topic_name(option: str, topic: object) -> None:
-    """Raises SettingsError unless Kafka accepts the name."""
-    if not isinstance(topic, str) or not _TOPIC.fullmatch(topic) or topic in (".", ".."):
-        raise SettingsError(
-            f"Invalid topic name: {option} gives {topic!r:.300}",
-            remedy="Use at most 249 letters, digits, '.', '_' and '-'",
-        )
 
 
 class StateWriter(TransactionalWriter):
@@ -44,7 +34,7 @@ class StateWriter(TransactionalWriter):
         self, topic: str, bootstrap_servers: str, kafka: Mapping[str, Any], *, replicas: int | None = None
     ) -> None:
         """`topic` holds the state, and gets `replicas` if it is new. `kafka` has settings by Java name."""
-        check_topic_name("topic", topic)
+        check_topic_name(topic, "topic")
         super().__init__(topic, bootstrap_servers, kafka)
         self._replicas = replicas
         self.saved: State | None = None
