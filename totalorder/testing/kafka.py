@@ -139,14 +139,8 @@ class SimKafka:
         """Up to `count` records from `offset` on."""
         log = self.logs.get(_named(partition), []) if self.has(partition) else []
         end = self.end(partition)
-        low, high = 0, len(log)
-        while low < high:
-            middle = (low + high) // 2
-            if log[middle].offset < offset:
-                low = middle + 1
-            else:
-                high = middle
-        found = log[low : low + count]
+        first = bisect_left(log, offset, key=attrgetter("offset"))
+        found = log[first : first + count]
         while found and found[-1].offset >= end:
             found.pop()
         return found

@@ -42,7 +42,7 @@ class DjangoTransaction:
     """
 
     def __init__(self, connection: Any) -> None:
-        self.wrapped, self._block = connection, ExitStack()
+        self.wrapped = connection
         self.is_open, self.may_commit, self._is_committed = True, False, False
         with ExitStack() as block:
             block.enter_context(transaction.atomic(connection.alias))
