@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
 
+import command_cache
 import pytest
 import skips
 from hypothesis import settings
@@ -39,15 +40,26 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the check of skips, and restore Ctrl-C.
+    """Register the check of skips, cache the command line, and restore Ctrl-C.
 
     A shell starts background jobs with SIGINT ignored, and child processes would inherit that.
     """
     config.pluginmanager.register(skips)
+    command_cache.install()
     config.addinivalue_line("markers", "share: a long test that --share has chosen")
-    gc.set_threshold(10_000)  # Collection and the simulations create many objects that live long.
+    gc.set_threshold(10_000)  # The simulations create many objects that live long.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Pause garbage collection while the tests are imported, which creates little garbage."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)
