@@ -106,10 +106,15 @@ def test_an_unused_topic_is_released_and_reopened_on_demand(brokers, reader, mon
 
 
 @pytest.mark.parametrize("did", ["deleted", "deleted and recreated"])
-def test_topic_deleted_during_a_read_is_reported_before_the_timeout(brokers, reader, did):
+def test_topic_deleted_during_a_read_is_reported_before_the_timeout(brokers, did):
+    """A fetch by name does not fail here, so the reader notices at its next periodic metadata request."""
     add(brokers, 3)
     at_fetch(brokers, 2, lambda: brokers.ids.clear() if did == "deleted" else brokers.ids.update({TOPIC: OTHER_ID}))
-    with pytest.raises(TopicChanged, match=f"Topic was {did} before all of its records were stamped: {TOPIC} .planned"):
+    message = f"Topic was {did} before all of its records were stamped: {TOPIC} .planned"
+    with (
+        reader_of(brokers.bootstrap_servers, {"metadata.max.age.ms": "500"}) as reader,
+        pytest.raises(TopicChanged, match=message),
+    ):
         offsets(brokers, reader, 0, 4)
 
 
