@@ -14,6 +14,11 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("totalorder", "sequencer", "streaming", "sinks", "bench")
 
 
+def called_name(call):
+    """Return the last name of the called expression, such as "b" for `a.b()`, or "" if it has none."""
+    return getattr(call.func, "attr", None) or getattr(call.func, "id", "")
+
+
 @cache
 def graph():
     """Each module of the product, with the modules that it imports anywhere: in functions and for types too."""
@@ -32,7 +37,7 @@ def graph():
                 assert not node.level, f"{path} has a relative import"
                 children = (f"{node.module}.{alias.name}" for alias in node.names)
                 names |= {child if child in paths else node.module for child in children}
-            elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
+            elif isinstance(node, ast.Call) and called_name(node).endswith("import_module"):
                 names |= {each.value for each in node.args if isinstance(each, ast.Constant)}
         found[module] = names & paths.keys() - {module}
     # The top-level package loads its names on first use, so importing it imports nothing else.

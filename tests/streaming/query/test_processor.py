@@ -29,6 +29,7 @@ from totalorder.streaming.source.settings import SourceSettings
 
 DOMAIN = "d"
 CONTROL = "d.control"
+SOURCE = SourceSettings.of(make_settings(topics=("a",), checkpoint_dir="x", domain=DOMAIN), "folder")
 
 
 class Value:
@@ -79,7 +80,7 @@ def processor(
         config=engine,
         shard_of={10 + shard: shard for shard in range(engine.shards)},
         starts={},
-        source=SourceSettings.of(make_settings(topics=("a",), checkpoint_dir="x", domain=DOMAIN), "folder"),
+        source=SOURCE,
         tails=tails or {},
         fail_unroutable=fail,
         is_recovered=recovered,
