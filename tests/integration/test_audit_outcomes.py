@@ -181,6 +181,7 @@ def test_a_subscriber_that_stopped_before_its_grant_is_behind_by_the_rest(ask: A
     assert [(row["events"], row["first_g"]) for row in ask(until(started_earlier(), 3), "behind")["behind"]] == [(4, 4)]
 
 
+@pytest.mark.slow
 def test_retention_waits_for_events_that_are_pending_across_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proofs, "append", lambda *_: None)
     evidence, stopped = MemoryEvidence(), until(restarted(), 4)

@@ -72,7 +72,6 @@ def assert_by_engine(settings: Settings) -> None:
     }
 
 
-@pytest.mark.fast
 def test_stamps_and_grants_match_the_engine(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:

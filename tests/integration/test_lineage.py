@@ -803,7 +803,6 @@ def test_the_job_proves_the_order_and_continues_after_retention(make_world: Make
     assert auditor.query("SELECT max(proven_g) FROM proofs")[1] == [(17,)]
 
 
-@pytest.mark.fast
 def test_the_lineage_of_a_real_job_and_a_real_subscriber(
     broker: LocalBroker,
     new_topic: Callable[..., str],

@@ -65,6 +65,7 @@ def test_first_batch_without_positions_is_not_a_gap(first: int) -> None:
     assert ask(world, "positions").rows == ((last, "the last of a batch, and missing", None),)
 
 
+@pytest.mark.slow
 def test_gap_is_excused_only_if_a_process_without_receipts_delivered_the_event() -> None:
     sim, tables, gap = next(filter(None, map(with_planted_gap, range(10))))
     with pytest.raises(AssertionError, match="the audit gaps finds"):

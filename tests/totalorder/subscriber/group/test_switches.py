@@ -85,6 +85,7 @@ class Switches:
         self.check_commits()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("kills", [False, True], ids=["graceful", "kills"])
 @pytest.mark.parametrize("has_store", [False, True], ids=["kafka", "store"])
