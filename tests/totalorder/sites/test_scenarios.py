@@ -520,6 +520,22 @@ def test_a_change_that_never_reached_the_home_leaves_no_position_at_the_added_si
         shop.subscriber(["eu/a", "ap/a"])
 
 
+def test_a_failed_change_does_not_uncover_the_record_of_a_fenced_first_start(shop, monkeypatch):
+    shop.subscriber(["eu/a"], nonce="a").close()
+    late_write, shop.eu.positions = shop.eu.positions, {}
+    with shop.subscriber(home="us", nonce="b", start_timeout_s=10) as first:
+        first.subscribe(["us/a"])
+        shop.rest(12, first)
+        shop.eu.positions |= late_write
+        monkeypatch.setattr(first._source.subscription.ownership, "submit", lambda *_, **__: Future())  # a cut link
+        with pytest.raises(to.BrokerUnavailable):
+            first.subscribe(["eu/a", "us/a"])
+    with shop.subscriber(["us/a"]) as second:
+        second.subscribe(["eu/a", "us/a"])
+        shop.publish("eu/a")
+        assert names(drain(second)) == ["eu1"]
+
+
 def test_a_site_that_is_writing_cannot_be_sealed_and_a_seal_cannot_change(shop):
     with pytest.raises(to.StateError, match="Site is still writing: the slice log of 'us'"):
         shop.admin().seal("us")

@@ -73,7 +73,10 @@ class MovingOwnership(Ownership):
             for saved in current(records)[:1]:
                 if saved.progress is not None and saved.home == site and saved.progress.history != history:
                     raise forked([self.home, site])
-        found = self._gather(self._added, partial(self._exchange, self._record(None)), timeout_s)
+
+        # An earlier copy of this process is a claim already. Replacing it could uncover a fenced process's record.
+        copied = {site for site, records in found.items() if any(one.process == self.process for one in records)}
+        found = {**found, **self._gather(self._added - copied, partial(self._exchange, self._record(None)), timeout_s)}
         self.check(saved for records in found.values() for saved in records)
 
     def publish(self, progress: Progress, timeout_s: float) -> None:
