@@ -1,5 +1,6 @@
 """Simulated sites, and links to them that delay, chunk and fail in a seeded way."""
 
+import json
 import random
 from bisect import bisect_left
 from collections import deque
@@ -46,6 +47,8 @@ class SimSite:
         self.job_ms, self.heartbeat_ms, self.sampled_at = START_MS, 100, 0.0
         """The newest slice time while the site was stamping. Raise `heartbeat_ms` for slices that far apart."""
         self.members, self.positions, self.receipts = [], {}, []
+        self.savers = set()
+        """The generation and nonce of each process that has ever saved a position here."""
 
     def publish(self, topic):
         self.events.append((topic, self._network.next_moment()))
@@ -94,6 +97,8 @@ class SimSite:
         return {key: value for key, value in self.positions.items() if key.startswith(prefix)}
 
     def write(self, subscriber, key, value):
+        if value is not None and "position" in (record := json.loads(value)):
+            self.savers.add((record["generation"], record["nonce"]))
         self.positions.pop(key, None)
         self.positions |= {} if value is None else {key: value}
 

@@ -48,6 +48,8 @@ class Application:
         rng = self.rng = run.network.rng
         self.run, self.name, self.network = run, name, run.network
         self.history, self.processes, self.has_failed = checker.History(), [], False
+        self._started = {}
+        """The moment at which each process was started, by its nonce."""
         self.settings = {
             "live": rng.random() < 0.4,
             "wait_for": "all" if rng.random() < 0.15 else "own",
@@ -109,30 +111,38 @@ class Application:
         self.newest = process
         self._attempt(process, lambda _: self._start(process, is_calm))
 
-    def _is_cut_off(self, topics):
-        """Whether these sites are sealed, and the id's home is unknown there. docs/guides/sites.md rules that out."""
+    def _unknown_home(self, topics):
+        """The id's home, if these sites are sealed and do not know it. The page on seals rules out that start."""
         prefix, sites = key_prefix(self.network.federation.name, self.name), {site for site, _ in topics}
         found = {name: [*map(json.loads, site.read_all(prefix).values())] for name, site in self.network.sites.items()}
         age = itemgetter("generation", "nonce", "counter")
         newest = max((record for records in found.values() for record in records), key=age, default=None)
         known = sites.union(*(record["sites"] for site in sites for record in found[site]))
-        return newest is not None and newest["home"] not in known and all(map(self.run._is_sealed, sites))
+        is_unknown = newest is not None and newest["home"] not in known and all(map(self.run._is_sealed, sites))
+        return newest["home"] if is_unknown else None
 
     def _start(self, process, is_calm):
         topics, started = self.topics, self.network.next_moment()
         if not is_calm and self.rng.random() < 0.3:
             topics = self._choose(keep=self.rng.choice(sorted(topics)))
-            if self._is_cut_off(topics):
+            if self._unknown_home(topics):
                 topics = self.topics
+        if home := self._unknown_home(topics):  # a change has left only sealed sites
+            topics |= {(home, "a")}
         timeouts = {"start_timeout_s": 60 if is_calm else 4, "outage_timeout_s": 3}
         common = {"id": self.name, "federation": self.network.federation, "links": process.links, "on_lost": "skip"}
         common["nonce"] = f"{self.rng.getrandbits(40):x}"
+        self._started[common["nonce"]] = started
         process.subscriber = self._request(
             topics, lambda names: FederationSubscriber(names, **common, **timeouts, **self.settings)
         )
         process.generation = process.subscriber._source.subscription.ownership.process
-        self.history.starts[process.generation] = started
         self.run.seen["overlap"] += len(self.processes) > 1
+
+    def starts(self):
+        """The start of each process that has saved. It has taken over, even if its start failed afterwards."""
+        savers = set().union(*(site.savers for site in self.network.sites.values()))
+        return {process: self._started[process[1]] for process in savers if process[1] in self._started}
 
     def act(self):
         idle, chance = [process for process in self.processes if not process.is_busy], self.rng.random()
@@ -305,6 +315,7 @@ class Run:
         orders = {}
         for application in self.applications:
             name, history = application.name, application.history
+            history.starts = application.starts()
             assert not checker.unflagged_repeats(history.got), f"{name} repeats an event without a flag"
             checker.check_subscribed(name, history, facts)
             if not application.has_failed:
