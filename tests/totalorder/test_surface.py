@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import totalorder
-from totalorder.cli import subscribe
+from totalorder.cli import app, subscribe
 from totalorder.sinks import schema
 
 SCRIPT = runpy.run_path(str(Path(__file__).parents[2] / "scripts" / "surface.py"))
@@ -39,6 +39,7 @@ def test_every_addition_is_recorded():
     ],
 )
 def test_the_guard_reports_a_break(monkeypatch, target, name, value, report):
+    monkeypatch.setattr(app, "build_app", app.build_app.__wrapped__)  # without the cache of command_cache.py
     monkeypatch.setattr(target, name, value)
     assert any(report in line for line in breaks())
 

@@ -15,6 +15,7 @@ from typing import Any, Self
 
 import numpy as np
 from kafka import TopicPartition
+from waiting import wait_until
 
 from totalorder.kafka.kafka_python import clients as kafka_clients
 from totalorder.kafka.transport import Record
@@ -83,6 +84,10 @@ class ThreadSequencer:
         self._thread.start()
         assert self._reading.wait(30)
         return self
+
+    def wait_for_slice_log(self) -> None:
+        """Wait for the log's first record, which `sites join` needs."""
+        wait_until(lambda: self._written > 0, "the first record of the slice log")
 
     @property
     def has_unstamped(self) -> bool:

@@ -59,7 +59,7 @@ class Regions(ExitStack):
             topics = [self.source(site), self.ordered(site)]
             job = self.jobs[site] = ThreadSequencer(self.servers, self.domain(site), topics, partitions=1)
             job.publishes_cuts = True
-            self.enter_context(job)
+            self.enter_context(job).wait_for_slice_log()
             self.links[site] = self.enter_context(closing(DelayingProxy(self._port, Delay(0, 0))))
         self.list(*self.listed, *sites)
 

@@ -32,6 +32,7 @@ class TwoSites(ExitStack):
             self.inspector.create(NewTopic(name=topic, partitions=2, configs={}))
             read, servers = ([topic], self.link.bootstrap_servers) if rank else ([topic, self.ordered], self.servers)
             self.jobs[site] = self.enter_context(ThreadSequencer(self.servers, f"{name}-{site}", read, partitions=1))
+            self.jobs[site].wait_for_slice_log()
             lines += [f"[sites.{site}]", f"{rank = }", f'domain = "{name}-{site}"', f'bootstrap_servers = "{servers}"']
         (folder / "sites.toml").write_text("\n".join(lines))
         with pytest.raises(SystemExit) as end:

@@ -138,6 +138,7 @@ def test_stamps_that_differ_need_a_new_topic_after_a_reset_or_without_the_last_r
 def test_stamps_that_differ_in_a_federation_need_a_new_topic(shop, tmp_path):
     site = f'rank = 0\ndomain = "{shop.domain}"\nbootstrap_servers = "{shop.servers}"'
     (path := tmp_path / "federation.toml").write_text(f'name = "shop"\n[sites.eu]\n{site}')
+    shop.sequencer.wait_for_slice_log()
     with pytest.raises(SystemExit, match="0"):
         main(["sites", "join", "--federation", str(path)])
     given = {"federation": str(path), "topics": [f"eu/{topic}" for topic in shop.topics]}

@@ -37,6 +37,7 @@ def jobs(broker, new_topic, unique_name, tmp_path, monkeypatch, command):
     ):
         lines = ['name = "shop"']
         for rank, (site, job) in enumerate({"eu": eu, "us": us}.items()):
+            job.wait_for_slice_log()
             lines += [f"[sites.{site}]", f"{rank = }", f'domain = "{job.domain}"', f'bootstrap_servers = "{servers}"']
         (tmp_path / "sites.toml").write_text("\n".join(lines))
         assert command("sites", "join", "--federation", "sites.toml", "--timeout", "120")[0] == 0

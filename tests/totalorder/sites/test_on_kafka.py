@@ -41,7 +41,7 @@ class Shop:
         for rank, site in enumerate(("eu", "us")):
             self.topics[site], domain = new_topic(site, partitions=2), unique_name(site)
             self.jobs[site] = ThreadSequencer(broker.bootstrap_servers, domain, [self.topics[site]], partitions=1)
-            stack.enter_context(self.jobs[site])
+            stack.enter_context(self.jobs[site]).wait_for_slice_log()
             link = self.links[site] = stack.enter_context(closing(DelayingProxy(broker.port, Delay(1 + 9 * rank, 1))))
             lines += [f"[sites.{site}]", f"{rank = }", f'domain = "{domain}"']
             lines.append(f'bootstrap_servers = "{link.bootstrap_servers}"')
