@@ -111,24 +111,21 @@ class Application:
         self.newest = process
         self._attempt(process, lambda _: self._start(process, is_calm))
 
-    def _unknown_home(self, topics):
-        """The id's home, if these sites are sealed and do not know it. The page on seals rules out that start."""
+    def _is_cut_off(self, topics):
+        """Whether these sites are sealed, and the id's home is unknown there. seals.md rules out that start."""
         prefix, sites = key_prefix(self.network.federation.name, self.name), {site for site, _ in topics}
         found = {name: [*map(json.loads, site.read_all(prefix).values())] for name, site in self.network.sites.items()}
         age = itemgetter("generation", "nonce", "counter")
         newest = max((record for records in found.values() for record in records), key=age, default=None)
         known = sites.union(*(record["sites"] for site in sites for record in found[site]))
-        is_unknown = newest is not None and newest["home"] not in known and all(map(self.run._is_sealed, sites))
-        return newest["home"] if is_unknown else None
+        return newest is not None and newest["home"] not in known and all(map(self.run._is_sealed, sites))
 
     def _start(self, process, is_calm):
         topics, started = self.topics, self.network.next_moment()
         if not is_calm and self.rng.random() < 0.3:
             topics = self._choose(keep=self.rng.choice(sorted(topics)))
-            if self._unknown_home(topics):
+            if self._is_cut_off(topics):
                 topics = self.topics
-        if home := self._unknown_home(topics):  # a change has left only sealed sites
-            topics |= {(home, "a")}
         timeouts = {"start_timeout_s": 60 if is_calm else 4, "outage_timeout_s": 3}
         common = {"id": self.name, "federation": self.network.federation, "links": process.links, "on_lost": "skip"}
         common["nonce"] = f"{self.rng.getrandbits(40):x}"

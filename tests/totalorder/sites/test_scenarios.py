@@ -468,6 +468,31 @@ def test_an_id_that_left_its_sealed_home_resumes_from_that_site_alone_after_the_
     assert names(drain(shop.subscriber(["eu/a"]))) == ["us2"]
 
 
+def test_a_change_to_only_a_sealed_site_that_does_not_know_the_id_is_refused_until_the_rejoin(shop):
+    seal(shop, shop.us)
+    shop.us.is_sampling = True
+    with shop.subscriber(["eu/a"]) as first:
+        with pytest.raises(to.SettingsError, match="Site is sealed: all new topics of subscriber 's' are at us"):
+            first.subscribe(["us/a"])
+        first.subscribe(["eu/a", "us/a"])
+        shop.publish("eu/a", "us/a")
+        with pytest.raises(to.SettingsError, match="Keep a topic of an unsealed site"):
+            first.subscribe(["us/a"])
+        rejoin(shop, shop.us)
+        shop.rest(2)
+        first.subscribe(["us/a"])
+    assert names(drain(shop.subscriber(["us/a"]))) == ["eu1", "us1"]
+
+
+def test_a_change_to_only_a_sealed_site_that_knows_the_id_survives_a_restart(shop):
+    with shop.subscriber() as first:
+        seal(shop, shop.us)
+        shop.us.is_sampling = True
+        shop.publish("eu/a")
+        first.subscribe(["us/a"])
+    assert names(drain(shop.subscriber(["us/a"]))) == ["eu1"]
+
+
 def test_a_record_from_before_the_seal_of_its_home_is_refused_while_the_other_sites_are_sealed(shop):
     shop.subscriber().close()
     seal(shop, shop.eu)

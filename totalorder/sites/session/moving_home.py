@@ -20,6 +20,8 @@ class MovingOwnership(Ownership):
         """The home, and the number of its seals when it was chosen."""
         self._added: set[str] = set()
         """The sites of a change that the home has not confirmed. A successor would not replace a copy there."""
+        self._informed: set[str] = set()
+        """The sites that are known to have a record that leads to the home. A sealed site gets no new one."""
         self._copies: dict[str, Future[list[Saved]]] = {}
 
     @property
@@ -59,11 +61,23 @@ class MovingOwnership(Ownership):
             )
         self._home = self._home or first
         self._seals = len(self._directory.membership.absences(self._home))
-        return self._claim(set(self.sites), after=after, resumes=resumes, timeout_s=timeout_s)
+        former = self._claim(set(self.sites), after=after, resumes=resumes, timeout_s=timeout_s)
+        if self._first_usable(wanted) is None:  # their records have named an unsealed site
+            self._informed = set(wanted)
+        return former
 
     def use(self, sites: Collection[str], *, only: bool = False) -> None:
         """See Ownership."""
         self.sites = {self.home, *sites} if only else {*self.sites, *sites}
+
+    def check_change(self, sites: Collection[str]) -> None:
+        """See Ownership."""
+        if sites and self._first_usable(sites) is None and self._informed.isdisjoint(sites):
+            raise SettingsError(
+                f"Site is sealed: all new topics of subscriber {self._id!r} are at {', '.join(sorted(sites))}, "
+                "where a restart might not find its position",
+                remedy="Keep a topic of an unsealed site until you have run `totalorder sites rejoin`",
+            )
 
     def extend(self, sites: Collection[str], history: str, timeout_s: float) -> None:
         """See Ownership. It claims the id at those that are new."""
@@ -82,8 +96,10 @@ class MovingOwnership(Ownership):
     def publish(self, progress: Progress, timeout_s: float) -> None:
         """See Ownership. The home gets the record first."""
         self.save(progress, timeout_s, confirms=True)
-        self._added = set()
+        if self._added:
+            self._informed, self._added = set(), set()
         self._replace_former({*self.sites, *self._former}, self._record(progress), timeout_s)
+        self._informed |= {site for site in self.sites if not self._directory.is_skipped(site)}
         self._former = {}
 
     def copy(self, progress: Progress) -> None:

@@ -65,6 +65,9 @@ class Ownership(ABC):
     def use(self, sites: Collection[str], *, only: bool = False) -> None:  # noqa: B027
         """Note that the id reads these sites. With `only`, it reads no others any more."""
 
+    def check_change(self, sites: Collection[str]) -> None:  # noqa: B027
+        """Raise SettingsError if a successor that reads only these sites might not find the id's record."""
+
     def extend(self, sites: Collection[str], history: str, timeout_s: float) -> None:  # noqa: B027
         """Prepare to read further sites. Raises StateError if the id has a position of its own at one of them."""
 

@@ -229,6 +229,7 @@ class Subscription:
         """Raise SettingsError, without changing anything, if the topics cannot be changed to these."""
         self._check_room(topics)
         self.stream.merge.check_change(topics)
+        self.ownership.check_change(topics)
 
     def change(self, topics: Topics) -> None:
         """Replace the topics at one time for all sites. Without topics, the subscription ends then."""
