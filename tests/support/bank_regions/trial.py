@@ -141,11 +141,14 @@ class Trial:
         self.serve()
 
     def _seal(self, region):
-        """Seal a site, and let the exports that cannot reach the seal copy from one that can."""
         self.clients.leave(region)
         seal = self.regions.seal(region, _SITE_TIMEOUT_S)
         self.say(seal.output.strip())
         self._absences[region].append((int(re.search(r"sealed at slice time (\d+)", seal.output)[1]), math.inf))
+        return seal
+
+    def _continue_after(self, seal):
+        """Let the exports that cannot reach the seal copy from one that can."""
         if seal.peers:
             self.serve(*seal.peers)
         for other in seal.short:
@@ -153,17 +156,18 @@ class Trial:
             self._start_exports(other)
         if seal.short:
             self.serve()
-        return seal.short
 
     def _seal_from_both_sides(self, region):
         first, *others = self._others(region)
         without = [f"--without={other}" for other in others]
         words = ["sites", "seal", first, *without, _SITE_TIMEOUT, f"--federation={self.regions.file(region)}"]
+        # Nothing may check the processes in this block, because the refused command would count as a crash.
         with ThreadPoolExecutor() as pool:
             minority = pool.submit(self.regions.run, *words)
-            self._seal(region)
+            seal = self._seal(region)
         assert minority.result().code != 0, "both sides have sealed"
         assert "No majority" in minority.result().output, minority.result().output
+        self._continue_after(seal)
 
     def _others(self, region):
         return [other for other in self.regions.members if other != region]
@@ -269,7 +273,9 @@ class Trial:
     def destroy_and_seal(self, region):
         self._fade(region)
         self._destroy(region)
-        assert self._seal(region) == self._others(region)[1:], "the export that lost the region first must catch up"
+        seal = self._seal(region)
+        assert seal.short == self._others(region)[1:], "the export that lost the region first must catch up"
+        self._continue_after(seal)
 
     def cut_off_and_destroy(self, region):
         self.say(f"cutting off {region}, and sealing from both sides")
