@@ -1,4 +1,4 @@
-"""Measures the payments per second of docs/cookbook/bank.py, unchanged, in one uvicorn worker on PostgreSQL."""
+"""Measures the payments per second of handler_bank.py in one uvicorn worker on PostgreSQL."""
 
 import asyncio
 import json
@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from itertools import count, islice
-from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -26,7 +25,7 @@ from totalorder.errors import EnvironmentProblem, Error
 from totalorder.local.broker import HOST, free_port
 
 DOMAIN, TOPICS = "bank", ("deposits", "transfers")
-_COOKBOOK = Path(__file__).resolve().parents[2] / "docs" / "cookbook"
+_APPLICATION = "totalorder.bench.services.handler_bank:app"
 _CLIENTS = 64
 _BURST_PER_S = 400
 """A burst has this many payments for each second of a trial."""
@@ -36,10 +35,10 @@ Payment = dict[str, Any]
 
 
 def check_available() -> None:
-    """Raises EnvironmentProblem unless the bank and its packages are there."""
-    if not (_COOKBOOK / "bank.py").exists() or not all(map(find_spec, ("fastapi", "uvicorn"))):
+    """Raises EnvironmentProblem unless the bank's packages are installed."""
+    if not all(map(find_spec, ("fastapi", "uvicorn"))):
         raise EnvironmentProblem(
-            "The part bank needs docs/cookbook/bank.py, FastAPI and uvicorn",
+            "The part bank needs FastAPI and uvicorn",
             remedy="Run it in a checkout after `make setup`, or add --only backlog,live,restart",
         )
 
@@ -49,7 +48,7 @@ def measure(deployment: Deployment, stores: Stores, plan: ServicesPlan, rows: Se
     progress("Starting the bank")
     create_topics(deployment.servers, ["bank.parked"], cleanup_policy="compact")
     url, port = stores.create_database(), free_port()
-    command = ("-m", "uvicorn", "bank:app", "--app-dir", _COOKBOOK, "--host", HOST, "--port", port, "--no-access-log")
+    command = ("-m", "uvicorn", _APPLICATION, "--host", HOST, "--port", port, "--no-access-log")
     environment = {"DATABASE_URL": url, "KAFKA_SERVERS": deployment.servers, "SUBSCRIBER_ID": "ledger"}
     server = deployment.processes.start_program("bank", sys.executable, *command, environment=environment)
     found = asyncio.run(_Clients(deployment, f"http://{HOST}:{port}").trials(plan, rows))

@@ -1,4 +1,4 @@
-"""Runs docs/cookbook/bank.py under uvicorn, on a real broker."""
+"""Runs bench/services/handler_bank.py under uvicorn, on a real broker."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The cookbook's bank in several regions, with real brokers and jobs, and the replay that judges it."""
+"""The benchmark's bank in several regions, with real brokers and jobs, and the replay that judges it."""
 
 import json
 import math

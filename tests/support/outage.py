@@ -1,6 +1,6 @@
 """Kills the real job, and restarts, kills and suspends services while it is down. Run it with `make outage`.
 
-The services are the cookbook's bank on PostgreSQL, an export and a relay. After each fault, all must be ready and serve
+The services are a bank on PostgreSQL, an export and a relay. After each fault, all must be ready and serve
 new events. The same holds after large transactions, a pause in sampling, a retirement and a bad event. Once the job
 is back, their results must equal a sequential replay of the stamped order.
 """

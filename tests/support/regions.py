@@ -1,4 +1,4 @@
-"""Runs the cookbook's bank in several regions under load, through growth and failures. Run it with `make regions`.
+"""Runs the benchmark's bank in several regions under load, through growth and failures. Run it with `make regions`.
 
 The surviving databases must equal an independent replay. No read after `sync()` may be stale, and no outcome may
 change, outside the limits that docs/guides/sites.md states.

@@ -1,4 +1,4 @@
-"""The cookbook's bank in regions with real brokers and jobs, and the manual's procedures as methods."""
+"""The benchmark's bank in regions with real brokers and jobs, and the manual's procedures as methods."""
 
 import math
 import os
@@ -53,7 +53,7 @@ class Trial:
         self.clients = Clients(self._producers, pause_s)
         self._banks, self._events = {}, dict.fromkeys(sites, ())
         self._absences = {site: [] for site in sites}
-        shutil.copy(BANK, logs)
+        shutil.copy(BANK, logs / "bank.py")
         stack.callback(self.clients.stop)
         stack.callback(lambda: [bank.kill() for bank in self._banks.values()])
 

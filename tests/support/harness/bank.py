@@ -1,4 +1,4 @@
-"""Runs docs/cookbook/bank.py under uvicorn."""
+"""Runs bench/services/handler_bank.py under uvicorn."""
 
 import json
 import math
@@ -18,7 +18,7 @@ import totalorder as to
 from totalorder.kafka.log.reader import LogReader
 from totalorder.local.broker import free_port
 
-BANK = Path(__file__).parents[3] / "docs/cookbook/bank.py"
+BANK = Path(__file__).parents[3] / "bench/services/handler_bank.py"
 BOUND_S = 120
 BAD_EVENT = b"no payment"
 
