@@ -52,6 +52,7 @@ def main() -> None:
         ensure_postgresql()
         if "--demo" not in sys.argv:
             ensure_pgbouncer()
+            ensure_mariadb()
         fetch_jars("connect", "debezium-3.7")
 
 
@@ -324,6 +325,13 @@ def ensure_pgbouncer() -> None:
     found = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
     if not found and not apt_install(("pgbouncer",)):
         fail("the tests of handlers need pgbouncer on PATH; install the package pgbouncer")
+
+
+def ensure_mariadb() -> None:
+    """Installs MariaDB's server for the tests of handlers. Unlike mariadb-server, this package starts no service."""
+    found = shutil.which("mariadbd") or shutil.which("mariadbd", path="/usr/sbin")
+    if not found and not apt_install(("mariadb-server-core",)):
+        fail("the tests of handlers need mariadbd on PATH; install the package mariadb-server-core")
 
 
 def fetch_npm_packages() -> None:
