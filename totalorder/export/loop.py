@@ -19,7 +19,6 @@ from totalorder.errors import (
     StateError,
     SubscriptionEnded,
 )
-from totalorder.export.cdc import CdcFeed
 from totalorder.export.events import EventFeed
 from totalorder.export.feed import SAVED, Feed, Restart
 from totalorder.export.limits import LOG
@@ -74,14 +73,18 @@ class Export:
         self.topic = OrderedTopic(settings, resets=resets)
         self.selection = None if settings.where is None else Selection(settings.where)
         self.state, self.polled_at = "starting", time.monotonic()
-        self._feed: Feed = (
-            EventFeed(settings, self.topic, start, self.selection, resets=resets)
-            if settings.cdc is None
-            else CdcFeed(settings, self.topic, start, resets=resets)
-        )
+        self._feed = self._new_feed()
         self._is_stopped = False
         self._expired = 0, 0
         """The number of committed events when a transaction last expired, and how many have expired there."""
+
+    def _new_feed(self) -> Feed:
+        if self.settings.cdc is None:
+            return EventFeed(self.settings, self.topic, self._start, self.selection, resets=self._resets)
+
+        from totalorder.export.cdc import CdcFeed  # it needs the extra `cdc`
+
+        return CdcFeed(self.settings, self.topic, self._start, resets=self._resets)
 
     def stop(self) -> None:
         """Makes `run` commit and return. Safe to call from a signal handler or another thread."""

@@ -1,6 +1,7 @@
 """The settings and the command line of `totalorder export`."""
 
 import subprocess
+import sys
 
 import pytest
 from operations.domain import free_port, get, scrape
@@ -26,6 +27,18 @@ def test_a_settings_file_is_overridden_by_flags_and_has_dotted_names(tmp_path):
     path.write_text("\n".join(lines))
     settings = load_export_settings(path, {"partitions": 4})
     assert (settings.topics, settings.partitions, settings.to_configs) == (("a", "b"), 4, {"retention.ms": "-1"})
+
+
+def test_only_cdc_needs_an_extra():
+    program = """
+import importlib, pkgutil, sys
+sys.modules.update(dict.fromkeys(["confluent_kafka", "msgspec", "psycopg", "pyspark", "sqlalchemy", "sqlglot"]))
+import totalorder.export
+for module in pkgutil.iter_modules(totalorder.export.__path__):
+    if module.name != "cdc":
+        importlib.import_module(f"totalorder.export.{module.name}")
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_another_cluster_does_not_get_the_login_of_the_source(tmp_path):
