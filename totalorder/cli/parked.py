@@ -56,7 +56,8 @@ def register(app: typer.Typer) -> None:
         "replay",
         help="Publish parked events to their topics again, and remove them from the dead-letter topic. Each becomes a "
         "NEW event at the end of the order, not at its original position, and every subscriber of the topic receives "
-        "it again. An event of an ordered topic goes to the topic from which it was exported.",
+        "it again. An event that several subscribers have parked is published once. An event of an ordered topic goes "
+        "to the topic from which it was exported, and only the region that published it may replay it.",
         short_help="Publish parked events again, as new ones.",
     )(replay)
     group.command("drop", help="Remove parked events from the dead-letter topic without replaying them.")(drop)
@@ -116,19 +117,35 @@ def replay(
     bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
     kafka: Kafka = None,
 ) -> None:
-    """Removes each event once its copy is durable. A crash in between leaves it both parked and published."""
+    """Removes each event once its copy is durable. After a crash in between, the next replay only removes it."""
     _check_chosen(places, everything=everything)
 
-    from totalorder.cli.replay_targets import ReplayTargets
+    from totalorder.cli.replay_log import ReplayLog
+    from totalorder.cli.replay_targets import OtherSite, ReplayTargets
 
     with _transport(topic, bootstrap_servers, kafka, client) as transport:
+        entries = _chosen(transport, topic, places)
         targets = ReplayTargets(transport, to)
-        for entry, parked in _with_payloads(transport, _chosen(transport, topic, places)):
-            target, headers = targets.of(parked)
-            offset = transport.send(target, parked.key, parked.value, headers=headers)
+        log = ReplayLog(transport, topic, {entry.about.domain for entry in entries})
+        is_complete = True
+        for entry, parked in _with_payloads(transport, entries):
+            try:
+                target = targets.of(parked)
+            except OtherSite as error:  # Every region has such events among its own, so they must not end the run.
+                print(f"{entry.where}: {error}", file=sys.stderr, flush=True)
+                is_complete = False
+                continue
+
+            copy = log.publish(parked, target)
             transport.send(entry.at, entry.about.key, None)
-            place = f"{target.topic}[{target.number}]@{offset}"
-            print(f"{entry.where}: {_event(entry.about)} is published again, as a new event at {place}", flush=True)
+            place = f"{copy.at.topic}[{copy.at.number}]@{copy.offset}"
+            if copy.is_new:
+                result = f"is published again, as a new event at {place}"
+            else:
+                result = f"was already replayed as {place}, and is removed"
+            print(f"{entry.where}: {_event(entry.about)} {result}", flush=True)
+    if not is_complete:
+        raise typer.Exit(1)
 
 
 def drop(
@@ -255,10 +272,10 @@ def _report_foreign(topic: str, count: int) -> None:
 
 
 def _read(record: "Record") -> "ParkedEvent | WireError | None":
-    """Decodes a record. Returns None for a tombstone, and the error for a record that is not a parked event."""
-    from totalorder.subscriber.api.dead_letter import ParkedEvent
+    """Decodes a record. Returns None for a tombstone or a replay's note, and the error for a foreign record."""
+    from totalorder.subscriber.api.dead_letter import NOTE_PREFIX, ParkedEvent
 
-    if record.value is None:
+    if record.value is None or (record.key or b"").startswith(NOTE_PREFIX):
         return None
     try:
         return ParkedEvent.read(record)

@@ -145,6 +145,8 @@ class LifeDomain(GroupSimulation):
         """Return the event of each record from an offset on, with the record's offset or, for a tombstone, None."""
         found = []
         for record in self.kafka.ever(DEAD_LETTERS)[since:]:
+            if record.key.startswith(b"/replayed/"):
+                continue
             _, topic, _, partition, offset = record.key.decode().split("/")
             number = self.numbers[topic, int(partition), int(offset)]
             found.append((number, None if record.value is None else record.offset))

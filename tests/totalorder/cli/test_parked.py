@@ -9,8 +9,13 @@ import pytest
 from ordered_topics.simulated import copy_headers
 
 from totalorder.cli.app import main
+from totalorder.errors import BrokerUnavailable
 from totalorder.kafka.transport import Partition
-from totalorder.subscriber.api.dead_letter import DeadLetterHeader, Headers, ParkedEvent
+from totalorder.sequencer.wire.names import log_digest
+from totalorder.sites.core.position import Cursor, FederationPosition
+from totalorder.subscriber.api.dead_letter import DeadLetterHeader, DeadLetterWriter, Headers, ParkedEvent
+from totalorder.subscriber.api.ordered_records import OFFSET, POSITION
+from totalorder.testing import make_event
 from totalorder.testing.kafka import SimKafka, SimTransport
 
 Run = Callable[..., tuple[int, str, str]]
@@ -58,10 +63,11 @@ def park(
     kafka_topic: str = "orders",
     error: str = "ValueError: no",
     is_stamped: bool = True,
+    subscriber: str = "billing",
 ) -> None:
     g, n = (offset + 2, offset + 1) if is_stamped else (0, 0)
     about = DeadLetterHeader(
-        domain="d", id="billing", g=g, n=n, topic="orders", kafka_topic=kafka_topic, topic_id="i",
+        domain="d", id=subscriber, g=g, n=n, topic="orders", kafka_topic=kafka_topic, topic_id="i",
         partition=1, offset=offset, timestamp_ms=5, attempts=3, error=error, parked_ms=1_700_000_000_000,
     )  # fmt: skip
     written, all_headers = ParkedEvent(about=about, key=b"k%d" % offset, value=value, headers=headers).written()
@@ -306,3 +312,122 @@ def test_copied_headers_and_a_position_store_do_not_make_an_ordered_topic(kafka:
     park(kafka, 4, kafka_topic="ordered", headers=copy_headers("orders"))
     assert run("replay", PARKING, "--all")[0] == 0
     assert kafka.logs[Partition("ordered", 0)][0].headers == copy_headers("orders")
+
+
+# --- an event takes effect once ---------------------------------------------------------------------------------------
+
+
+def replayed(kafka: SimKafka, topic: str = "orders") -> list[bytes | None]:
+    return [record.key for number in range(kafka.topics[topic]) for record in kafka.ever(Partition(topic, number))]
+
+
+def test_an_event_that_two_replicas_have_parked_is_replayed_once(kafka: SimKafka, run: Run) -> None:
+    park(kafka, 4, subscriber="billing-a")
+    park(kafka, 4, subscriber="billing-b", at=1)
+    park(kafka, 5, subscriber="billing-b", at=1)
+
+    code, out, err = run("replay", PARKING, "--all")
+
+    assert (code, err, replayed(kafka)) == (0, "", [b"k4", b"k5"])
+    assert "1@0: orders#5 (orders[1]@4, g 6) was already replayed as orders[1]@0, and is removed" in out
+    assert run("list", PARKING) == (0, "", f"nothing is parked on {PARKING}\n")
+
+
+def test_a_replica_that_parks_after_the_replay_does_not_get_a_second_copy(kafka: SimKafka, run: Run) -> None:
+    for subscriber in ("billing-a", "billing-b"):
+        park(kafka, 4, subscriber=subscriber)
+        assert run("replay", PARKING, "--all")[0] == 0
+        kafka.compact(Partition(PARKING, 0))
+    assert (replayed(kafka), places(run)) == ([b"k4"], [])
+
+
+def test_replicas_with_their_own_dead_letter_topics_get_one_copy(kafka: SimKafka, run: Run) -> None:
+    kafka.create("d.positions", 2)
+    for topic in ("a.parked", "b.parked", "deleted.parked"):
+        kafka.create(topic, 1)
+        kafka.policies[topic] = "compact"
+        transport = SimTransport(kafka, random.Random(0), lambda _: None)
+        writer = DeadLetterWriter(transport, domain="d", id=topic, wall_clock=lambda: 0)
+        writer.open(topic, lambda _: False)
+        writer.park(make_event("orders", "v", key="k"), ValueError(), 1)
+    kafka.delete("deleted.parked")
+
+    assert [run("replay", topic, "--all")[0] for topic in ("a.parked", "b.parked")] == [0, 0]
+    assert replayed(kafka) == [b"k"]
+
+
+def test_each_target_topic_gets_its_own_copy(kafka: SimKafka, run: Run) -> None:
+    park(kafka, 4, subscriber="billing")
+    park(kafka, 4, subscriber="mailer")
+    assert run("replay", PARKING, "0@0", "--to", "retry")[0] == run("replay", PARKING, "0@1")[0] == 0
+    assert replayed(kafka) == replayed(kafka, "retry") == [b"k4"]
+
+
+@pytest.mark.parametrize("writes", range(1, 5))
+def test_an_interrupted_replay_can_be_repeated(kafka, run, monkeypatch, writes):
+    send, left = SimTransport.send, iter(range(writes - 1))
+
+    def fail_after_the_write(transport, *arguments, **more):
+        offset = send(transport, *arguments, **more)
+        if next(left, None) is None:
+            raise BrokerUnavailable("The response is lost")
+        return offset
+
+    park(kafka, 4)
+    kafka.append(Partition("orders", 1), key=b"k4", value=b"v")  # an earlier event with the same content
+    monkeypatch.setattr(SimTransport, "send", fail_after_the_write)
+    run("replay", PARKING, "--all")
+    monkeypatch.setattr(SimTransport, "send", send)
+    kafka.append(Partition("orders", 1), key=b"other", value=b"v")
+
+    assert run("replay", PARKING, "--all")[0] == 0
+    assert (replayed(kafka).count(b"k4"), places(run)) == (2, [])
+
+
+def test_of_two_simultaneous_replays_one_gives_way(kafka, run, monkeypatch):
+    send = SimTransport.send
+
+    def let_the_other_run_first(transport, *arguments, **more):
+        monkeypatch.setattr(SimTransport, "send", send)
+        assert run("replay", PARKING, "0@0")[0] == 0
+        return send(transport, *arguments, **more)
+
+    park(kafka, 4, subscriber="billing-a")
+    park(kafka, 4, subscriber="billing-b")
+    monkeypatch.setattr(SimTransport, "send", let_the_other_run_first)
+    code, _, err = run("replay", PARKING, "0@1")
+    assert (code, "another `parked replay`" in err) == (1, True)
+
+    assert run("replay", PARKING, "--all")[0] == 0
+    assert (replayed(kafka), places(run)) == ([b"k4"], [])
+
+
+def park_in_region(kafka: SimKafka, offset: int, site: str) -> None:
+    """Park the copy of an event of a site. The domain `d` of this Kafka is the site `eu`."""
+    kafka.create("d.stamps", 1)
+    logs = {"eu": log_digest(kafka.ids["d.stamps"]), "us": log_digest("another cluster's")}
+    position = FederationPosition("bank", 1, 0, 1, 0, tuple(Cursor(name, log, 1, 1) for name, log in logs.items()))
+    headers = dict(copy_headers("orders", site=site)) | {POSITION: str(position).encode(), OFFSET: b"%d" % offset}
+    park(kafka, offset, kafka_topic="ordered", headers=tuple(headers.items()))
+
+
+def test_only_the_region_that_published_an_event_replays_it(kafka: SimKafka, run: Run) -> None:
+    make_ordered(kafka)
+    park_in_region(kafka, 4, "us")
+    park_in_region(kafka, 5, "eu")
+
+    code, _, err = run("replay", PARKING, "--all")
+
+    assert (code, replayed(kafka), places(run)) == (1, [b"k5"], ["0@0"])
+    assert "stays parked: it was published at site us" in err
+    assert "--to orders" in err
+    assert run("replay", PARKING, "0@0", "--to", "orders")[0] == 0
+    assert replayed(kafka) == [b"k5", b"k4"]
+
+
+def test_an_event_and_its_exported_copy_are_replayed_once(kafka: SimKafka, run: Run) -> None:
+    make_ordered(kafka)
+    park(kafka, 7, subscriber="direct")
+    park(kafka, 7, kafka_topic="ordered", headers=copy_headers("orders", partition=1))
+    assert run("replay", PARKING, "--all")[0] == 0
+    assert replayed(kafka) == [b"k7"]

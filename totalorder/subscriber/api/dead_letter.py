@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, WireError
+from totalorder.kafka.topic_names import is_topic_name
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.names import DomainTopics, stamps_partition
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
@@ -19,6 +20,9 @@ from totalorder.subscriber.monitoring.reporter import LOG
 
 VERSION = 1
 HEADER, KEY_HEADER = "totalorder.parked", "totalorder.key"
+NOTE_PREFIX = b"/replayed/"
+"""What starts the key of a note that `parked replay` keeps on the topic. No subscriber id has a slash."""
+_ANNOUNCEMENT_PREFIX = b"/parked/"
 _MAX_BYTES = 1 << 20
 """The header's size limit, the same as a record's. Names and error text are bounded; each null header adds a number."""
 _POLL_S, _SILENT_POLLS = 0.2, 300
@@ -138,6 +142,14 @@ def _time(value: object) -> int:
     return value
 
 
+def announced_topic(key: bytes | None) -> str | None:
+    """Return the dead-letter topic that a key of the positions topic names, or None for any other key."""
+    if key is None or not key.startswith(_ANNOUNCEMENT_PREFIX):
+        return None
+    topic = key.removeprefix(_ANNOUNCEMENT_PREFIX).decode(errors="replace")
+    return topic if is_topic_name(topic) else None
+
+
 class SideReader(NamedTuple):
     """A Kafka client that may read the dead-letter topic. `poll_aside` polls it if it also reads other topics."""
 
@@ -198,7 +210,15 @@ class DeadLetterWriter:
                 f"Dead-letter topic does not exist: {topic!r}", remedy=f"totalorder parked create {topic}"
             )
         self._check_lasts(topic)
+        self._announce(topic)
         self._at = Partition(topic, stamps_partition(self._id, count))
+
+    def _announce(self, topic: str) -> None:
+        """Name the topic in the positions topic, where `status` and `parked replay` find it."""
+        positions = DomainTopics(domain=self._domain).positions
+        if count := self._transport.partitions(positions):
+            at = Partition(positions, stamps_partition(topic, count))
+            self._transport.send(at, _ANNOUNCEMENT_PREFIX + topic.encode(), b"{}")
 
     def _check_lasts(self, topic: str) -> None:
         """Raise SettingsError unless the cleanup policy is exactly "compact". Log a warning if ACLs hide the policy."""
