@@ -112,8 +112,9 @@ def run(
         str,
         typer.Option(
             "--initial",
-            metavar="now|earliest|POSITION|TIME",
-            help="Where to start if this id has no saved position. Unlike --start, it has no effect on later runs.",
+            metavar="now|complete|earliest|POSITION|TIME",
+            help="Where to start if this id has no saved position. Unlike --start, it has no effect on later runs. "
+            "complete is like earliest, but fails if Kafka has deleted earlier events or their stamps.",
         ),
     ] = "now",
     group: Annotated[
@@ -176,7 +177,7 @@ def run(
                 where=where,
                 id=id,
                 start=place_of("--start", start, "saved", "now", "earliest"),
-                initial=place_of("--initial", initial, "now", "earliest"),
+                initial=place_of("--initial", initial, "now", "complete", "earliest"),
                 on_lost=cast("Literal['fail', 'skip']", on_lost),  # Subscriber validates this and `client`.
                 group_id=group,
                 standby=standby,

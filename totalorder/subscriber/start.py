@@ -46,6 +46,8 @@ class Published:
 
 Start = AnyPosition | Published | datetime | Literal["earliest", "now"]
 """Where reading starts; see Reader."""
+Initial = Start | Literal["complete"]
+"""Where an id without a position starts; see Subscriber."""
 Until = AnyPosition | Published | datetime | Literal["now", "end"] | None
 """Where reading ends; see Reader. None means never."""
 

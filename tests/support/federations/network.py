@@ -67,6 +67,9 @@ class SimSite:
     def locate(self, topics, start):
         return self.stamped_g if start == "now" else 0
 
+    def missing_before(self, topics, g):
+        return ""
+
     def stamp_of(self, log, g, event):
         if event.offset <= g:
             raise Contradiction("the stamps have passed its event")

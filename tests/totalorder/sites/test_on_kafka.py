@@ -360,3 +360,28 @@ def test_a_store_changes_between_a_domain_and_its_federation_only_by_the_advised
         follow(refused.value.remedy)
         serve(settings, *sites, start="now")
     assert sorted(applied) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("expired", ["events", "stamps"])
+def test_a_new_replica_gets_the_whole_history_or_refuses_or_warns(shop, kafka_admin, tmp_path, caplog, expired):
+    with shop.subscriber("first", initial="complete", live=True) as first:
+        shop.publish("eu", "us", "us")
+        take(first, 3)
+    with shop.subscriber("second", initial="complete") as second:
+        assert sorted(values(take(second, 3))) == [1, 2, 3]
+
+        topic, count = (shop.topics["us"], 2) if expired == "events" else (shop.jobs["us"].names.stamps, 1)
+        kafka_admin.delete_records({TopicPartition(topic, number): -1 for number in range(count)})
+        shop.publish("us")
+        take(second, 1)
+
+    store = to.SqlitePositions(tmp_path / "db")
+    with pytest.raises(to.EventsLost, match=r"History is incomplete.* at site 'us'"):
+        shop.subscriber("third", initial="complete", positions=store)
+    shop.subscriber("one-site", shop.names[:1], initial="complete").close()
+
+    assert "may differ" not in caplog.text
+    with shop.subscriber("third", initial="earliest", positions=store) as third:
+        assert values(take(third, 2)) == [1, 4]
+    assert "may differ" in caplog.text

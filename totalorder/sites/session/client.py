@@ -24,10 +24,13 @@ from totalorder.sites.session.timed_reader import TimedReader
 from totalorder.sites.session.transports import OUTAGE_S, SiteTransports
 from totalorder.subscriber.api.domain_reading import DomainReadingSource
 from totalorder.subscriber.fetch.history import HistoryCheck
+from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.tails import LogTails
 from totalorder.subscriber.live_position import UNBOUNDED, LivePosition, RecordRef, Window
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.reading.topic_filter import TopicFilter
+from totalorder.subscriber.session.resume.completeness import missing_at_site
 from totalorder.subscriber.start import Start
 
 _POLL_S, _LOCATE_S = 0.2, 50.0
@@ -94,7 +97,15 @@ class KafkaSiteClient:
         if start != "earliest":
             return self._resolve(topics, start)
         self.newest_ms()
-        with closing(TimedReader[Any](topics, start=start, on_lost="skip", **self.reader_arguments())) as timed:
+        return max(self._before_first_timed(topics), self._oldest_g(topics))
+
+    def _oldest_g(self, topics: frozenset[str]) -> int:
+        """A Reader reports g 0 for the start of stamps that have expired, but cannot start there."""
+        choice, partitions = TopicFilter(tuple(sorted(topics))), self.transport.partitions(self._names.stamps)
+        return StartLocator(self.transport, self.site.domain, choice, partitions, lambda *_: None).oldest_g()
+
+    def _before_first_timed(self, topics: frozenset[str]) -> int:
+        with closing(TimedReader[Any](topics, start="earliest", on_lost="skip", **self.reader_arguments())) as timed:
             g, deadline = int(timed.position.g), time.monotonic() + _LOCATE_S
             while not timed.frontier_ms:
                 if time.monotonic() >= deadline:
@@ -107,6 +118,14 @@ class KafkaSiteClient:
                         return g
                     g, deadline = item.g, time.monotonic() + _LOCATE_S
             return g
+
+    def missing_before(self, topics: frozenset[str], g: int) -> str:
+        """Describe the events that precede `g`, which `locate` has returned for "earliest". Empty if there is none."""
+        self.newest_ms()
+        assert self._slices.layout is not None
+        if g > self._oldest_g(topics):
+            return f"the events through g {g}, because Kafka has deleted some of them or their slices"
+        return missing_at_site(self.transport, self.site.domain, topics, self._slices.layout.topic_by)
 
     def _resolve(self, topics: Iterable[str], start: Start) -> int:
         """Return the g after which a Reader would start."""

@@ -21,6 +21,7 @@ from totalorder.sites.core.position import AFTER_ALL, FederationPosition
 from totalorder.sites.core.saved import Progress, Reservation, Saved, current, position_unknown
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics, remaining
 from totalorder.sites.session.directory import RETRY_S, WAIT_S
+from totalorder.sites.session.first_start import locate_start
 from totalorder.sites.session.moving_home import MovingOwnership
 from totalorder.sites.session.ownership import FixedOwnership, Ownership
 from totalorder.sites.session.store import StoredPosition
@@ -122,7 +123,7 @@ class Subscription:
             skipped = topics.keys() - self.ownership.claimed
             if resumes and (unknown := sorted(site for site in skipped if not self._directory.membership.is_new(site))):
                 raise position_unknown(unknown[0])
-            position = self.stream.locate(topics, self._options.initial if resumes else start)
+            position = locate_start(self.stream, topics, has_row=position is not None)
 
         position = self._position = self._with_new_sites(position, topics, progress if resumes else None)
         self.stream.begin(position, self._schedule)

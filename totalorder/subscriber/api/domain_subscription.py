@@ -72,7 +72,7 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
 
     def _check(self, options: Options) -> None:
         check_start(options.start, "saved", "now", "earliest")
-        check_start(options.initial, "now", "earliest", name="initial")
+        check_start(options.initial, "now", "complete", "earliest", name="initial")
         check_name(options.id, options.domain)
         check_lease(options.lease_s)
         check_group(options.group_id)

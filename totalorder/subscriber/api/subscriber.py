@@ -38,7 +38,7 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.failures import Cause, cause_of
 from totalorder.subscriber.positions.store import PositionStore
-from totalorder.subscriber.start import Start
+from totalorder.subscriber.start import Initial, Start
 from totalorder.subscriber.sync.call import SyncCall
 from totalorder.subscriber.sync.tracker import CHECK_S
 from totalorder.subscriber.validation import checked_topics
@@ -80,9 +80,11 @@ class Subscriber(Hostable[Handed]):
             LiveEvent, which has no `g`, `n` or `entries`, and whose `position` is a LivePosition. `ack` does not wait
             for Kafka. With `positions`, your transaction commits before the stamp arrives. Not available with
             `min_subscriptions = 2`.
-        initial: Where an id starts that has no saved position, like Kafka's `auto.offset.reset`: "now", "earliest", a
-            position, a Published or a datetime. It has no effect once a process of the id has started, even after
-            `unsubscribe`, or if `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
+        initial: Where an id starts that has no saved position, like Kafka's `auto.offset.reset`: "now", "complete",
+            "earliest", a position, a Published or a datetime. "complete" starts at the first event that the topics ever
+            had in the domain, and raises EventsLost if Kafka has deleted events or their stamps. "earliest" starts
+            after those instead. It has no effect once a process of the id has started, even after `unsubscribe`, or if
+            `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
         positions: A position store (SqlitePositions, SqlAlchemyPositions, DjangoPositions or KafkaPositions). `run` or
             `ack` then writes the position in the application's transaction, so each event takes effect exactly once,
             even across crashes. A new process resumes from the store. The position in Kafka follows it every two
@@ -204,7 +206,7 @@ class Subscriber(Hostable[Handed]):
         domain: str = "",
         bootstrap_servers: str = "localhost:9092",
         live: bool = False,
-        initial: Start = "now",
+        initial: Initial = "now",
         positions: PositionStore | None = None,
         group_id: str | None = None,
         pattern: str | None = None,

@@ -174,6 +174,24 @@ class StartLocator:
         finally:
             self.log.stop()
 
+    def oldest_g(self) -> int:
+        """Return a g before all remaining stamps of the chosen topics that `find` accepts. It is 0 if none expired."""
+        if not any(self.log.begins.values()) or (oldest := self._oldest()) is None:
+            return 0
+        return int(oldest.rows.g[0]) - 1 if len(oldest.rows) else oldest.g
+
+    def first_n(self) -> int | None:
+        """Return the topic sequence number in the oldest remaining stamp of the chosen topics, if there is one."""
+
+        def scan(marks: Mapping[int, StampsMark], _: int) -> int | None:
+            batches = self.log.walk(marks, self._choice, partitions=self.partitions, after=0)
+            return next((int(whole.rows.n[0]) for whole in batches if len(whole.rows)), None)
+
+        try:
+            return self._from_first(scan)
+        finally:
+            self.log.stop()
+
     def marks_after(self, batch: int) -> Mapping[int, StampsMark]:
         """Return where to read each stamps partition for the later batches. Raises EventsLost if some were deleted."""
         searches = self._search(lambda probe: probe.batch <= batch)

@@ -25,13 +25,19 @@ from totalorder.subscriber.receipts.log import ReceiptLog
 from totalorder.subscriber.session.deadline import WARN_S, RequestDeadline
 from totalorder.subscriber.session.grant_history import GrantHistory
 from totalorder.subscriber.session.inheritance import InheritanceCheck
+from totalorder.subscriber.session.resume.completeness import (
+    incomplete,
+    missing_before,
+    missing_in_export,
+    warn_of_incomplete,
+)
 from totalorder.subscriber.session.resume.early_start import EarlyStart, Resumption, check_options
 from totalorder.subscriber.session.resume.group_start import GroupStart, adopt, check_domain, follow
 from totalorder.subscriber.session.resume.prediction import JobResponded, NeedsJob
 from totalorder.subscriber.session.resume.start_plan import Basis, StartFacts, StartPlan, plan_start
 from totalorder.subscriber.session.resume.start_points import StartPoints
 from totalorder.subscriber.session.subscription import SubscriptionManager
-from totalorder.subscriber.start import Start, check_start_point
+from totalorder.subscriber.start import Initial, check_start_point
 from totalorder.subscriber.witness import Witnesses
 
 if TYPE_CHECKING:
@@ -267,7 +273,7 @@ class Takeover:
             has_initial=self._options.initial != "now",
             has_group=self._options.group_id is not None,
             has_store=self._stored is not None,
-            has_row=self._stored is not None and self._stored.peeked_generation > 0,
+            has_row=self._has_row,
             is_predicted=claim.predicted is not None,
             is_saved=claim.saved is not None,
             is_reset_pending=claim.saved is not None and claim.saved.anew,
@@ -307,9 +313,28 @@ class Takeover:
         if isinstance(initial, AnyPosition):
             self._inheritance.check_point("initial", initial)
 
-    def _at_point(self, name: str, point: Start, grant: Grant, choice: TopicFilter) -> _Start:
+    def _at_point(self, name: str, point: Initial, grant: Grant, choice: TopicFilter) -> _Start:
         position = None if point == "now" else self._points.progress_at(name, point, grant, choice)
+        if point in ("complete", "earliest") and not self._has_row:
+            self._check_complete(position, grant, choice, refuses=point == "complete")
         return _Start(position, is_chosen=True, resumed=point if isinstance(point, LivePosition) else None)
+
+    def _check_complete(self, position: Progress | None, grant: Grant, choice: TopicFilter, *, refuses: bool) -> None:
+        """Raise EventsLost if events lie before the earliest position. Without `refuses`, warn if there is a store."""
+        if not refuses and self._stored is None:
+            return
+        missing = missing_before(position, grant, choice, self._history.answers)
+        if not missing and self._options.export is not None:
+            missing = missing_in_export(self._transport, grant.topics, self._waiting.meanwhile)
+
+        if missing and refuses:
+            raise incomplete(self._options.id, missing)
+        if missing:
+            warn_of_incomplete(self._options.id, self._stored, missing)
+
+    @property
+    def _has_row(self) -> bool:
+        return self._stored is not None and self._stored.peeked_generation > 0
 
     # --- what is finished after it ------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.refusals import combination_error
+from totalorder.subscriber.session.resume.completeness import incomplete
 from totalorder.subscriber.session.resume.start_points import StartPoints
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ def adopt(
             grants = {at: first_grant if at.topic in first_grant.topics else grant for at in missing}
             ends = {at: one.next_offsets.get(at, 0) for at, one in grants.items()}
             initial = {at: min(end, group.ends.get(at, end)) for at, end in ends.items()}
-        elif options.initial == "earliest":
+        elif options.initial in ("complete", "earliest"):
             initial = {at: logs[at].start for at in missing}
         else:
             progress = points.progress_at("initial", options.initial, grant, choice)
@@ -74,6 +75,8 @@ def adopt(
     # 2. Find the stamp of the first uncommitted event in each partition.
     firsts = group.first_events(offsets, logs, grant.next_offsets)
     g, unordered = points.first_g(firsts, grant)
+    if options.initial == "complete" and (short := {at: "" for at in missing if offsets[at] or at in unordered}):
+        raise incomplete(options.id, f"the first events of {listed(short)}, for which the group has no offset")
     if unordered := {at: offset for at, offset in unordered.items() if at not in missing}:
         where = listed({at: f"is at {offsets[at]} and has an order from {first}" for at, first in unordered.items()})
         raise StateError(

@@ -100,7 +100,7 @@ class StartPoints:
     def progress_at(
         self,
         name: str,
-        point: AnyPosition | Published | datetime | Literal["earliest"],
+        point: AnyPosition | Published | datetime | Literal["earliest", "complete"],
         grant: Grant,
         choice: TopicFilter,
     ) -> Progress | None:
@@ -115,6 +115,8 @@ class StartPoints:
                 "subscribers received events before a subscription",
                 remedy=f'Use {name}="now" to start with new events',
             )
+        if point == "complete":
+            point = "earliest"
         if isinstance(point, LivePosition):
             listed = () if choice.pattern is None else (grant.topics, grant.former)  # earlier releases issued these
             point = self._waiting.resolver(self._history.answers).resolve(point, [choice, *map(TopicFilter, listed)])
