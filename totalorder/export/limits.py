@@ -4,10 +4,11 @@ import logging
 import math
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 
 from totalorder.errors import Error
 from totalorder.export.state import TopicState
-from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE
+from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic
 from totalorder.kafka.producing.inspector import TopicInfo, TopicInspector
 
 LOG = logging.getLogger("totalorder.export")
@@ -16,10 +17,27 @@ _PAST = (_RETENTION, "message.timestamp.before.max.ms", _DIFFERENCE)
 _FUTURE = ("message.timestamp.after.max.ms", _DIFFERENCE)
 _LIMITS = {*_PAST, *_FUTURE, _SIZE, "retention.bytes"}
 _LONGEST_MS = 2**63 - 1
+_KAFKA_DEFAULT_BYTES = 1_048_588
+_HEADROOM_BYTES = 64 << 10
+"""It exceeds the export's headers and Kafka's framing."""
+_ROOMY_BYTES = 8 << 20
+"""A source's limit applies after its producer's compression, so events can be larger. Managed Kafka allows this."""
 
 
 class Unwritable(Error):
     """An event cannot be written to the ordered topic. The transaction holds the events before it, and may commit."""
+
+
+def with_room(topic: NewTopic, sibling: TopicInfo) -> NewTopic:
+    """Returns a new ordered topic with room for the export's headers. `sibling` has the broker's default limit."""
+    if _SIZE in topic.configs:
+        return topic
+    configs = {**topic.configs, _SIZE: _roomy(int(sibling.configs[_SIZE]))}
+    return replace(topic, configs=configs, optional=((_SIZE,),))
+
+
+def _roomy(size: int) -> str:
+    return str(max(_ROOMY_BYTES, size + _HEADROOM_BYTES))
 
 
 class TargetLimits:
@@ -46,6 +64,17 @@ class TargetLimits:
                     "Change it with kafka-configs.sh",
                     *(name, value, self._name, found),
                 )
+
+    def add_headroom(self) -> None:
+        """Raises the size limit if it is the broker's default, which a source's event may fill without any header."""
+        if _SIZE not in self._info.own:
+            self._raise(_SIZE, _roomy(self.record_bytes), "so that the largest events fit with the export's headers")
+
+    def make_room(self, size: int) -> None:
+        """Raises the size limit for a record, unless the user has set it below Kafka's default."""
+        is_restricted = _SIZE in self._info.own and self.record_bytes < _KAFKA_DEFAULT_BYTES
+        if size + _HEADROOM_BYTES > self.record_bytes and not is_restricted:
+            self._raise(_SIZE, _roomy(size), f"because a record has {size} bytes")
 
     def retain(self, time_ms: int, state: TopicState) -> None:
         """Keeps a record with an old timestamp for as long as a new one, unless the user has set the retention."""

@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from totalorder.errors import SettingsError, StateError
 from totalorder.export import records
 from totalorder.export.integrity import TargetChecks
-from totalorder.export.limits import LOG, TargetLimits, Unwritable
+from totalorder.export.limits import LOG, TargetLimits, Unwritable, with_room
 from totalorder.export.regions import check_may_skip
 from totalorder.export.settings import ExportSettings
 from totalorder.export.state import TopicState
@@ -18,6 +18,7 @@ from totalorder.kafka.block import Ints
 from totalorder.kafka.kafka_python import replication
 from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic
 from totalorder.kafka.producing.inspector import TopicInfo
+from totalorder.kafka.producing.spans import Spans
 from totalorder.kafka.producing.state import State, StateWriter
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.kafka.transport import Record
@@ -68,12 +69,14 @@ class OrderedTopic(StateWriter):
         state = self.state_in(saved)
         if info is None and (state is None or self._resets):
             configs = {"cleanup.policy": "delete", TIMESTAMP_TYPE: "CreateTime", **settings.to_configs}
-            info = self.create(NewTopic(name=self.name, partitions=settings.partitions or 1, configs=configs))
+            wanted = NewTopic(name=self.name, partitions=settings.partitions or 1, configs=configs)
+            info = self.create(with_room(wanted, self.ensure_state_topic()))
             LOG.info("created %s with %d partitions", self.name, info.partitions)
         info = self._describe(None if self._resets else state)
         if state is None and not self._resets:
             self.checks.check_unused(ranges)
         self._limits.apply(settings.to_configs)
+        self._limits.add_headroom()
         if info.configs.get(TIMESTAMP_TYPE) == APPEND_TIME:
             LOG.warning(
                 "%s has %s=%s, so Kafka replaces the events' timestamps", self.name, TIMESTAMP_TYPE, APPEND_TIME
@@ -178,7 +181,7 @@ class OrderedTopic(StateWriter):
             check_may_skip(self._settings, state, items.lost)
         found = records.records_of(items, first, self._place)
         count, refusal = self._writable(items, found)
-        if (fitting := self.count_fitting(found.body)) < count:
+        if (fitting := self._fit(found.body)) < count:
             if (row := found.sequence.item(fitting) - first - len(items.lost)) < 0:
                 raise Unwritable(f"Loss marker too large for {self.name}", remedy="Raise its max.message.bytes")
             count, refusal = fitting, self._limits.too_large(event_label(items[row]), records.size_of(items[row]))
@@ -205,7 +208,7 @@ class OrderedTopic(StateWriter):
         oldest_ms, newest_ms = self._limits.times()
         for row in (((times < oldest_ms) | (times > newest_ms)) & (times != -1)).nonzero()[0][:1].tolist():
             raise self._limits.bad_time(records.label_of(copies[row]), times.item(row))
-        if (row := self.count_fitting(bodies)) < len(copies):
+        if (row := self._fit(bodies)) < len(copies):
             raise self._limits.too_large(records.label_of(copies[row]), bodies.sizes.item(row))
 
         self.append(self.name, np.zeros(len(copies), np.int64), bodies, times)
@@ -213,6 +216,16 @@ class OrderedTopic(StateWriter):
         self.state.lasts[0] = self.state.sequence
         self._counts[0] += len(copies)
         self.uncommitted += len(copies)
+
+    def _fit(self, bodies: Spans) -> int:
+        """Raises the size limit if necessary. Returns the number of records before the first that exceeds it."""
+        if (count := self.count_fitting(bodies)) == len(bodies):
+            return count
+
+        self._describe(self.state)  # the user may just have raised the limit
+        self._limits.make_room(int(bodies.sizes.max()))
+        self._record_bytes = self._limits.record_bytes
+        return self.count_fitting(bodies)
 
     def _retain(self, times: Ints) -> None:
         """Raises the topic's retention if it would delete a record with one of these timestamps at once."""

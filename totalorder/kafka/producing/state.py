@@ -48,6 +48,10 @@ class StateWriter(TransactionalWriter):
         """Creates a topic with the replication rules of a domain's own topics."""
         return self.inspector.create(replication.durable(topic, self.inspector.brokers(), self._replicas))
 
+    def ensure_state_topic(self) -> TopicInfo:
+        """Creates the topic of the state unless it exists, and describes it."""
+        return self.inspector.describe(self.topic) or self.create(_state_topic(self.topic))
+
     def read(self) -> State | None:
         """Returns the last committed state without disturbing its writer, which may already have a later one."""
         if (info := self.inspector.describe(self.topic)) is None:
@@ -79,8 +83,7 @@ class StateWriter(TransactionalWriter):
     def take_over(self) -> State | None:
         """Fences every earlier writer, ends its open transaction, and returns the final state."""
         self.give_up()
-        if self.inspector.describe(self.topic) is None:
-            self.create(_state_topic(self.topic))
+        self.ensure_state_topic()
         self.fence()
         try:
             self.inspector.settled_ranges(self.topic, 1)
