@@ -180,6 +180,8 @@ class _Checks:
         for name in preflight.selected(settings, facts):
             if (risk := preflight.compaction_risk(facts.topics[name])) is not None:
                 self._add("topics", "warning", f"Event topic {name} is compacted, and its {risk}")
+            for problem in own_topics.unsupported_type(name, facts.topics[name].configs):
+                self._add("topics", "warning", problem)
         self._add("checkpoint", "ok", f"{state} and agrees with the settings and with Kafka")
 
 

@@ -7,6 +7,7 @@ from structlog.typing import FilteringBoundLogger
 
 from totalorder.config import Settings
 from totalorder.errors import PreflightFailed
+from totalorder.jobs.topics.own_topics import unsupported_type
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.streaming.checkpoint.directory import RECORD, CheckpointFacts, read_checkpoint
 from totalorder.streaming.checkpoint.domain_record import DomainRecord
@@ -57,6 +58,9 @@ class Startup:
             record = replace(record, operator=operator)
             self._store.write(RECORD, record.encode())
         self._topics.log_warnings()
+        for name in preflight.selected(settings, facts):
+            for problem in unsupported_type(name, facts.topics[name].configs):
+                self._log.warning("unsupported event topic", problem=problem)
         self._keeper.record, self._keeper.written = record, facts.written
 
     def _checked_facts(self, checkpoint: CheckpointFacts) -> Facts:

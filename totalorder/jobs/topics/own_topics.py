@@ -29,6 +29,11 @@ _SIZE, _IN_SYNC, _UNCLEAN = "max.message.bytes", "min.insync.replicas", "unclean
 _KEEPS_ALL = {_POLICY: "delete", "retention.ms": "-1"}
 _OPTIONAL = (("segment.ms", "segment.bytes", "min.cleanable.dirty.ratio", "delete.retention.ms"), (_UNCLEAN,), (_SIZE,))
 """Defaults that the protocol does not rely on, in the order in which they are given up if a broker refuses a topic."""
+_UNSUPPORTED_TYPES = {
+    ("warpstream.topic.type", "lightning"): "acknowledges a record before it is readable, so sync() can miss it",
+    ("diskless.enable", "true"): "supports neither transactions nor read_committed",
+}
+"""The configs that select a topic type of WarpStream and of Aiven, and why the protocol cannot rely on it."""
 
 
 # --- definitions ------------------------------------------------------------------------------------------------------
@@ -138,6 +143,7 @@ def own_problems(settings: Settings, topics: Mapping[str, TopicFacts]) -> Iterat
 def risks(names: DomainTopics, configs: Mapping[str, Mapping[str, str]]) -> Iterator[str]:
     """Yields the configs that can stop a subscriber or prevent a recovery later. A config that is not listed passes."""
     for name in sorted(names.own() & configs.keys()):
+        yield from unsupported_type(name, configs[name])
         if (size := _number(configs[name], _SIZE)) is not None and size < MIN_RECORD_BYTES:
             yield f"Record size limit is too low: {name} has {_SIZE}={size}. Set it to at least {MIN_RECORD_BYTES}"
         by_broker = name not in (names.grants, names.state)
@@ -155,6 +161,13 @@ def risks(names: DomainTopics, configs: Mapping[str, Mapping[str, str]]) -> Iter
         if retention is not None and kept is not None and kept < retention:
             least = -1 if retention == _FOREVER and key != _LAG else retention
             yield (f"{reason}: {name} has {key}={kept}, but {names.stamps} keeps its records longer. Set it to {least}")
+
+
+def unsupported_type(name: str, configs: Mapping[str, str]) -> Iterator[str]:
+    """Yields a problem if a topic, internal or not, has a vendor's type on which the guarantees do not hold."""
+    for (key, value), reason in _UNSUPPORTED_TYPES.items():
+        if configs.get(key) == value:
+            yield f"Unsupported topic type: {name} has {key}={value}, which {reason}. Use a classic topic"
 
 
 def _number(configs: Mapping[str, str], key: str) -> int | None:

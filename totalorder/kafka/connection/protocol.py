@@ -115,6 +115,8 @@ class OffsetsRequest:
         self._shape: _Shape | None = None
         self._last: tuple[bytes, Offsets] | None = None
         self._time_ms, self._epochs, self._client_id = time_ms, epochs or [-1] * len(asked), client_id
+        self._has_later_leader = (np.array(self._epochs) > 0) & (time_ms == LATEST)
+        """The partitions whose end offset cannot be from epoch 0."""
         self._replica_id = _ANY_REPLICA if of_replicas else _CONSUMER
         self._version, self._request, self._entry = LIST_OFFSETS.highest, b"", np.dtype(_FIELDS)
 
@@ -171,9 +173,15 @@ class OffsetsRequest:
         return Offsets(
             offset=_checked(entries["offset"].astype(np.int64)),
             error=entries["error"].astype(np.int64),
-            epoch=_checked(entries["epoch"].astype(np.int64)) if "epoch" in names else np.full(len(entries), -1),
+            epoch=self._read_epochs(entries["epoch"]) if "epoch" in names else np.full(len(entries), -1),
             throttle_ms=max(0, throttle_ms),
         )
+
+    def _read_epochs(self, reported: Ints) -> Ints:
+        epochs = _checked(reported.astype(np.int64))
+        # A stale leader would have refused the request, so this 0 is a placeholder. Aiven's diskless topics send it.
+        epochs[(epochs == 0) & self._has_later_leader] = -1
+        return epochs
 
     def _walked(self, answer: bytes) -> _Shape:
         form = Form(LIST_OFFSETS, self._version)

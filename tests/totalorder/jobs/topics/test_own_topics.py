@@ -81,6 +81,8 @@ def test_the_lowest_size_limit_holds_every_record_that_is_split():
         ({"d.control": {"message.timestamp.type": "CreateTime"}}, "Wrong timestamp type: d.control"),
         ({"d.positions": {"message.timestamp.type": "CreateTime"}}, "Wrong timestamp type: d.positions"),
         ({"d.state": {"max.message.bytes": "500000"}}, "Record size limit is too low: d.state"),
+        ({"d.positions": {"warpstream.topic.type": "lightning"}}, "Unsupported topic type: d.positions"),
+        ({"d.slices": {"diskless.enable": "true"}}, "Unsupported topic type: d.slices"),
     ],
 )
 def test_a_risk_stops_a_new_domain_but_not_one_in_use(changes, message):

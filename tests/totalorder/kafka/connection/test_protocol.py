@@ -21,6 +21,8 @@ from totalorder.kafka.connection.protocol import (
     metadata_request,
     read_metadata,
 )
+from totalorder.sequencer.wire.stamps import Source
+from totalorder.streaming.source.sampling.policy import Ends
 
 NAMES = st.text(min_size=1, max_size=200)
 ASKED = st.lists(st.tuples(NAMES, st.integers(0, 1 << 20)), unique=True, min_size=1, max_size=30)
@@ -90,6 +92,27 @@ def test_offsets_are_returned_in_request_order(asked: list[tuple[str, int]], see
         assert read.throttle_ms == 7
         columns = zip(read.error.tolist(), read.offset.tolist(), read.epoch.tolist(), strict=True)
         assert list(columns) == numbers
+
+
+def test_a_partition_that_was_switched_to_diskless_is_still_sampled() -> None:
+    """Aiven then reports each end offset with epoch 0, although the partition's metadata keeps the real epoch."""
+    ends = Ends(timeout_s=1.0)
+    ends.watch([Source("orders", "id", 0)])
+    for now_s, (current, end, reported) in enumerate([(3, 5, 3), (4, 6, 0), (4, 7, 0)]):
+        offsets = OffsetsRequest([("orders", 0)], epochs=[current]).read(
+            offsets_answer([("orders", 0, 0, end, reported)])
+        )
+        ends.begin(now_s)
+        ends.take(np.array([0]), offsets)
+        sample = ends.judge(now_s + 2.0)
+        assert sample is not None
+        assert (sample.ends.tolist(), sample.silent) == ([end], frozenset())
+
+
+@pytest.mark.parametrize(("time_ms", "current"), [(LATEST, 0), (LATEST, -1), (EARLIEST, 4), (1_000, 4)])
+def test_epoch_0_is_kept_where_it_can_be_true(time_ms: int, current: int) -> None:
+    question = OffsetsRequest([("orders", 0)], time_ms, epochs=[current])
+    assert question.read(offsets_answer([("orders", 0, 0, 5, 0)])).epoch.tolist() == [0]
 
 
 def test_an_equal_answer_is_the_same_object() -> None:
