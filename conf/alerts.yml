@@ -1,5 +1,5 @@
 # Prometheus alert rules. Each has an entry in docs/operations/runbook.md.
-# The first ten need `totalorder status --metrics-port`, which keeps reporting while the job is down.
+# The first twelve need `totalorder status --metrics-port`, which keeps reporting while the job is down.
 groups:
   - name: totalorder
     rules:
@@ -66,6 +66,22 @@ groups:
         annotations:
           summary: Subscriber {{ $labels.id }} of domain {{ $labels.domain }} is slow or stopped.
           runbook: docs/operations/runbook.md#totalordersubscriberslow
+      - alert: TotalorderEventsParked
+        expr: max by (domain, id) (totalorder_subscription_parked_events) > 0
+        for: 10s
+        labels:
+          severity: warning
+        annotations:
+          summary: Subscriber {{ $labels.id }} of domain {{ $labels.domain }} has parked {{ $value }} events.
+          runbook: docs/operations/runbook.md#totalordereventsparked
+      - alert: TotalorderDeadLettersUnread
+        expr: min by (domain) (totalorder_domain_unread_dead_letter_topics) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The parked events of domain {{ $labels.domain }} cannot be counted.
+          runbook: docs/operations/runbook.md#totalorderdeadlettersunread
       - alert: TotalorderFederationIdSlow
         expr: max by (domain, federation, id) (totalorder_federation_id_slow) == 1
         for: 10s

@@ -5,12 +5,20 @@ therefore proves nothing: if there is a previous observation, a problem also nee
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
 from totalorder.monitoring.federation_lag import FederationIdStatus, federation_statuses
-from totalorder.monitoring.observation import Backlog, Brokers, DamageSign, Observation, OpenTransaction, Subscription
+from totalorder.monitoring.observation import (
+    Backlog,
+    Brokers,
+    DamageSign,
+    Observation,
+    OpenTransaction,
+    ParkedEvents,
+    Subscription,
+)
 from totalorder.sequencer.wire.slices.records import LATE_FOR_MS
 from totalorder.text import few
 
@@ -29,10 +37,18 @@ _LARGE_BATCH = 20_000
 """A smaller batch spends its time on Spark's fixed costs, which shards do not divide."""
 
 Kind = Literal[
-    "broker_down", "job_down", "job_behind", "transaction_open", "events_lost", "site_behind", "subscriber_slow"
+    "broker_down",
+    "job_down",
+    "job_behind",
+    "transaction_open",
+    "events_lost",
+    "site_behind",
+    "subscriber_slow",
+    "events_parked",
 ]
 JobState = Literal["running", "down", "unknown"]
 DeliveryState = Literal["running", "live_only", "stopped", "unknown"]
+SubscriptionState = Literal["ok", "parked", "slow", "lost", "expired"]
 LimitKind = Literal["lease", "retention", "compaction", "max_unconfirmed"]
 _LIMITS: dict[LimitKind, str] = {
     "lease": "the lease of {} expires",
@@ -138,7 +154,7 @@ class SubscriptionStatus:
     """A subscription. Its lag counts the events that it could have: those with a slice if it is live, else a stamp."""
 
     id: str
-    state: Literal["ok", "slow", "lost", "expired"]
+    state: SubscriptionState
     generation: int
     topics: tuple[str, ...]
     g: int
@@ -167,6 +183,7 @@ class DomainStatus:
     control_records: int | None
     late_partitions: tuple[LateStatus, ...] = ()
     federation_ids: tuple[FederationIdStatus, ...] = ()
+    parked: tuple[ParkedEvents, ...] = ()
 
 
 def assess(now: Observation, before: Observation | None = None, max_lag_s: float = MAX_LAG_S) -> DomainStatus:
@@ -193,6 +210,7 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
         *_loss_problems(job, subscriptions),
         *_federation_problems(federation_ids),
         *_subscriber_problems(subscriptions),
+        *_parking_problems(now),
     )
     return DomainStatus(
         domain=now.domain,
@@ -208,7 +226,17 @@ def assess(now: Observation, before: Observation | None = None, max_lag_s: float
         control_records=now.control_records,
         late_partitions=tuple(_late_partitions(job, now)),
         federation_ids=federation_ids,
+        parked=now.parked,
     )
+
+
+def parked_by_id(parked: Iterable[ParkedEvents]) -> Counter[str]:
+    """Returns each id's number of parked events, on all of its dead-letter topics."""
+    counts: Counter[str] = Counter()
+    for each in parked:
+        if each.id is not None and each.events:
+            counts[each.id] += each.events
+    return counts
 
 
 def _late_partitions(job: JobStatus, now: Observation) -> Iterator[LateStatus]:
@@ -368,9 +396,20 @@ def _subscription(
     lag_events, lag_s = _lag(found.backlog, now)
     is_slow = _is_behind(found.backlog, earlier, now, max_lag_s + _IDLE_SAVE_S * found.shares_partitions)
     lost = _lost(found.backlog, earlier)
+
+    state: SubscriptionState = "ok"
+    if found.is_expired:
+        state = "expired"
+    elif lost:
+        state = "lost"
+    elif is_slow:
+        state = "slow"
+    elif any(each.id == found.id for each in now.parked):
+        state = "parked"
+
     return SubscriptionStatus(
         id=found.id,
-        state="expired" if found.is_expired else "lost" if lost else "slow" if is_slow else "ok",
+        state=state,
         generation=found.generation,
         topics=found.topics,
         g=found.g,
@@ -521,6 +560,17 @@ def _subscriber_problems(subscriptions: list[SubscriptionStatus]) -> Iterator[Pr
             what=f"A subscriber is slow or stopped: {first.id} is {first.lag_events:,} events and "
             f"{duration(first.lag_s)} behind{more}",
             remedy=f"Check its process. If it is abandoned, run `totalorder subscriptions end {first.id}`",
+        )
+
+
+def _parking_problems(now: Observation) -> Iterator[Problem]:
+    counts = [f"{id_} has {events:,}" for id_, events in parked_by_id(now.parked).most_common()]
+    if counts:
+        topic = next(each.topic for each in now.parked if each.events)
+        yield Problem(
+            kind="events_parked",
+            what=f"Events are parked: {few(counts, _NAMED)}. Replicas differ unless all have parked the same events",
+            remedy=f"Compare them with `totalorder parked list {topic}`. Then replay or drop the events",
         )
 
 

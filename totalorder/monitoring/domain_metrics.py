@@ -5,7 +5,14 @@ from typing import get_args
 
 from prometheus_client.core import Metric
 
-from totalorder.monitoring.assessment import DeliveryState, DeliveryStatus, DomainStatus, Kind
+from totalorder.monitoring.assessment import (
+    DeliveryState,
+    DeliveryStatus,
+    DomainStatus,
+    Kind,
+    SubscriptionState,
+    parked_by_id,
+)
 from totalorder.monitoring.families import Families
 from totalorder.monitoring.server import Health
 
@@ -58,10 +65,8 @@ def _delivery_metrics(families: Families, delivery: DeliveryStatus) -> Iterator[
 
 
 def _subscription_metrics(families: Families, status: DomainStatus) -> Iterator[Metric]:
-    counts = {
-        state: sum(each.state == state for each in status.subscriptions) for state in ("ok", "slow", "lost", "expired")
-    }
-    yield families.gauge("domain_subscriptions", "Subscriptions that are ok, slow, lost or expired.", counts, "state")
+    counts = {state: sum(each.state == state for each in status.subscriptions) for state in get_args(SubscriptionState)}
+    yield families.gauge("domain_subscriptions", "The subscriptions in each state.", counts, "state")
     shown = [each for each in status.subscriptions if each.state != "expired"][:MAX_SUBSCRIPTIONS]
     slow = {each.id: each.state == "slow" for each in shown if each.state != "lost"}
     lost = {each.id: each.lost_events for each in shown if each.state == "lost"}
@@ -74,6 +79,13 @@ def _subscription_metrics(families: Families, status: DomainStatus) -> Iterator[
         ("generation", "generation", "Rises with each new process of the id and each change of its topics."),
     ):
         yield families.gauge(f"subscription_{name}", text, {each.id: getattr(each, field) for each in shown}, "id")
+
+
+def _parking_metrics(families: Families, status: DomainStatus) -> Iterator[Metric]:
+    counts = dict(parked_by_id(status.parked).most_common(MAX_SUBSCRIPTIONS))
+    yield families.gauge("subscription_parked_events", "Its events on dead-letter topics, if any.", counts, "id")
+    unread = sum(each.events is None for each in status.parked)
+    yield families.gauge("domain_unread_dead_letter_topics", "Dead-letter topics that `status` cannot read.", unread)
 
 
 def _federation_metrics(families: Families, status: DomainStatus) -> Iterator[Metric]:
@@ -109,4 +121,5 @@ class StatusMetrics:
         if status is not None and status.kafka_responds:
             yield from _delivery_metrics(self.families, status.delivery)
             yield from _subscription_metrics(self.families, status)
+            yield from _parking_metrics(self.families, status)
             yield from _federation_metrics(self.families, status)

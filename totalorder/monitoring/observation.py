@@ -134,6 +134,15 @@ class FederationId:
 
 
 @dataclass(frozen=True, kw_only=True)
+class ParkedEvents:
+    """The number of events that an id has on a dead-letter topic. Both are None if the topic cannot be read."""
+
+    topic: str
+    id: str | None
+    events: int | None
+
+
+@dataclass(frozen=True, kw_only=True)
 class Expiry:
     """When Kafka may remove a topic's oldest record that the job needs. The time is None if ACLs hide the configs."""
 
@@ -178,6 +187,7 @@ class Observation:
     """The partitions that the slice log lists as having joined late."""
     transactions: tuple[OpenTransaction, ...] = ()
     subscriptions: tuple[Subscription, ...] = ()
+    parked: tuple[ParkedEvents, ...] = ()
     federation_ids: tuple[FederationId, ...] = ()
     slice_ms: int | None = None
     """The time of the newest slice. It is read only if there are ids of a federation."""

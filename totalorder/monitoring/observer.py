@@ -32,6 +32,7 @@ from totalorder.monitoring.observation import (
     OpenTransaction,
     Subscription,
 )
+from totalorder.monitoring.parked import ParkedCounter
 from totalorder.monitoring.slice_search import BacklogSearch, SliceSearch
 from totalorder.monitoring.subscription_lag import DomainOffsets, LiveLag, SubscriptionLag
 from totalorder.monitoring.subscriptions import SubscriptionTable
@@ -88,6 +89,7 @@ class DomainObserver:
         self._starts: Offsets = {}
         self._lag, self._live_lag = SubscriptionLag(probe), LiveLag(probe)
         self._corruption = CorruptionScan(probe)
+        self._parked = ParkedCounter(probe, domain)
         self._search = BacklogSearch(probe)
         self._newest_slice = 0, time.monotonic()
         """The timestamp of the slice log's newest record, and the monotonic time at which it was first seen."""
@@ -179,6 +181,7 @@ class DomainObserver:
             facts["subscriptions"] = self._subscriptions(topics, stamped, ends, slices)
             if found := tuple(self._federation_ids(self._table.positions, self._own[names.stamps].topic_id)):
                 facts["federation_ids"], facts["slice_ms"] = found, slices.newest_ms()
+            facts["parked"] = tuple(self._parked.count(self._table.positions))
             now = Observation(domain=names.domain, **facts)
             facts["damage"] = tuple(self._damage(now, topics, stamped or {}, highs))
             if now.backlog is not None and assess(now, self._previous).job.state == "down":

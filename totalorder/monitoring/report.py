@@ -15,6 +15,7 @@ from totalorder.monitoring.assessment import (
     producer_of,
 )
 from totalorder.monitoring.federation_lag import FederationIdStatus
+from totalorder.monitoring.observation import ParkedEvents
 from totalorder.text import few, utc_text
 
 MAX_ROWS = 20
@@ -61,6 +62,7 @@ def status_lines(status: DomainStatus) -> Iterator[str]:
     yield from _table(headings, [_subscription(each) for each in status.subscriptions])
     columns = ("FEDERATION ID", "STATE", "LAG TIME", "SLOWEST SITE", "SAVED", "HOME", "GENERATION", "TOPICS")
     yield from _table(columns, list(map(_federation_id, status.federation_ids)))
+    yield from _table(("PARKED BY", "EVENTS", "DEAD-LETTER TOPIC"), list(map(_parked, status.parked)))
     if not status.subscriptions and not status.federation_ids:
         yield from ("", "No subscriptions.")
 
@@ -131,6 +133,12 @@ def _federation_id(each: FederationIdStatus) -> tuple[str, ...]:
         _number(each.generation),
         _topics(each.topics),
     )
+
+
+def _parked(each: ParkedEvents) -> tuple[str, ...]:
+    if each.id is None:
+        return "?", "?", f"{each.topic} (unreadable: this needs Read on it, and its leader)"
+    return each.id, _number(each.events), each.topic
 
 
 def _topics(names: Sequence[str]) -> str:

@@ -30,6 +30,8 @@ CASES = {
     "TransactionOpen": {'totalorder_domain_problem{kind="transaction_open"}': (0, "1x20")},
     "UnreadEventsDeleted": {'totalorder_domain_problem{kind="events_lost"}': (0, "1x20")},
     "SubscriberSlow": {'totalorder_subscription_slow{id="a"}': (0, "1x20")},
+    "EventsParked": {'totalorder_subscription_parked_events{id="a"}': ("_", "1x20")},
+    "DeadLettersUnread": {"totalorder_domain_unread_dead_letter_topics": (0, "1x20")},
     "FederationIdSlow": {
         'totalorder_federation_id_slow{federation="bank",id="bank-eu"}': (0, "1x20"),
         'totalorder_federation_id_waiting{federation="bank",id="bank-eu",site="us"}': (0, "0x20"),

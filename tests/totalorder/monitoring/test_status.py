@@ -432,6 +432,47 @@ def test_the_documented_permissions_are_needed_and_enough(capsys):
                     allow(operation, topic)
             wait_until(lambda: command(capsys, *words, "--max-lag-s=600")[0] == 0, "status is allowed")
 
+            assert command(capsys, "parked", "create", "shop.parked", "-b", job.servers)[0] == 0
+            run_replica(job, "billing", "shop.parked", events=1, fails=True)
+            code, out, _ = command(capsys, *words, "--max-lag-s=600")
+            assert (code, "shop.parked (unreadable" in out) == (0, True), out
+            allow(ACLOperation.READ, "shop.parked")
+            wait_until(lambda: "EVENTS_PARKED" in command(capsys, *words)[1], "status may count the parked events")
+
+
+def run_replica(job, name, park, *, events, fails):
+    left = iter(range(events - 1))
+
+    def handle(event):
+        if next(left, None) is None:
+            subscriber.stop(drain=True)
+        if fails:
+            raise ValueError("no")
+
+    with subscribe(job, name, initial="earliest") as subscriber:
+        subscriber.run(handle, park=park, signals=False)
+
+
+def test_an_event_that_only_one_replica_parks_is_a_problem_until_it_is_removed(job, observer, unique_name, capsys):
+    topic = unique_name("parked")
+    assert command(capsys, "parked", "create", topic, "-b", job.servers)[0] == 0
+    publish(job.servers, job.event_topics[0], 2)
+    run_replica(job, "ledger-a", topic, events=2, fails=False)
+    run_replica(job, "ledger-b", topic, events=2, fails=True)
+
+    status = until(observer, ["events_parked"])
+    assert {each.id: each.state for each in status.subscriptions} == {"ledger-a": "ok", "ledger-b": "parked"}
+    assert ["ledger-b", "2", topic] in [line.split() for line in status_lines(status)]
+    metrics = StatusMetrics(job.domain)
+    metrics.status = status
+    (family,) = (each for each in metrics.collect() if each.name == "totalorder_subscription_parked_events")
+    assert [(sample.labels["id"], sample.value) for sample in family.samples] == [("ledger-b", 2)]
+
+    assert command(capsys, "parked", "drop", topic, "0@0", "-b", job.servers)[0] == 0
+    assert [each.events for each in observer.status().parked] == [1]
+    assert command(capsys, "parked", "replay", topic, "--all", "-b", job.servers)[0] == 0
+    assert observer.status().parked == ()
+
 
 @pytest.mark.long
 def test_the_exporter_serves_the_status(job):
