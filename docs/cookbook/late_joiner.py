@@ -3,8 +3,8 @@
     python late_joiner.py one.db late late.db localhost:9092
 
 SQLite's backup API takes a consistent copy of the database of a running replica (two_replicas.py), which includes its
-position. The new replica starts at that position under its own id. Once it has stored a position of its own, it
-resumes from that one after every restart.
+position. With initial="stored:replica-one", the new id takes over that position in the copy, together with the marks of
+any events that concurrent handlers had finished after it. After a restart, it resumes from its own position.
 """
 
 import argparse
@@ -14,10 +14,6 @@ from contextlib import closing
 from pathlib import Path
 
 from two_replicas import follow
-
-import totalorder as to
-
-PLACE = "SELECT place, nonce FROM totalorder_positions WHERE subscriber = ?"
 
 
 def copied(source: str, path: str) -> None:
@@ -31,12 +27,7 @@ def copied(source: str, path: str) -> None:
 def main(source: str, name: str, path: str, servers: str) -> None:
     if not Path(path).exists():
         copied(source, path)
-    with closing(sqlite3.connect(path)) as database:
-        place, nonce = database.execute(PLACE, ("replica-one",)).fetchone()
-    witness = nonce.partition("/")[2]  # with it, the start fails if a restore of Kafka has lost the copy's events
-    stamped, separator, live = place.partition("~")
-    bookmark = f"{stamped}_{witness}{separator}{live}" if witness else place
-    follow(name, path, servers, initial=to.parse_position(bookmark))
+    follow(name, path, servers, initial="stored:replica-one")
 
 
 if __name__ == "__main__":

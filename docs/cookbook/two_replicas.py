@@ -29,7 +29,7 @@ def apply(event: to.Event, connection: sqlite3.Connection) -> None:
     connection.execute("INSERT INTO history VALUES (?)", (after.hexdigest(),))
 
 
-def follow(name: str, path: str, servers: str, initial: to.Position | to.LivePosition | str) -> None:
+def follow(name: str, path: str, servers: str, initial: str = "complete") -> None:
     with closing(sqlite3.connect(path)) as database:
         database.executescript(SCHEMA)
 
@@ -49,4 +49,4 @@ if __name__ == "__main__":
     given = argparse.ArgumentParser()
     for name in ("name", "path", "servers"):
         given.add_argument(name)
-    follow(**vars(given.parse_args()), initial="earliest")
+    follow(**vars(given.parse_args()))

@@ -31,6 +31,7 @@ from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.refusals import check_options
 from totalorder.subscriber.standby.election import Candidate
+from totalorder.subscriber.start import INITIAL_WORDS
 from totalorder.subscriber.validation import check_choice, check_name, checked_topics
 
 _SUCCESSOR_S = 2.0
@@ -51,7 +52,7 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
         if len(options.id) > _MAX_ID_CHARS:
             raise SettingsError(f"Subscriber id too long: the limit is {_MAX_ID_CHARS} characters with federation=")
         self._check_point("start", options.start, "saved", "now", "earliest")
-        self._check_point("initial", options.initial, "now", "complete", "earliest")
+        self._check_point("initial", options.initial, *INITIAL_WORDS)
         self._nonce, self.subscription = options.nonce, Subscription(self.stream, options)
         self._drain_ms: int | None = None
         self._overdue: dict[str, AwaitedStamp] = {}

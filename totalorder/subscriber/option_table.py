@@ -284,6 +284,7 @@ COMMANDS: Mapping[str, Command] = {
 
 FEATURES: Mapping[str, str] = {
     "start": 'a `start` other than `"saved"`',
+    "dump": '`initial="stored:ID"`',
     "late_limit": "`max_wait_ms` or `max_buffered_events`",
     "until_position": "a position as `until`",
     "Transactions": "`Transactions`",
@@ -329,6 +330,15 @@ COMBINATIONS: tuple[Combination, ...] = (
             "Pass the nearest site of the topics as home (--home)",
         ),
         unless=("home",),
+    ),
+    Combination(
+        ("dump", "group_id"),
+        Refusal("{dump} cannot be used with group_id: each gives a start", "Leave out group_id in the new replica"),
+    ),
+    Combination(
+        ("dump",),
+        Refusal("{dump} needs positions=: it reads that id's position from the store", "Pass the dump's database"),
+        unless=("positions",),
     ),
     Combination(("export", "pattern"), Refusal("Not available with export=: a pattern", "Name the ordered topic")),
     Combination(("standby", "transport"), Refusal("A standby needs a Kafka client of its own", "Omit transport")),

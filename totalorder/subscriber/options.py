@@ -17,7 +17,7 @@ from totalorder.subscriber.in_memory import MemoryClients, memory_clients
 from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.refusals import check_features, check_options
-from totalorder.subscriber.start import Published
+from totalorder.subscriber.start import Published, stored_id
 from totalorder.subscriber.validation import (
     check_callback,
     check_choice,
@@ -123,6 +123,11 @@ class Options:
         return self.changed("max_wait_ms", "max_buffered_events")
 
     @property
+    def first_point(self) -> Any:
+        """Where an id starts that has no position: `start`, or else `initial`."""
+        return self.initial if self.start == "saved" else self.start
+
+    @property
     def has_brokers(self) -> bool:
         """Whether any Kafka client can connect to `bootstrap_servers`. In a test, the clients may be replaced."""
         return self.transport is None and self.memory is None
@@ -155,6 +160,8 @@ class Options:
 
         if self.id and self.start != "saved":
             given["start"] = f"start={self.start!s}"
+        if stored_id(self.initial):
+            given["dump"] = f'initial="{self.initial}"'
         if self.late_limits:
             given["late_limit"] = self.late_limits[0]
         check_features(given | features)

@@ -10,6 +10,8 @@ from totalorder.subscriber.position import Position
 
 PUBLISHED = "published:"
 """The prefix of a time of publication in commands and options."""
+STORED = "stored:"
+"""The prefix of the id whose stored position a new id takes over."""
 
 
 @dataclass(frozen=True)
@@ -46,10 +48,11 @@ class Published:
 
 Start = AnyPosition | Published | datetime | Literal["earliest", "now"]
 """Where reading starts; see Reader."""
-Initial = Start | Literal["complete"]
-"""Where an id without a position starts; see Subscriber."""
+Initial = Start | str
+"""Where an id without a position starts. It may also be "complete" or "stored:ID"; see Subscriber."""
 Until = AnyPosition | Published | datetime | Literal["now", "end"] | None
 """Where reading ends; see Reader. None means never."""
+INITIAL_WORDS = "now", "complete", "earliest", f"{STORED}ID"
 
 
 def check_start(value: object, *words: str, name: str = "start") -> None:
@@ -60,7 +63,7 @@ def check_start(value: object, *words: str, name: str = "start") -> None:
                 f"{name} = {value!r} has no time zone",
                 remedy="Use a timezone-aware datetime, such as datetime.now(timezone.utc)",
             )
-    elif not isinstance(value, AnyPosition | Published) and not (isinstance(value, str) and value in words):
+    elif not isinstance(value, AnyPosition | Published) and not (isinstance(value, str) and _word(value) in words):
         raise SettingsError(
             f"{name} = {value!r} is unknown",
             remedy=f"Use {', '.join(map(repr, words))}, a position (see parse_position) or a datetime, which "
@@ -68,10 +71,19 @@ def check_start(value: object, *words: str, name: str = "start") -> None:
         )
 
 
+def stored_id(initial: object) -> str | None:
+    """Return the id in "stored:ID", or None for any other value."""
+    return initial.removeprefix(STORED) if isinstance(initial, str) and initial.startswith(STORED) else None
+
+
 def check_until(value: object) -> None:
     """Raise SettingsError unless the value is None, "now", "end", a position or a datetime with a time zone."""
     if value is not None:
         check_start(value, "now", "end", name="until")
+
+
+def _word(text: str) -> str:
+    return f"{STORED}ID" if stored_id(text) else text
 
 
 def check_start_point(start: object, origin: Position, *, now_ms: int, name: str = "start") -> None:

@@ -15,6 +15,7 @@ from typing import Any
 from totalorder.errors import AlreadyDone, NotCommitted, SettingsError, StateError, StoreUnavailable
 from totalorder.sites.core.position import FederationPosition
 from totalorder.sites.core.saved import KEY_PREFIX, Process
+from totalorder.subscriber.positions.dumps import check_dump
 from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.other_order import check_other_orders
 from totalorder.subscriber.positions.store import (
@@ -46,6 +47,11 @@ class StoredPosition:
         """Raise SettingsError if the store has the id in one of these domains instead, or in another federation."""
         check_other_orders(self._store, self._holder, logs)
 
+    def check_dump(self, first_point: object) -> None:
+        """If the id has no row, take over that of the id which `first_point` names, or warn of other ids' rows."""
+        if not self.generation():
+            check_dump(self._store, self._holder, first_point, None)
+
     def generation(self) -> int:
         """Create the table if necessary, and return the generation in the id's row, or 0."""
         row = self._store.claim(self._holder, None)  # generation 0 claims nothing
@@ -55,6 +61,10 @@ class StoredPosition:
         """Return the position in the id's row, which another process may still move. Call it before `claim`."""
         row = self._store.claim(self._holder, None)
         return None if row is None else FederationPosition.parse(row.position)
+
+    def has_marks(self) -> bool:
+        """Return whether events have taken effect ahead of the stored position."""
+        return bool(Marks(self._store, self._holder).peek()[1])
 
     def claim(self, process: Process) -> FederationPosition | None:
         """Make the process the owner of the row, and return its position, if there is a row. Raises Fenced."""

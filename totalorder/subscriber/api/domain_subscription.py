@@ -34,7 +34,7 @@ from totalorder.subscriber.position import Position
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 from totalorder.subscriber.session.session import Session
 from totalorder.subscriber.standby.election import Candidate
-from totalorder.subscriber.start import check_start
+from totalorder.subscriber.start import INITIAL_WORDS, check_start
 from totalorder.subscriber.sync.subscribing import SubscriptionTracker
 from totalorder.subscriber.validation import check_group, check_lease, check_name, checked_choice
 
@@ -72,7 +72,7 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
 
     def _check(self, options: Options) -> None:
         check_start(options.start, "saved", "now", "earliest")
-        check_start(options.initial, "now", "complete", "earliest", name="initial")
+        check_start(options.initial, *INITIAL_WORDS, name="initial")
         check_name(options.id, options.domain)
         check_lease(options.lease_s)
         check_group(options.group_id)

@@ -83,8 +83,9 @@ class Subscriber(Hostable[Handed]):
         initial: Where an id starts that has no saved position, like Kafka's `auto.offset.reset`: "now", "complete",
             "earliest", a position, a Published or a datetime. "complete" starts at the first event that the topics ever
             had in the domain, and raises EventsLost if Kafka has deleted events or their stamps. "earliest" starts
-            after those instead. It has no effect once a process of the id has started, even after `unsubscribe`, or if
-            `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
+            after those instead. "stored:ID" continues from a dump of replica ID's database: this id takes over that
+            id's position in `positions`. It has no effect once a process of the id has started, even after
+            `unsubscribe`, or if `start` is not "saved". It is therefore safe to keep in a service, also with `standby`.
         positions: A position store (SqlitePositions, SqlAlchemyPositions, DjangoPositions or KafkaPositions). `run` or
             `ack` then writes the position in the application's transaction, so each event takes effect exactly once,
             even across crashes. A new process resumes from the store. The position in Kafka follows it every two

@@ -31,7 +31,7 @@ from totalorder.subscriber.positions.store import (
 )
 from totalorder.subscriber.witness import Witness
 
-DONE, PARKING, _WORKER = "done/", "parking/", "worker/"
+DONE, PARKING, WORKER = "done/", "parking/", "worker/"
 _OWN = "domain = :domain AND subscriber = :id"
 _CREATE = """
 CREATE TABLE totalorder_marks (
@@ -47,7 +47,7 @@ _INSERT = f"{_INSERT_ROWS} (:domain, :id, :mark, :nonce)"
 _READ = f"SELECT mark FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
 _READ_NOTES = f"SELECT mark, nonce FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
 _DELETE = f"DELETE FROM totalorder_marks WHERE {_OWN}"  # noqa: S608
-_DISMISS = f"{_DELETE} AND mark LIKE '{_WORKER}%'"
+_DISMISS = f"{_DELETE} AND mark LIKE '{WORKER}%'"
 _TOUCH = f"UPDATE totalorder_marks SET nonce = nonce WHERE {_OWN} AND mark = :worker AND nonce = :nonce"  # noqa: S608
 _TOUCH_AND_INSERT = """
 WITH worker AS (
@@ -171,7 +171,7 @@ class Marks:
             with store._own(waits=True) as execute:
                 self._dismiss_workers(execute)
                 for worker in range(count):
-                    execute(_INSERT, {**self._values, "mark": f"{_WORKER}{worker}"})
+                    execute(_INSERT, {**self._values, "mark": f"{WORKER}{worker}"})
 
     def write(self, connection: Any, event: Event | Lost, worker: int) -> None:
         """Mark one event. See `write_all`."""
@@ -185,7 +185,7 @@ class Marks:
         store, unrelated = self._store, sys.exception()
         marks = [DONE + name_of(event) for event in events]
         notes = [with_note(self._holder.nonce, _witness_of(event)) for event in events]
-        values = {**self._values, "worker": f"{_WORKER}{worker}"}
+        values = {**self._values, "worker": f"{WORKER}{worker}"}
         try:
             with store._wrapping_errors("mark an event"):
                 execute = store._within(connection)

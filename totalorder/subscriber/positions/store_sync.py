@@ -21,6 +21,7 @@ from totalorder.subscriber.live_position import (
     witness_of,
 )
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.positions.dumps import check_dump
 from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.other_order import check_other_orders
 from totalorder.subscriber.positions.store import (
@@ -76,10 +77,17 @@ class StoreSync:
     def __str__(self) -> str:
         return str(self._store)
 
-    def peek(self, origin: Position) -> tuple[AnyPosition | None, str]:
-        """Return the row's position and note if it is in this order. Call it before the first request for a grant."""
-        self._peeked = self._store._peek(self._process) or self._peeked
+    def peek(self, origin: Position, first_point: object = None) -> tuple[AnyPosition | None, str]:
+        """Return the row's position and note if it is in this order. Call it before the first request for a grant.
+
+        `first_point` may name another id, whose row this one takes over if it has none.
+        """
+        row = self._store._peek(self._process)
         check_other_orders(self._store, self._process, [origin.log])
+        if row is None and check_dump(self._store, self._process, first_point, origin.log):
+            row = self._store._peek(self._process)
+
+        self._peeked = row or self._peeked
         with suppress(SettingsError):  # `begin` reports it, unless it resets the row
             position = parse_position(self._peeked.position)
             position.check_order(origin)

@@ -45,7 +45,7 @@ class InheritanceCheck:
         """Check `start`, and the store unless `start` replaces its position. This needs no running sequencer."""
         self._origin, start = origin, self._options.start
         if self._stored is not None:
-            self._row, self._note = self._stored.peek(origin)
+            self._row, self._note = self._stored.peek(origin, self._options.first_point)
 
         if self._stored is not None and self._row is not None:
             witness = Witness.parse(self._note[1:])

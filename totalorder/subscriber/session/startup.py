@@ -3,7 +3,7 @@
 import math
 from contextlib import AbstractContextManager, closing, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from totalorder.errors import WireError
 from totalorder.kafka.transport import Partition, Record, Transport
@@ -17,6 +17,7 @@ from totalorder.subscriber.live_position import AnyPosition, LivePosition, compa
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position, witnessed
 from totalorder.subscriber.positions.committer import PositionCommitter, PreviousProgress
+from totalorder.subscriber.positions.dumps import has_positions
 from totalorder.subscriber.positions.kafka_log import KafkaPositionLog
 from totalorder.subscriber.positions.store_sync import StoreSync, without_store
 from totalorder.subscriber.reading.topic_filter import TopicFilter
@@ -37,7 +38,7 @@ from totalorder.subscriber.session.resume.prediction import JobResponded, NeedsJ
 from totalorder.subscriber.session.resume.start_plan import Basis, StartFacts, StartPlan, plan_start
 from totalorder.subscriber.session.resume.start_points import StartPoints
 from totalorder.subscriber.session.subscription import SubscriptionManager
-from totalorder.subscriber.start import Initial, check_start_point
+from totalorder.subscriber.start import Start, check_start_point, stored_id
 from totalorder.subscriber.witness import Witnesses
 
 if TYPE_CHECKING:
@@ -299,6 +300,9 @@ class Takeover:
                     group, options, self._points, choice, origin=self._origin, grant=grant, first_grant=unsaved or grant
                 )
                 return _Start(position, is_chosen=True, group=adopted)
+            case Basis.INITIAL if stored_id(options.initial):
+                # A row of another order has no position here. Claiming it reports that.
+                return self._at_point("the stored position", self._inheritance.row or "now", grant, choice)
             case Basis.INITIAL:
                 self._check_initial()
                 return self._at_point("initial", options.initial, grant, choice)
@@ -313,7 +317,7 @@ class Takeover:
         if isinstance(initial, AnyPosition):
             self._inheritance.check_point("initial", initial)
 
-    def _at_point(self, name: str, point: Initial, grant: Grant, choice: TopicFilter) -> _Start:
+    def _at_point(self, name: str, point: Start | Literal["complete"], grant: Grant, choice: TopicFilter) -> _Start:
         position = None if point == "now" else self._points.progress_at(name, point, grant, choice)
         if point in ("complete", "earliest") and not self._has_row:
             self._check_complete(position, grant, choice, refuses=point == "complete")
@@ -321,10 +325,12 @@ class Takeover:
 
     def _check_complete(self, position: Progress | None, grant: Grant, choice: TopicFilter, *, refuses: bool) -> None:
         """Raise EventsLost if events lie before the earliest position. Without `refuses`, warn if there is a store."""
-        if not refuses and self._stored is None:
+        store = self._options.positions
+        if not refuses and store is None:
             return
         missing = missing_before(position, grant, choice, self._history.answers)
-        if not missing and self._options.export is not None:
+        # A region that is rebuilt from a peer's backup gets only the records that the backup lacks.
+        if not missing and self._options.export is not None and (refuses or not (store and has_positions(store))):
             missing = missing_in_export(self._transport, grant.topics, self._waiting.meanwhile)
 
         if missing and refuses:

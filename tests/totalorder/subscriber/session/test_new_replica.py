@@ -1,12 +1,19 @@
 """A new replica starts with the whole history or from another replica's dump. Otherwise it refuses or warns."""
 
+import shutil
+import sqlite3
+from contextlib import closing, suppress
+
 import pytest
+from federations.operated import Operated
 from live_delivery.domain import drain, values
 from ordered_topics.simulated import ORDERED, RegionSimulation, copy_headers
 
 import totalorder as to
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.api.ordered_records import SEQUENCE
+from totalorder.subscriber.positions.store import Holder
+from totalorder.testing.kafka import SimCrash
 
 
 class Domain(RegionSimulation):
@@ -146,6 +153,20 @@ def test_an_ordered_topic_must_start_with_the_first_record_of_its_export(sim, ab
         sim.start(export="bank-eu", initial="complete")
 
 
+def test_the_rest_of_an_ordered_topic_causes_a_warning_only_in_an_empty_store(sim, tmp_path, caplog):
+    sim.recreate_topic()
+    export(sim, 7, 8)
+    backup = to.SqlitePositions(tmp_path / "backup")
+    holder = Holder(id="ledger-eu", domain="eu", generation=1, nonce="n")
+    backup.claim(holder, None)
+    backup.begin(holder, to.Position("eu", "log", 6))
+
+    sim.start(export="bank-eu", initial="earliest", positions=backup).close()
+    assert not caplog.text
+    sim.start(id="t", export="bank-eu", initial="earliest", positions=to.SqlitePositions(tmp_path / "empty")).close()
+    assert "starts at number 7" in caplog.text
+
+
 @pytest.mark.parametrize("earlier", [(), (1, 2)])
 def test_a_whole_ordered_topic_is_complete(sim, earlier):
     sim.recreate_topic()
@@ -153,3 +174,199 @@ def test_a_whole_ordered_topic_is_complete(sim, earlier):
     with sim.start(export="bank-eu", initial="complete") as subscriber:
         export(sim, len(earlier) + 1)
         assert values(drain(subscriber)) == list("123"[: len(earlier) + 1])
+
+
+# --- a dump -----------------------------------------------------------------------------------------------------------
+
+
+class Replica:
+    """A database that lists the values which have taken effect."""
+
+    def __init__(self, sim, path, name):
+        self._sim, self.path, self._name = sim, path, name
+        self._query("CREATE TABLE IF NOT EXISTS effects (value)")
+
+    def _query(self, statement):
+        with closing(sqlite3.connect(self.path)) as database, database:
+            return [row[0] for row in database.execute(statement)]
+
+    @property
+    def effects(self):
+        return "".join(self._query("SELECT value FROM effects ORDER BY rowid"))
+
+    def dump(self, name):
+        return Replica(self._sim, shutil.copy(self.path, self.path.with_name(name)), name)
+
+    def start(self, **settings):
+        return self._sim.start(id=self._name, positions=to.SqlitePositions(self.path), **settings)
+
+    def run(self, last, *, initial="complete", failing=None, **arguments):
+        """Apply events through the value `last`. The event `failing` waits for a retry meanwhile."""
+
+        def apply(event, connection):
+            value = event.value.decode()
+            if value == failing:
+                raise ValueError(value)
+            connection.execute("INSERT INTO effects VALUES (?)", (value,))
+            if value == last:
+                subscriber.stop()
+
+        with self.start(initial=initial) as subscriber:
+            subscriber.run(apply, signals=False, **arguments)
+
+
+@pytest.fixture
+def one(sim, tmp_path):
+    """A replica that has applied two of four events."""
+    sim.publish(*"1234")
+    replica = Replica(sim, tmp_path / "one", "one")
+    replica.run("2")
+    return replica
+
+
+def test_a_new_id_continues_a_dump_and_then_its_own_position(sim, one, caplog):
+    two = one.dump("two")
+    one.run("4")
+    two.run("3", initial="stored:one")
+    three = two.dump("three")
+    two.run("4", initial="stored:one")
+    three.run("4", initial="stored:two")
+    assert one.effects == two.effects == three.effects == "1234"
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("arguments", [{}, {"concurrency": 2}, {"batch_size": 10}])
+def test_a_new_id_skips_the_events_that_concurrent_handlers_had_finished_in_the_dump(sim, tmp_path, arguments):
+    for value in "1234":
+        sim.write("a", value, key=value.encode())
+    one = Replica(sim, tmp_path / "one", "one")
+    one.run("4", failing="2", concurrency=2, retry=to.Retry(times=10**6))
+    assert sorted(one.effects) == list("134")
+
+    sim.publish("5")
+    two = one.dump("two")
+    two.run("5", initial="stored:one", **arguments)
+    assert sorted(two.effects) == list("12345")
+
+
+def test_a_dump_with_an_unstamped_position_is_continued(tmp_path):
+    sim = Domain()
+    sim.is_live = True
+    one = Replica(sim, tmp_path / "one", "one")
+    one.start().close()
+    sim.running = False
+    sim.publish(*"123")
+    one.run("2")
+
+    sim.running = True
+    two = one.dump("two")
+    two.run("3", initial="stored:one")
+    assert two.effects == "123"
+
+
+def test_an_id_whose_database_is_replaced_by_a_newer_dump_continues_it(sim, one, tmp_path):
+    Replica(sim, tmp_path / "lost", "two").run("1")
+    two = one.dump("two")
+    two.run("4", initial="stored:one")
+    assert two.effects == "1234"
+
+
+@pytest.mark.slow
+def test_a_dump_is_continued_wherever_the_first_start_is_killed(sim, one):
+    for calls in range(1, 25):
+        two, transport = one.dump(f"two-{calls}"), sim.transport()
+        transport.crash_in = calls
+        with suppress(SimCrash):
+            two.start(initial="stored:one", transport=transport)
+        two.run("4", initial="stored:one")
+        assert two.effects == "1234"
+
+
+def test_a_dump_that_retention_has_passed_is_refused(sim, one):
+    two = one.dump("two")
+    sim.expire_stamps()
+    sim.publish("5")
+    with pytest.raises(to.EventsLost, match="Stamps deleted"):
+        two.run("5", initial="stored:one")
+
+
+def test_a_missing_dump_is_refused(sim, one, tmp_path):
+    with pytest.raises(to.StateError, match=r"Dump not found.* of subscriber 'one' in this order\."):
+        Replica(sim, tmp_path / "empty", "two").start(initial="stored:one")
+    with pytest.raises(to.StateError, match=r"Dump not found.* only that of 'one'"):
+        one.dump("two").start(initial="stored:other")
+
+
+def test_the_source_cannot_commit_once_a_new_id_has_taken_over_in_its_own_database(sim, one):
+    with one.start() as source, closing(sqlite3.connect(one.path)) as database:
+        event = source.poll(60)
+        Replica(sim, one.path, "two").run("4", initial="stored:one")
+        database.execute("BEGIN")
+        with pytest.raises(to.StateError, match="Stored position is missing"):
+            source.ack(event, within=database)
+    assert one.effects == "1234"
+
+
+@pytest.mark.parametrize("settings", [{}, {"initial": "complete"}, {"initial": "earliest"}, {"start": "now"}])
+def test_a_store_with_only_other_ids_gets_one_warning(one, caplog, settings):
+    two = one.dump("two")
+    for _ in range(2):
+        two.start(**settings).close()
+    assert caplog.text.count('initial="stored:one"') == 1
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"initial": "stored:"}, "is unknown"),
+        ({"start": "stored:one"}, "is unknown"),
+        ({"initial": "stored:one"}, "needs positions="),
+    ],
+)
+def test_a_dump_needs_an_id_and_a_store(settings, message):
+    with pytest.raises(to.SettingsError, match=message):
+        Domain().start(**settings)
+
+
+# --- a federation -----------------------------------------------------------------------------------------------------
+
+
+def applied(sites, name, path, count, initial):
+    service = sites.service(name, positions=to.SqlitePositions(path), initial=initial)
+    service.is_running = False
+    events = [service.consumer.poll(60) for _ in range(count)]
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute("BEGIN")
+        service.consumer.ack(events[-1], within=database)
+    service.stop()
+    return [(event.site, int(event.value)) for event in events]
+
+
+def test_a_new_id_of_a_federation_continues_a_dump(tmp_path, caplog):
+    sites = Operated()
+    sites.publish(sites.eu, sites.us, sites.ap, sites.eu)
+    assert applied(sites, "one", tmp_path / "one", 2, "complete") == [("eu", 1), ("us", 1)]
+
+    two = shutil.copy(tmp_path / "one", tmp_path / "two")
+    assert applied(sites, "two", two, 1, "stored:one") == [("ap", 1)]
+    assert applied(sites, "two", two, 1, "stored:one") == [("eu", 2)]
+    assert "stored:" not in caplog.text
+    applied(sites, "three", two, 1, "complete")
+    assert 'initial="stored:two"' in caplog.text
+
+
+def test_a_complete_start_needs_a_sealed_site_unless_it_has_only_joined():
+    sites = Operated(("eu", "us"))
+    sites.admin(sites.federation).join(lambda site: None, sealed=True)
+    sites.publish(sites.eu, sites.us)
+    sites.destroy(sites.ap)
+    sites.service("early", sites.federation, initial="complete", home="eu")
+    sites.rest(6)
+
+    sites.destroy(sites.us)
+    sites.admin(sites.federation).seal("us", force=True)
+    with pytest.raises(to.StateError, match="Position unknown: sealed site 'us'"):
+        sites.service("late", sites.federation, initial="complete", home="eu")
+    with pytest.raises(to.EventsLost, match="the events of site 'us' before its seal"):
+        sites.service("without", sites.file("eu", "ap"), initial="complete", home="eu")
+    sites.service("named", sites.file("eu", "ap"), ["eu/a"], initial="complete", home="eu")

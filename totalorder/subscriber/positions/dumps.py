@@ -1,0 +1,92 @@
+"""Starts an id in a database that was restored from a dump of another replica (docs/adr/0089).
+
+The id takes the other id's row and marks over, in one transaction. From then on, it is an id that has a row.
+"""
+
+from totalorder.errors import StateError
+from totalorder.subscriber.monitoring.reporter import LOG
+from totalorder.subscriber.positions.marks import PARKING, WORKER
+from totalorder.subscriber.positions.store import MARKS_TABLE, Execute, Holder, PositionStore
+from totalorder.subscriber.start import STORED, stored_id
+from totalorder.text import few
+
+_READ = "SELECT subscriber, place FROM totalorder_positions WHERE domain = :domain"
+_RENAME_ROW = "UPDATE totalorder_positions SET subscriber = :id WHERE domain = :domain AND subscriber = :source"
+_DELETE_MARKS = """
+DELETE FROM totalorder_marks WHERE domain = :domain
+AND (subscriber = :id OR (subscriber = :source AND (mark LIKE :workers OR mark LIKE :parking)))
+"""
+_RENAME_MARKS = "UPDATE totalorder_marks SET subscriber = :id WHERE domain = :domain AND subscriber = :source"
+_NOT_READ = "Create a new Subscriber when the database is available; nothing is lost"
+_MAX_NAMED = 5
+
+
+def check_dump(store: PositionStore, holder: Holder, point: object, log: str | None) -> bool:
+    """Take over the row that `point` names. If it is only a word, warn of other ids' rows.
+
+    Call it if the id has no row. `point` is the `start` or `initial` that applies. `log` is the Kafka id of a domain's
+    stamps topic, or None for a federation.
+
+    Returns:
+        Whether the id has a row now.
+
+    Raises:
+        StateError: The store has no such row.
+    """
+    if not isinstance(point, str):
+        return False
+    with store._wrapping_errors("be read", _NOT_READ):
+        has_rows = store._has_table("totalorder_positions")
+        has_marks = has_rows and store._has_table(MARKS_TABLE)
+
+    source = stored_id(point)
+    with store._claiming(holder) as execute:
+        rows = execute(_READ, {"domain": holder.domain})[1] if has_rows else ()
+        ids = sorted(name for name, place in rows if log is None or f"/{log}/" in place)
+        if holder.id in ids:
+            return True  # another process of the id has just started
+        if source is None:
+            _warn_of_others(store, holder, ids)
+        elif source not in ids or not _rename(execute, holder, source, has_marks=has_marks):
+            raise _not_found(store, source, ids)
+    return source is not None
+
+
+def has_positions(store: PositionStore) -> bool:
+    """Return whether a database has the position of any id, in any order."""
+    with store._wrapping_errors("be read", _NOT_READ):
+        if not store._has_table("totalorder_positions"):
+            return False
+        with store._own(waits=True) as execute:
+            return bool(execute("SELECT domain FROM totalorder_positions", {})[1])
+
+
+def _rename(execute: Execute, holder: Holder, source: str, *, has_marks: bool) -> bool:
+    """A process of `source` that still uses this database can no longer commit afterwards."""
+    values = {"domain": holder.domain, "id": holder.id, "source": source}
+    if execute(_RENAME_ROW, values)[0] != 1:
+        return False
+
+    if has_marks:
+        execute(_DELETE_MARKS, values | {"workers": f"{WORKER}%", "parking": f"{PARKING}%"})
+        execute(_RENAME_MARKS, values)
+    LOG.info("subscriber %r takes over the stored position of %r", holder.id, source)
+    return True
+
+
+def _warn_of_others(store: PositionStore, holder: Holder, ids: list[str]) -> None:
+    if ids:
+        LOG.warning(
+            "%s has no position of subscriber %r, but has that of %s. If it is a dump of another replica, this start "
+            'repeats or skips events. Then restore the dump again, and use a new id with initial="%s%s"',
+            *(store, holder.id, few([*map(repr, ids)], _MAX_NAMED), STORED, ids[0]),
+        )
+
+
+def _not_found(store: PositionStore, source: str, ids: list[str]) -> StateError:
+    others = f", only that of {few([*map(repr, ids)], _MAX_NAMED)}" if ids else ""
+    return StateError(
+        f"Dump not found: {store} has no position of subscriber {source!r} in this order{others}",
+        remedy="Restore a dump of that replica's whole database, with the tables totalorder_positions and "
+        "totalorder_marks. It must have read the same domain or federation",
+    )
