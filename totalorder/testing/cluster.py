@@ -7,6 +7,8 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from totalorder.errors import SettingsError
+from totalorder.kafka.headers import encode_headers
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.kafka.transport import Partition, Record
 from totalorder.sequencer.wire.stamps import Source
@@ -18,12 +20,17 @@ from totalorder.testing.kafka import SimCrash, SimKafka, SimTransport
 _WAIT_S = 0.01
 """The longest wait of a poll. A live subscriber has two clients, and waits in only one."""
 _RECORDS_AT_ONCE = 500
+MAX_MESSAGE_BYTES = 1_048_588
+"""Kafka's default `message.max.bytes`."""
+_FRAMING_BYTES = 74
+"""What a batch with one large record adds to its key, value and headers, to within a few bytes."""
 
 
 class Cluster:
     """The job runs in the thread of whichever client polls next. Hold `changed` to use `kafka` or `job`."""
 
-    def __init__(self, domain: str) -> None:
+    def __init__(self, domain: str, max_message_bytes: int) -> None:
+        self._max_message_bytes = max_message_bytes
         self.changed, self.kafka = threading.Condition(), SimKafka()
         self.job = SimJob(self.kafka, DomainSettings(name=domain, stamps_partitions=1), [], time_ms=_now_ms())
         self._sampled = -1, 0
@@ -44,6 +51,17 @@ class Cluster:
             self.job.time_ms = _now_ms()
             self.job.look()
             self.changed.notify_all()
+
+    def check_size(
+        self, topic: str, key: bytes | None, value: bytes | None, headers: Sequence[tuple[str, bytes | None]]
+    ) -> None:
+        """Raise SettingsError if Kafka would refuse the record. The domain's own topics have a limit of their own."""
+        size = _FRAMING_BYTES + len(key or b"") + len(value or b"") + len(encode_headers(tuple(headers)))
+        if size > self._max_message_bytes and topic not in self.job.names.own():
+            raise SettingsError(
+                f"Record is too large for {topic}: it has {size:,} bytes, and the limit is {self._max_message_bytes:,}",
+                remedy="Make it smaller. If your brokers accept it, give the MemoryDomain a larger `max_message_bytes`",
+            )
 
     def append(self, partition: Partition, **fields: Any) -> int:
         """Write a record, and return its offset."""
@@ -114,6 +132,7 @@ class _Transport(SimTransport):
         with self._cluster.changed:
             if self._clients.is_crashed and key != self._clients.election_key:
                 raise SimCrash
+            self._cluster.check_size(partition.topic, key, value, headers)
             return self._cluster.append(partition, key=key, value=value, headers=headers)
 
 

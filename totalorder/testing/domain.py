@@ -19,7 +19,7 @@ from totalorder.subscriber.in_memory import DOMAINS, SCHEME
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.standby.forwarder import is_database
 from totalorder.subscriber.validation import check_count, check_name, check_seconds
-from totalorder.testing.cluster import Clients, Cluster
+from totalorder.testing.cluster import MAX_MESSAGE_BYTES, Clients, Cluster
 from totalorder.testing.events import Headers, encoded, encoded_headers
 from totalorder.testing.kafka import SimCrash
 
@@ -43,25 +43,37 @@ class MemoryDomain:
         topics: Topics to create at once. Others are created when they are published to or subscribed to by name.
         domain: The domain's name.
         partitions: The number of partitions of each topic.
+        max_message_bytes: The size limit of events and parked events, as Kafka's `message.max.bytes`. Nothing is
+            compressed.
 
     Attributes:
         domain: The domain's name.
         bootstrap_servers: The address to give to a Subscriber. No other Kafka client can use it.
 
     Raises:
-        SettingsError: A name or the number of partitions is invalid.
+        SettingsError: A name or a number is invalid.
     """
 
     domain: str
     bootstrap_servers: str
 
-    def __init__(self, topics: Iterable[str] = (), *, domain: str = "totalorder", partitions: int = 1) -> None:
+    def __init__(
+        self,
+        topics: Iterable[str] = (),
+        *,
+        domain: str = "totalorder",
+        partitions: int = 1,
+        max_message_bytes: int = MAX_MESSAGE_BYTES,
+    ) -> None:
         check_name("test", domain)
         check_count("partitions", partitions)
+        check_count("max_message_bytes", max_message_bytes)
         if isinstance(topics, str):
             raise SettingsError(f"topics must be a list of names: {topics!r}", remedy='Write it like ["orders"]')
         self.domain, self.bootstrap_servers = domain, SCHEME + secrets.token_hex(8)
-        self._cluster, self._partitions, self._published = Cluster(domain), partitions, 0
+        self._cluster = Cluster(domain, max_message_bytes)
+        self._partitions = partitions
+        self._published = 0
         self._clients: list[Clients] = []
         """Those of every Subscriber so far, in the order of creation."""
 
@@ -107,9 +119,10 @@ class MemoryDomain:
             The event's offset.
 
         Raises:
-            SettingsError: The topic or the partition is invalid, or a value cannot be encoded.
+            SettingsError: The topic or the partition is invalid, a value cannot be encoded, or the event is too large.
         """
         fields: dict[str, Any] = {"key": encoded(key), "value": encoded(value), "headers": encoded_headers(headers)}
+        self._cluster.check_size(topic, **fields)
         if timestamp_ms is not None:
             if type(timestamp_ms) is not int:
                 raise SettingsError(f"Invalid timestamp_ms: {timestamp_ms!r}", remedy="Pass whole milliseconds")

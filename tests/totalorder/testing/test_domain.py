@@ -192,3 +192,27 @@ def test_a_made_event_has_what_a_delivered_one_has(domain):
         assert getattr(made, name) == getattr(delivered, name)
     assert (made.payload, made.key, made.headers) == (Order(id=1), b"k", (("trace", b"t"), ("empty", None)))
     assert made.position < make_event("a", offset=1).position
+
+
+def test_an_event_that_kafka_refuses_as_too_large_is_refused():
+    with MemoryDomain() as domain:
+        assert domain.publish("orders", b"x" * 1_048_400) == 0
+        for fields in ({"value": b"x" * 5_000_000}, {"key": b"x" * 1_048_576}, {"headers": {"h": b"x" * 1_048_576}}):
+            with pytest.raises(to.SettingsError, match=r"too large.*max_message_bytes"):
+                domain.publish("orders", **fields)
+        assert domain.publish("orders", b"x") == 1
+    with MemoryDomain(max_message_bytes=6_000_000) as domain:
+        domain.publish("orders", b"x" * 5_000_000)
+
+
+def test_an_event_that_is_too_large_to_park_stops_the_service():
+    def serve():
+        where = {"domain": domain.domain, "bootstrap_servers": domain.bootstrap_servers}
+        with to.Subscriber(["orders"], id="billing", live=True, initial="earliest", **where) as subscriber:
+            subscriber.run(lambda event: 1 / 0, park="parked")
+
+    with MemoryDomain() as domain:
+        domain.create_dead_letter_topic("parked")
+        domain.publish("orders", b"x" * 1_048_400)
+        with pytest.raises(to.Error, match="Cannot park"):
+            domain.run_until_idle(serve)
