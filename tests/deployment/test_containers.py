@@ -192,6 +192,23 @@ def test_the_chart_runs_each_export_with_standbys(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("given", "seconds"), [(None, 30), (0, 0), (90, 90)])
+def test_a_rollout_keeps_the_old_pods_until_the_new_ones_have_started_and_stayed_up(tmp_path, given, seconds):
+    """None removes the value, as `helm upgrade --reuse-values` does for a release of an older chart."""
+    values = VALUES | {
+        "minReadySeconds": given,
+        "exports": {"billing": {"to": "billing.events", "topics": ["orders"]}},
+        "cdcReplicas": {"reports": {"prefix": "shop", "to": "postgresql://replica@reports-db/shop"}},
+    }
+    deployments = objects_of(tmp_path, values, "Deployment")
+    assert {spec.get("minReadySeconds") for spec in deployments.values()} == {seconds}
+    for name in ("shop-export-billing", "shop-cdc-reports"):
+        (container,) = deployments[name]["template"]["spec"]["containers"]
+        assert container["readinessProbe"]["httpGet"]["path"] == "/healthz?started"
+        assert container["livenessProbe"]["httpGet"]["path"] == "/healthz"
+
+
+@pytest.mark.slow
 def test_the_chart_runs_a_region_of_a_federation(tmp_path):
     bank = {"to": "bank.ordered", "topics": ["deposits"], "federated": True, "federationSecret": "own"}
     exports = {"exports": {"bank-eu": bank, "local": {"to": "local", "topics": ["orders"]}}}

@@ -21,16 +21,17 @@ MAX_CONNECTIONS = 32
 """Further connections are closed at once, so that clients cannot use up the threads of the process."""
 _CLIENT_TIMEOUT_S = 5.0
 _REFRESH_S = 10.0
+_NOT_STARTED = ("starting", "waiting for a site")
 T = TypeVar("T")
 _LOG = logging.getLogger("totalorder.monitoring")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Health:
-    """The responses to the two probes.
+    """The responses to the probes.
 
     Attributes:
-        state: A few fixed words, such as "ok" or "starting". They are the body of both responses.
+        state: A few fixed words, such as "ok" or "starting". They are the body of each response.
         live: False if only a restart can help.
     """
 
@@ -41,6 +42,11 @@ class Health:
     def ready(self) -> bool:
         """Whether the process is doing its work."""
         return self.state == "ok"
+
+    @property
+    def started(self) -> bool:
+        """Whether the process may replace another in a rollout. Unlike `ready`, this holds for a standby."""
+        return self.live and self.state not in _NOT_STARTED
 
 
 class Component(Protocol):
@@ -94,6 +100,8 @@ class _Handler(MetricsHandler):
             elif path in ("/healthz", "/readyz"):
                 health = self.server.component.health()
                 passes = health.live if path == "/healthz" else health.ready
+                if self.path == "/healthz?started":
+                    passes = health.started
                 self._respond(HTTPStatus.OK if passes else HTTPStatus.SERVICE_UNAVAILABLE, health.state)
             else:
                 self._respond(HTTPStatus.NOT_FOUND, "The paths are /metrics, /healthz and /readyz")

@@ -41,6 +41,10 @@ envFrom: []
 # Parallel. Tools that only render the chart, such as Argo CD, get OrderedReady unless you set this.
 podManagementPolicy: ""
 
+# How long a Deployment's new pod must stay ready before an old one is removed. A standby that cannot reach Kafka
+# exits within this time.
+minReadySeconds: 30
+
 metricsPort: 9464
 # This needs the Prometheus operator.
 podMonitor:

@@ -21,6 +21,7 @@ from waiting import wait_until
 from totalorder.cli.app import main
 from totalorder.edge.keys import generate_key
 from totalorder.errors import SettingsError
+from totalorder.export.monitoring import ExportMetrics
 from totalorder.monitoring import nodes
 from totalorder.monitoring.server import MAX_CONNECTIONS, registry_of, serving
 
@@ -42,6 +43,17 @@ def test_health_readiness_and_metrics_endpoints_reflect_the_job():
     expected = {"events_total": 18, "grants_total": 2, "rejections_total": 4, "losses_total": 2}
     expected |= {"batch_seconds_sum": 0.5, "batch_seconds_bucket:0.2": 0, "sample_period_seconds": 0.03}
     assert {name: found[f"totalorder_sequencer_{name}"] for name in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("state", "status"),
+    [("starting", 503), ("waiting for a site", 503), ("standby", 200), ("waiting for a snapshot", 200), ("ok", 200)],
+)
+def test_the_probe_of_rollouts_passes_for_a_standby_but_not_before_kafka_has_responded(state, status):
+    export = SimpleNamespace(state=state, polled_at=time.monotonic(), settings=SimpleNamespace(id="billing"))
+    with serving(ExportMetrics(export, None, "shop"), 0) as port:
+        assert get(port, "/healthz?started") == (status, f"{state}\n")
+        assert get(port, "/healthz")[0] == 200, "a restart would not help"
 
 
 def test_the_server_listens_on_loopback_by_default():

@@ -26,6 +26,11 @@ labels:
 {{- end }}
 {{- end }}
 
+{{/* This one takes the chart's context too. `default` would replace a given 0. */}}
+{{- define "totalorder.minReadySeconds" -}}
+{{ kindIs "invalid" .Values.minReadySeconds | ternary 30 .Values.minReadySeconds | int }}
+{{- end }}
+
 {{/* This one takes the chart's context too. A sampler on the sequencer's node would fail together with it. */}}
 {{- define "totalorder.awayFromSequencer" -}}
 {{- $labels := include "totalorder.selector" (dict "root" . "name" "sequencer") | fromYaml }}
@@ -137,8 +142,8 @@ spec:
         timeoutSeconds: 5
         failureThreshold: 6
       readinessProbe:
-        {{- /* A standby is not ready, and a rollout would wait for it for ever. */}}
-        httpGet: {path: {{ ternary "/healthz" "/readyz" (hasKey . "component") }}, port: metrics}
+        {{- /* A standby is not ready, and a rollout would wait for it for ever. An older image ignores the query. */}}
+        httpGet: {path: {{ ternary "/healthz?started" "/readyz" (hasKey . "component") | quote }}, port: metrics}
         periodSeconds: 5
         timeoutSeconds: 5
       {{- end }}
@@ -196,6 +201,7 @@ metadata:
   {{- include "totalorder.metadata" . | nindent 2 }}
 spec:
   replicas: {{ dig "replicas" 2 .component }}
+  minReadySeconds: {{ include "totalorder.minReadySeconds" .root }}
   selector:
     matchLabels:
       {{- include "totalorder.selector" . | nindent 6 }}

@@ -18,6 +18,7 @@ metadata:
   {{- include "totalorder.metadata" $context | nindent 2 }}
 spec:
   replicas: {{ dig "replicas" 1 $component }}
+  minReadySeconds: {{ include "totalorder.minReadySeconds" $ }}
   selector:
     matchLabels:
       {{- include "totalorder.selector" $context | nindent 6 }}
