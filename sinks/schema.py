@@ -357,7 +357,8 @@ TABLES: Mapping[str, Table] = MappingProxyType(
                     "inferred",
                     "BOOLEAN?",
                     (
-                        "Whether this process only found that an earlier one had finished the event. This and the "
+                        "Whether the receipt was lost, and this process only found that an earlier one had passed the "
+                        "event. The outcome is then unknown: it may have been parked or filtered out. This and the "
                         "next two columns are null if the subscriber or the lineage job was older than 0.7.0."
                     ),
                 ),

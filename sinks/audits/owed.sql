@@ -9,7 +9,9 @@
 --   whose position is notice_g. is_discarded means that the event comes after the last one received in its stretch, and
 --   that the subscriber has since unsubscribed or received an event of a later stretch. Until then it is_pending, because
 --   a new process normally resumes where the previous one stopped. was_reset means that `subscriptions reset` skipped the
---   event, and that no process has reported it. Such an event is discarded too.
+--   event, and that no process has reported it. Such an event is discarded too. is_outcome_unknown means that the
+--   subscriber has passed the event, but its receipt was lost. It counts as received, although it may have been parked or
+--   filtered out.
 WITH changes AS (
   SELECT *,
     lead(g, 1, 9223372036854775807) OVER changed AS until_g,
@@ -40,7 +42,9 @@ owing AS (
 ),
 received AS (
   SELECT subscriber, kafka_topic, topic_id, partition, offset,
-    bool_or(coalesce(outcome, '') <> 'skipped' OR coalesce(tag, '') = 'compacted') AS by_process
+    bool_or(coalesce(outcome, '') <> 'skipped' OR coalesce(tag, '') = 'compacted') AS by_process,
+    bool_or(coalesce(inferred, false)) AND NOT bool_or(coalesce(outcome IN ('acknowledged', 'parked', 'filtered', 'skipped'), false))
+      AS is_outcome_unknown
   FROM deliveries
   GROUP BY subscriber, kafka_topic, topic_id, partition, offset
 ),
@@ -57,6 +61,7 @@ leaps AS (
 joined AS (
   SELECT held.*, owing.n, owing.g, owing.kafka_topic, owing.topic_id, owing.partition, owing.offset,
     coalesce(by_process, false) AS was_received, coalesce(NOT by_process, false) AS was_reset,
+    coalesce(received.is_outcome_unknown, false) AS is_outcome_unknown,
     received.subscriber IS NULL AND leaps.g IS NOT NULL AS was_passed_over, leaps.g AS notice_g
   FROM held
   JOIN owing ON owing.topic = held.topic AND owing.g > held.granted_g AND owing.g <= held.until_g

@@ -1,7 +1,8 @@
 -- title: Who received event :n of topic :topic
 -- proves: Nothing. This report shows each delivery of one event, and what the subscriber received before and after it.
 -- how: The neighbours are taken from the subscriber's own delivery order. Events that the application did not get are
---   left out. An inferred row has the tag "inferred", and neither a time nor neighbours.
+--   left out. If a receipt was lost, that is unknown: the row has the tag "passed; outcome unknown", and neither a time
+--   nor neighbours.
 -- judges: never
 WITH reported AS (
   SELECT *, min(CASE WHEN outcome = 'skipped' AND coalesce(tag, '') <> 'compacted' THEN generation END)
@@ -20,7 +21,8 @@ neighbours AS (
   WINDOW one AS (PARTITION BY subscriber, coalesce(inferred, false) ORDER BY generation, delivery_index)
 )
 SELECT subscriber, delivery_index, CASE WHEN inferred THEN NULL ELSE delivered_time END AS delivered_time,
-  CASE WHEN inferred THEN 'inferred' ELSE tag END AS tag, CASE WHEN inferred THEN NULL ELSE before END AS before,
+  CASE WHEN inferred THEN 'passed; outcome unknown' ELSE tag END AS tag,
+  CASE WHEN inferred THEN NULL ELSE before END AS before,
   CASE WHEN inferred THEN NULL ELSE after END AS after
 FROM neighbours
 WHERE topic = :topic AND n = :n

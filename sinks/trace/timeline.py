@@ -12,7 +12,7 @@ _UNFINISHED = ("failed", "unacknowledged", "unstarted")
 _RESTART = re.compile(r":[0-9]+$")
 """The end of the name that the receipts of a federation's id have after an explicit start."""
 
-State = Literal["finished", "reset", "waiting", "skipped", "unsubscribed", "unknown"]
+State = Literal["finished", "passed", "reset", "waiting", "skipped", "unsubscribed", "unknown"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,9 +35,12 @@ class Delivery:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the row says that a process completed the event. A commit that it never saw may have failed."""
-        is_commit_unknown = self.outcome is None and self.inferred is False
-        return self.outcome not in _UNFINISHED and not self.is_reset and not is_commit_unknown
+        """Whether the row says that a process completed the event.
+
+        A commit that it never saw may have failed, and an inferred row shows only that the position is past the event.
+        """
+        is_unknown = self.outcome is None and self.inferred is not None
+        return self.outcome not in _UNFINISHED and not self.is_reset and not is_unknown
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,7 +93,8 @@ class SubscriberTrace:
     """What became of one event at one subscriber.
 
     Attributes:
-        state: "finished" if a delivery completed it. Otherwise "reset" if an operator skipped it, "skipped" if the
+        state: "finished" if a delivery completed it. Otherwise "passed" if its receipt is lost, so that it may have
+            been applied, parked or filtered out. Otherwise "reset" if an operator skipped it, "skipped" if the
             subscriber has finished a later event, "unsubscribed" if it left first, "unknown" if it has never sent a
             receipt, and else "waiting".
     """
@@ -148,10 +152,10 @@ class Trace:
 
 
 def _without_echoes(deliveries: Iterable[Delivery]) -> tuple[Delivery, ...]:
-    """Drops the inferred rows that follow a reset. In a store, a skipped event looks like a finished one."""
+    """Drops the inferred rows that follow a reset or a known outcome, which say more."""
     kept: list[Delivery] = []
     for delivery in deliveries:
-        if not (delivery.inferred and kept and kept[-1].is_reset):
+        if not (delivery.inferred and kept and (kept[-1].is_reset or kept[-1].is_finished)):
             kept.append(delivery)
     return tuple(kept)
 
@@ -212,6 +216,8 @@ class Subscribers:
     def _state(self, name: str, event: EventTrace, deliveries: Sequence[Delivery]) -> State:
         if any(delivery.is_finished for delivery in deliveries):
             return "finished"
+        if any(delivery.inferred for delivery in deliveries):
+            return "passed"
         if deliveries and deliveries[-1].is_reset:
             return "reset"
         if name not in self._progress:

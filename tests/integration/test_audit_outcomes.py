@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -89,7 +90,19 @@ def test_who_received_marks_inferred_rows_and_leaves_out_filtered_ones(ask: Ask)
     of_r(world, 4)["outcome"] = world.find("deliveries", subscriber="s", g=5)["outcome"] = "filtered"
     found = ask(world, "who-received", topic="a", n="2")["who-received"]
     shown = {(row["subscriber"], row["tag"], row["delivered_time"] is None, row["before"]) for row in found}
-    assert shown == {("r", None, False, "a#1"), ("r", "inferred", True, None)}
+    assert shown == {("r", None, False, "a#1"), ("r", "passed; outcome unknown", True, None)}
+
+
+def test_a_lost_receipt_leaves_the_outcome_unknown() -> None:
+    world = restarted()
+    of_r(world, 5).update(inferred=True, outcome=None)
+    by_successor(world, 6, inferred=True, outcome=None)  # its first process has reported it too
+    with DuckAuditor(world.arrow()) as auditor:
+        (history,) = choose(["history"])
+        reasons = {row["kind"]: row["reason"] for row in rows_of(auditor.ask(history, {"subscriber": "r"}, max_rows=9))}
+        unknown = replace(history, sql="SELECT subscriber, g FROM owed WHERE is_outcome_unknown")
+        assert rows_of(auditor.ask(unknown, {}, max_rows=9)) == [{"subscriber": "r", "g": 5}]
+    assert (reasons["inferred"], reasons["received"]) == ("passed; outcome unknown", None)
 
 
 def test_old_rows_have_only_an_upper_limit_of_their_latency(ask: Ask) -> None:

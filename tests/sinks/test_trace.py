@@ -75,7 +75,7 @@ def test_each_subscriber_has_its_own_state(trace, root):
         "mute": "unknown",
         "skipper": "skipped",
         "stopped": "waiting",
-        "successor": "finished",
+        "successor": "passed",
     }
     (parked,) = payment["subscribers"][0]["deliveries"]
     assert (parked["outcome"], parked["attempts"], parked["error"]) == ("parked", 4, "KeyError")
@@ -106,11 +106,23 @@ def test_the_timeline_says_what_is_unknown_and_how_old_the_tables_are(trace, roo
         "crashed: failed after 1 attempt (OSError)",
         "stopped: delivered, outcome unknown",
         "stopped: waiting; its last receipt is from 2026-11-01T12:00:00.",
-        "    successor: finished, as inferred by a later process",
+        "    successor: passed; outcome unknown",
         "The tables have stamps from 2026-11-01T12:00:00.160Z to 2026-11-01T12:00:00.190Z, ",
     ):
         assert line in output
     assert "late:" not in output
+
+
+def test_a_known_outcome_is_not_followed_by_an_unknown_one(trace, tmp_path):
+    world = shop()
+    parked = world.find("deliveries", subscriber="billing", g=PAYMENT)
+    echo = {"generation": parked["generation"] + 1, "nonce": "next", "outcome": None, "inferred": True}
+    world["deliveries"].append(parked | echo)
+
+    output = trace(written(world, tmp_path), "--key", "4711")[1]
+
+    assert "billing: parked after 4 attempts" in output
+    assert "billing: passed" not in output
 
 
 def test_headers_binary_keys_and_locations_find_the_same_event(trace, root):

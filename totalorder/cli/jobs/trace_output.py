@@ -22,6 +22,7 @@ _OUTCOMES = {
     "skipped": "removed by compaction",
 }
 _STATES = {
+    "passed": "passed; outcome unknown",
     "waiting": "waiting",
     "skipped": "not reported, although later events were",
     "unsubscribed": "unsubscribed before it finished the event",
@@ -65,9 +66,7 @@ def _event_lines(event: EventTrace) -> Iterator[str]:
     for subscriber in event.subscribers:
         name = _text(subscriber.subscriber)
         for delivery in subscriber.deliveries:
-            if delivery.inferred:
-                untimed.append(f"{name}: finished, as inferred by a later process")
-            else:
+            if not delivery.inferred:
                 timed.append((delivery.time_ms, f"{name}: {_delivery_text(delivery)}"))
         if subscriber.state in _STATES:
             untimed.append(f"{name}: {_state_text(subscriber)}")
