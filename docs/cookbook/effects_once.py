@@ -31,7 +31,7 @@ def main(path: str, servers: str) -> None:
         id="balances",
         domain="bank",
         bootstrap_servers=servers,
-        initial="earliest",
+        initial="complete",
         live=True,
         positions=to.SqlitePositions(path),
     ) as subscriber:

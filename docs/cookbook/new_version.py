@@ -29,7 +29,7 @@ def main(version: str, path: str, servers: str) -> None:
             id="desk",
             domain="desk",
             bootstrap_servers=servers,
-            initial="earliest",
+            initial="complete",
             live=True,
             positions=to.SqlitePositions(path),
         ) as subscriber:

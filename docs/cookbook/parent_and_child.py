@@ -37,7 +37,7 @@ def main(path: str, servers: str) -> None:
         id="shop-db",
         domain="shop",
         bootstrap_servers=servers,
-        initial="earliest",
+        initial="complete",
         live=True,
         positions=to.SqlitePositions(path),
     ) as subscriber:

@@ -24,7 +24,7 @@ class Command(BaseCommand):
                 id="django-ledger",
                 domain=settings.DOMAIN,
                 bootstrap_servers=settings.KAFKA_SERVERS,
-                initial="earliest",
+                initial="complete",
                 live=True,
                 positions=to.DjangoPositions(),  # commits with the handler's writes
                 deserializer=lambda event: json.loads(event.value),
