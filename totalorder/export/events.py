@@ -16,6 +16,7 @@ from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.kafka.transport import NeedsRepair
 from totalorder.sequencer.wire.slices.records import topic_ref
 from totalorder.sites.consumer import FederationSource
+from totalorder.sites.subscribing import FederationSubscriptionSource
 from totalorder.subscriber import LivePosition, Position, Subscriber, parse_position
 from totalorder.subscriber.api.event_stream import StreamInternals
 from totalorder.subscriber.api.selection import Selection
@@ -152,6 +153,8 @@ class EventFeed:
                 if (state := self._topic.state).scope != self._scope:
                     state.scope, state.scope_g = self._scope, self._subscriber.granted_g
                 self._note_handled()
+                if isinstance(source := StreamInternals(self._subscriber).source, FederationSubscriptionSource):
+                    source.subscription.stores_frontier = True
                 try:
                     yield self._subscriber
                 except LiveMismatch as error:  # the next start finds out whether the difference is committed

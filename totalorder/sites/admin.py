@@ -141,34 +141,44 @@ class FederationAdmin:
         survey, absences = self._survey, self.membership.absences(site)
         others, is_usable = self._remaining(site, absent), survey.error(site) is None
         sites = (*others, *self._informed_sealed_sites(site), *([site] if is_usable else []))
+        is_sealed = self.membership.is_sealed(site)
 
-        if self.membership.is_sealed(site):
+        if is_sealed:
             if time_ms not in (None, absences[-1].sealed_ms):
                 raise SettingsError(
                     f"Two different seals: {site!r} is already sealed at {absences[-1].sealed_ms}, not {time_ms}",
                     remedy="A seal cannot be changed. Omit --at to complete it at all sites",
                 )
-            time_ms, ids = absences[-1].sealed_ms, self._readable_ids(sites)
-        else:
-            if is_usable:
-                self._check_stopped(site)
-            ids = self._ids(sites) if time_ms is None and not is_usable else self._readable_ids(sites)
-            if not force:
-                self._check_majority(site, sites, ids)
+            time_ms = absences[-1].sealed_ms
+        elif is_usable:
+            self._check_stopped(site)
 
-            least_ms = absences[-1].rejoined_ms if absences else 0
-            if time_ms is None and is_usable:
-                time_ms = max(least_ms, survey.responses[site].pulse.newest_ms)
-            elif time_ms is None:
-                ids = self._settled_ids(site, sites, others)
-                time_ms = max(least_ms, self._time_from_ids(site, ids, survey.newest_ms(others)))
-            if not least_ms <= time_ms < NEVER:
-                raise SettingsError(f"Invalid time for a seal: {time_ms} is before {least_ms}, or too large")
+        ids_decide = time_ms is None and not is_usable
+        ids = self._ids(sites) if ids_decide else self._readable_ids(sites)
+        if not is_sealed and not force:
+            self._check_majority(site, sites, ids)
+
+        started_ms = survey.newest_ms(others)
+        if ids is not None and not is_usable:
+            ids = self._settled_ids(site, sites, started_ms)
+        now_ms = survey.newest_ms(others)
+
+        least_ms = absences[-1].rejoined_ms if absences and not is_sealed else 0
+        if time_ms is None and is_usable:
+            time_ms = max(least_ms, survey.responses[site].pulse.newest_ms)
+        elif time_ms is None:
+            assert ids is not None, "they decide the time"
+            _check_unread(site, ids, started_ms)
+            time_ms = max(least_ms, self._time_from_ids(site, ids, now_ms))
+        if not least_ms <= time_ms < NEVER:
+            raise SettingsError(f"Invalid time for a seal: {time_ms} is before {least_ms}, or too large")
 
         if ids is None:
             return SealPlan(time_ms=time_ms, sites=sites, effects=None)
         is_readable = is_usable and time_ms <= survey.responses[site].pulse.newest_ms
-        found = seals.effects(site, time_ms, ids, survey.newest_ms(others), is_reachable=is_readable)
+        found = seals.effects(site, time_ms, ids, now_ms, is_reachable=is_readable)
+        if ids_decide:
+            _check_one_continues(site, time_ms, ids, found)
         return SealPlan(time_ms=time_ms, sites=sites, effects=tuple(found))
 
     def write_seal(self, site: str, plan: SealPlan) -> None:
@@ -223,22 +233,18 @@ class FederationAdmin:
         has_grown = any(Seal(member, 1, 0) in self.membership.entries for member in self.membership.members)
         _refuse(error, only_warns=not (has_grown or ids is None or any(one.is_fixed for one in ids.values())))
 
-    def _settled_ids(self, site: str, sites: tuple[str, ...], others: list[str]) -> dict[str, IdState]:
+    def _settled_ids(self, site: str, sites: tuple[str, ...], started_ms: int) -> dict[str, IdState]:
         """Return the ids once the running ones have saved what they read of an unreachable site."""
-        started_ms, deadline = self._survey.newest_ms(others), self._links.now() + _SAVE_S
-        while not seals.is_settled(site, (ids := self._ids(sites)).values(), started_ms):
+        first = ids = self._ids(sites)
+        deadline = self._links.now() + _SAVE_S
+        while True:
+            unchanged = {name for name, state in ids.items() if name in first and state.age == first[name].age}
+            if not seals.unsettled(site, ids, unchanged, started_ms):
+                return ids
             if self._links.now() >= deadline:
-                break
+                return {name: state._replace(has_stopped=name in unchanged) for name, state in ids.items()}
             self._survey.pause(_POLL_S)
-
-        for name, state in ids.items():
-            read = state.read(site)
-            if read is not None and not read.silent_ms and 0 < read.frontier_ms - started_ms < seals.RUNNING_MS:
-                raise StateError(
-                    f"Site is still writing: {site!r} is unreachable from here, but id {name!r} still reads it",
-                    remedy="Stop its job and its samplers first. Subscribers would deliver events beyond the seal",
-                )
-        return ids
+            ids = self._ids(sites)
 
     def _time_from_ids(self, site: str, ids: dict[str, IdState], now_ms: int) -> int:
         if (time_ms := seals.seal_time(site, ids.values(), now_ms)) is None:
@@ -403,6 +409,28 @@ class FederationAdmin:
                 _refuse(error, only_warns=force)
                 return
             self._survey.pause(_POLL_S)
+
+
+def _check_unread(site: str, ids: dict[str, IdState], started_ms: int) -> None:
+    for name, state in ids.items():
+        read = state.read(site)
+        if read is not None and not read.silent_ms and 0 < read.frontier_ms - started_ms < seals.RUNNING_MS:
+            raise StateError(
+                f"Site is still writing: {site!r} is unreachable from here, but id {name!r} still reads it",
+                remedy="Stop its job and its samplers first. Subscribers would deliver events beyond the seal",
+            )
+
+
+def _check_one_continues(site: str, time_ms: int, ids: dict[str, IdState], effects: list[Effect]) -> None:
+    """Refuse a guessed time that could stop every region, because none could then be repaired from a peer."""
+    unsure = [effect.id for effect in effects if effect.kind == "unsure" and ids[effect.id].is_fixed]
+    merging = {name for name, state in ids.items() if state.merges(site)}
+    if unsure and merging <= {effect.id for effect in effects}:
+        raise StateError(
+            f"Time of the seal unknown: id {unsure[0]!r} stopped while it read {site!r}, and its stored position may "
+            "be later than its last record",
+            remedy=f"Start it, and seal when it logs that it waits for {site!r}. Otherwise use --at {time_ms}",
+        )
 
 
 def _refuse(error: Error, *, only_warns: bool) -> None:

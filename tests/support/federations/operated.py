@@ -30,10 +30,13 @@ class Service:
                 self.redelivered |= {len(self.got)} if event.redelivered else set()
                 self.got.append((event.site, None if isinstance(event, to.Lost) else int(event.value)))
                 if isinstance(self.consumer, to.Subscriber):
-                    self.consumer.ack(event)
+                    self.acknowledge(event)
         except to.Error as error:
             self.error, self.is_running = error, False
         self.is_busy = False
+
+    def acknowledge(self, event):
+        self.consumer.ack(event)
 
     def stop(self):
         self.is_running = False

@@ -1,6 +1,8 @@
 """Regions on one real broker. Each is a domain behind a link that can be cut, with an export and a service."""
 
 import sqlite3
+import subprocess
+import sys
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
@@ -138,8 +140,17 @@ class Regions(ExitStack):
 
     def call(self, site, *words):
         """Run a region's `totalorder export` with flags that make it end. Return its exit code."""
+        return call(*self._words(site), *map(str, words))
+
+    def spawn(self, site, *words):
+        """Start a region's `totalorder export` in a process, which is killed at the end."""
+        process = subprocess.Popen([sys.executable, "-m", "totalorder.cli", "export", *self._words(site), *words])
+        self.callback(lambda: (process.kill(), process.wait()))
+        return process
+
+    def _words(self, site):
         own = ["--id", f"bank-{site}", "--to", self.ordered(site), "--home", site, "--standby"]
-        return call(*self._topics(), *own, "--federation", self.path, "-b", self.servers, *map(str, words))
+        return [*self._topics(), *own, "--federation", self.path, "-b", self.servers]
 
     # --- services -----------------------------------------------------------------------------------------------------
 

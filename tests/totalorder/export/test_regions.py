@@ -5,11 +5,13 @@ from contextlib import closing
 
 import pytest
 from ordered_topics.regions import Regions
-from ordered_topics.shop import advice
+from ordered_topics.shop import Running, advice
 
 import totalorder as to
+from totalorder.cli.app import main
 from totalorder.export import copies, events
 from totalorder.export.limits import Unwritable
+from totalorder.export.loop import Export
 from totalorder.export.stored import Stored
 from totalorder.export.topic import OrderedTopic
 
@@ -207,6 +209,35 @@ def test_only_the_longest_topic_skips_what_no_survivor_has_read(regions, capsys)
     regions.start("ap")
     check_survivors_agree(regions, 9)
     assert "Loss markers: 1" in capsys.readouterr().out
+
+
+@pytest.mark.long
+def test_an_export_that_is_killed_as_the_link_is_cut_serves_after_the_seal(regions, capsys, caplog):
+    regions.add("eu", "us")
+    regions.sites("join")
+    killed = regions.spawn("eu", "--start", "earliest")
+    with regions.service("eu", "ledger") as apply:
+        for count in range(1, 20):
+            regions.publish("us")
+            apply(count)
+        regions.links["us"].cut()
+        killed.kill()
+        regions.publish("us")
+
+        with pytest.raises(SystemExit) as end:
+            main(["sites", "seal", "us", "--check", "--timeout", "5", "--federation", regions.path])
+        assert (end.value.code, "id 'bank-eu' stopped while it read 'us'" in capsys.readouterr().err) == (1, True)
+
+        restarted = regions.exports["eu"] = Running(Export(regions.settings("eu")))
+        restarted.wait(lambda: "waiting for site us" in caplog.text, "the export waits")
+        regions.sites("seal", "us", "--check", "--timeout", "5")
+        regions.sites("seal", "us", "--timeout", "5")
+        regions.publish("eu")
+        assert apply(20)[-1] == "eu 20"
+
+        regions.links["us"].heal()
+        regions.sites("rejoin", "us", "--delay", "10")
+        assert sorted(apply(21)) == sorted(regions.published)
 
 
 @pytest.mark.long

@@ -306,6 +306,10 @@ def lose_us_after_one_read_more(network, behind):
     network.destroy(network.us)
 
 
+def test_the_help_says_what_a_seal_can_cost(three, command):
+    assert "A seal can undo confirmed writes, such as payments" in command(three, "seal", "--help")[1]
+
+
 def test_a_check_names_the_ids_that_would_stop_and_changes_nothing(three, command):
     ahead, behind, local = three.service("ahead"), three.service("behind"), three.service("local", topics=["eu/a"])
     three.claim_fixed("bank-us", "us")

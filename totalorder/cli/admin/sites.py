@@ -18,10 +18,17 @@ FederationFile = Annotated[
 ]
 Name = Annotated[str, typer.Argument(help="The name of the site.")]
 Timeout = Annotated[float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Wait this long for a site.")]
+_SEAL_HELP = """Postpone a dead site's later events, so that subscribers stop waiting for it.
+
+A seal can undo confirmed writes, such as payments. Those that the site confirmed and no survivor has read are applied
+at its rejoin, where their outcome can change. They are lost if the site's data is lost. A seal cannot be changed, and
+waiting loses nothing. Run it with --check first.
+"""
 _EFFECTS = {
     "beyond": "stops with Contradiction: it has read an event at slice time {time_ms}, beyond the seal",
     "short": "stops with EventsLost: it has read {site} only through slice time {time_ms}",
     "unstamped": "waits until the job of {site} has stamped the events after slice time {time_ms}",
+    "unsure": "may stop: it died while it read {site}, and has stored slice time {time_ms} or later. Start it first",
     "unseen": "was not checked, because its home is unreachable. It stops if it has delivered beyond the seal",
 }
 
@@ -31,7 +38,7 @@ def register(app: typer.Typer) -> None:
     group = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
     group.command("join", help="Make every site of the file a member. Run it again after adding a site.")(join)
     group.command("status", help="Show each site's state. Exits with 1 if a site needs attention.")(status)
-    group.command("seal", help="Postpone a dead site's later events, so that subscribers stop waiting for it.")(seal)
+    group.command("seal", help=_SEAL_HELP, short_help="Stop waiting for a dead site. It can undo writes.")(seal)
     group.command("rejoin", help="Bring a sealed site back. Its postponed events enter the order then.")(rejoin)
     group.command("leave", help="Seal a drained site for good, so that its cluster can be deleted.")(leave)
     app.add_typer(group, name="sites", help="Manage a federation: one order over several Kafka clusters.")
@@ -137,7 +144,8 @@ def _report(site: str, plan: "SealPlan") -> bool:
     for effect in plan.effects:
         print(f"Id {printable(effect.id.encode())} {_EFFECTS[effect.kind].format(site=site, time_ms=effect.time_ms)}.")
     if any(effect.kind != "unseen" for effect in plan.effects):
-        print("An export that lacks events gets them with `export --catch-up-from SITE`. See docs/operations/seals.md.")
+        print("An export that lacks events gets them with `export --catch-up-from SITE`.")
+        print("If no region has them, one continues with `export --on-lost skip`. See docs/operations/seals.md.")
         return False
     print("All ids at the reachable sites continue. Readers have no id, and were not checked.")
     return True

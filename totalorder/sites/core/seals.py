@@ -3,6 +3,9 @@
 The best time is one that every id has read through, and beyond which none has read an event. If there is no such time,
 the newest event that was read wins. An id that lacks events can get them from a copy, but one that has delivered too
 many must be rebuilt.
+
+An id's record lags its position store. So if such an id's process dies while it reads a site, the record shows only a
+range for the stored position. The next process reports the exact one.
 """
 
 from collections.abc import Collection, Mapping
@@ -10,11 +13,12 @@ from itertools import combinations
 from typing import Literal, NamedTuple
 
 from totalorder.sites.core.membership import Entry, Membership, Seal
-from totalorder.sites.core.saved import Progress, Saved, SiteRead, decode_saved, key_prefix
+from totalorder.sites.core.position import Cursor
+from totalorder.sites.core.saved import Process, Progress, Saved, SiteRead, decode_saved, key_prefix
 from totalorder.sites.core.schedule import all_topics
 
 RUNNING_MS = 15_000
-"""An id whose record is newer than this counts as running. A process saves every five seconds."""
+"""An id whose record is older than this has stopped. A process saves every five seconds."""
 NEAR_MS = 10_000
 """The time of a seal is at most this far before the furthest frontier, because Readers leave no record."""
 STALE_MS = 600_000
@@ -27,6 +31,14 @@ class IdState(NamedTuple):
     home: str
     is_fixed: bool
     progress: Progress | None
+    age: tuple[Process, int] | None = None
+    """The age of the record with `progress`."""
+    has_stopped: bool = False
+    """Whether the record has not changed for longer than a running process takes to save."""
+
+    def is_running(self, now_ms: int) -> bool:
+        """Return whether a process is believed to hold the id."""
+        return not self.has_stopped and self.saved_ms >= now_ms - RUNNING_MS
 
     def merges(self, site: str) -> bool:
         """Return whether the id is known to read this site and another one. A seal affects no other ids."""
@@ -35,10 +47,33 @@ class IdState(NamedTuple):
 
     def saved_through(self, site: str) -> int:
         """Return the slice time through which a new process of the id needs nothing from a site that it reads."""
+        cursor = self._cursor(site)
+        return 0 if cursor is None else cursor.through_ms
+
+    def _cursor(self, site: str) -> Cursor | None:
         assert self.progress is not None, "the id's position is unknown"
         starts = [cursor for phase in self.progress.schedule for cursor in phase.starts]
-        cursors = (*self.progress.position.cursors, *starts)
-        return next((cursor.through_ms for cursor in cursors if cursor.site == site), 0)
+        return next((cursor for cursor in (*self.progress.position.cursors, *starts) if cursor.site == site), None)
+
+    def unrecorded_ms(self, site: str, now_ms: int) -> int:
+        """Return the latest slice time of an event that a dead process may have stored beyond its record, or 0."""
+        read = self.read(site)
+        if self.progress is None or read is None or not self.progress.stored or self.is_running(now_ms):
+            return 0
+
+        delivered_ms = self.progress.reserved.get(site, (0, 0))[0]
+        if read.silent_ms:
+            delivered_ms = min(delivered_ms, read.event_ms)
+        cursor = self._cursor(site)
+        return delivered_ms if cursor is not None and delivered_ms > max(cursor.through_ms, cursor.last_ms) else 0
+
+    def event_ms(self, site: str, now_ms: int) -> int:
+        """Return the slice time of the site's newest event that has taken effect in the id, or is about to."""
+        read, cursor = self.read(site), self._cursor(site)
+        if self.progress is None or read is None or cursor is None:
+            return 0 if read is None else read.event_ms
+        is_exact = self.progress.stored and not self.is_running(now_ms) and not self.unrecorded_ms(site, now_ms)
+        return cursor.last_ms if is_exact else read.event_ms
 
     def read(self, site: str) -> SiteRead | None:
         """Return what the id's process had read of a site. Without `reads`, any slice may have had events."""
@@ -59,12 +94,13 @@ class Effect(NamedTuple):
     Attributes:
         id: The subscriber id.
         kind: "beyond" if it has read an event after the seal, "short" if it cannot read up to the seal, "unstamped" if
-            it needs the site's job for that, and "unseen" if it is fixed at a site that was not read.
+            it needs the site's job for that, "unsure" if its store may be on either side of the seal, and "unseen"
+            if it is fixed at a site that was not read.
         time_ms: The slice time that it has reached, or 0 if that is unknown.
     """
 
     id: str
-    kind: Literal["beyond", "short", "unstamped", "unseen"]
+    kind: Literal["beyond", "short", "unstamped", "unsure", "unseen"]
     time_ms: int
 
 
@@ -81,11 +117,11 @@ def id_states(federation: str, records: Mapping[str, Mapping[bytes, bytes]]) -> 
     for name, found_saved in sorted(by_id.items()):
         ordered = sorted(found_saved, key=lambda saved: saved.age, reverse=True)
         home, is_fixed = ordered[0].home, ordered[0].fixed
-        progress = next((saved.progress for saved in ordered if saved.progress is not None), None)
+        newest = next((saved for saved in ordered if saved.progress is not None), ordered[0])
         if is_fixed and home not in records:
             states[name] = IdState(home, is_fixed, None)
-        elif progress is not None and all_topics(progress.schedule):
-            states[name] = IdState(home, is_fixed, progress)
+        elif newest.progress is not None and all_topics(newest.progress.schedule):
+            states[name] = IdState(home, is_fixed, newest.progress, newest.age)
     return states
 
 
@@ -98,19 +134,28 @@ def seal_time(site: str, ids: Collection[IdState], now_ms: int) -> int | None:
     furthest_ms = max(read.frontier_ms for _, read in reads)
     reached = (_reached(state, site, now_ms) for state, _ in reads if state.merges(site))
     common_ms = min((time_ms for time_ms in reached if time_ms >= furthest_ms - NEAR_MS), default=furthest_ms)
-    return max(common_ms, *(read.event_ms for _, read in reads))
+    return max(common_ms, *(state.event_ms(site, now_ms) for state, _ in reads))
 
 
 def _reached(state: IdState, site: str, now_ms: int) -> int:
     """A running process continues from what it has read, and a new one from the saved position."""
     read, through_ms = state.read(site), state.saved_through(site)
-    return max(through_ms, read.frontier_ms) if read and state.saved_ms >= now_ms - RUNNING_MS else through_ms
+    return max(through_ms, read.frontier_ms) if read and state.is_running(now_ms) else through_ms
 
 
-def is_settled(site: str, ids: Collection[IdState], now_ms: int) -> bool:
-    """Return whether every running id has saved since it last received something from the site."""
-    reads = (state.read(site) for state in ids if state.saved_ms >= now_ms - RUNNING_MS)
-    return all(read.silent_ms for read in reads if read is not None)
+def unsettled(site: str, ids: Mapping[str, IdState], unchanged: Collection[str], now_ms: int) -> list[str]:
+    """Return the ids whose next record is needed to seal an unreachable site.
+
+    An id must have saved since it last received something from the site. If it has read beyond its saved position, it
+    must also show that it still runs, which the ids in `unchanged` have not done yet.
+    """
+    found = []
+    for name, state in ids.items():
+        if (read := state.read(site)) is not None and state.is_running(now_ms):
+            needs_process = state.saved_through(site) < max(read.frontier_ms, read.event_ms)
+            if not read.silent_ms or (needs_process and name in unchanged):
+                found.append(name)
+    return found
 
 
 def effects(site: str, time_ms: int, ids: Mapping[str, IdState], now_ms: int, *, is_reachable: bool) -> list[Effect]:
@@ -121,9 +166,12 @@ def effects(site: str, time_ms: int, ids: Mapping[str, IdState], now_ms: int, *,
             found.append(Effect(name, "unseen", 0))
         elif state.merges(site):
             read, reached_ms = state.read(site), _reached(state, site, now_ms)
-            is_waiting = read is not None and read.silent_ms > 0 and state.saved_ms >= now_ms - RUNNING_MS
-            if read is not None and read.event_ms > time_ms:
-                found.append(Effect(name, "beyond", read.event_ms))
+            is_waiting = read is not None and read.silent_ms > 0 and state.is_running(now_ms)
+            unrecorded_ms = 0 if is_reachable else state.unrecorded_ms(site, now_ms)
+            if unrecorded_ms and reached_ms <= time_ms <= unrecorded_ms:
+                found.append(Effect(name, "unsure", reached_ms))
+            elif (event_ms := state.event_ms(site, now_ms)) > time_ms:
+                found.append(Effect(name, "beyond", event_ms))
             elif reached_ms < time_ms and not is_reachable:
                 found.append(Effect(name, "short", reached_ms))
             elif reached_ms < time_ms and is_waiting:

@@ -51,8 +51,7 @@ class SiteDirectory:
         self.use(wanted)
         while True:
             self.poll()
-            pending = [site for site in wanted if site not in self._verified and not self.is_skipped(site)]
-            if not pending:
+            if not (pending := self.pending(wanted)):
                 return
             # A site that has not responded yet may still report that a refused one is sealed.
             refusals = [error for site in pending if (error := self._refusal(site)) is not None]
@@ -64,6 +63,10 @@ class SiteDirectory:
             if is_cancelled():
                 raise SubscriptionEnded(f"Start was stopped: site {pending[0]!r} had not responded")
             self.links.wait(WAIT_S)
+
+    def pending(self, sites: Iterable[str]) -> list[str]:
+        """Return the sites for which `connect` would wait."""
+        return sorted(site for site in sites if site not in self._verified and not self.is_skipped(site))
 
     def use(self, sites: Iterable[str]) -> None:
         """Read the membership at these sites too, as far as the file has them."""

@@ -6,9 +6,10 @@ keeps its own state in one record (see `core.saved`).
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, Error, SettingsError, StateError
@@ -18,7 +19,7 @@ from totalorder.sites.core.lane import Lane
 from totalorder.sites.core.membership import NEVER
 from totalorder.sites.core.merge import Delivery
 from totalorder.sites.core.position import AFTER_ALL, FederationPosition
-from totalorder.sites.core.saved import Progress, Reservation, Saved, current, position_unknown
+from totalorder.sites.core.saved import Progress, Reservation, Saved, SiteRead, current, position_unknown
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics, remaining
 from totalorder.sites.session.directory import RETRY_S, WAIT_S
 from totalorder.sites.session.first_start import locate_start
@@ -40,6 +41,8 @@ _LIVE_SAVE_S = 0.2
 """With `live`, an acknowledgement returns at once, and is saved in the background within this time."""
 _GUESS_S = 3.0
 """How long a start waits for the record at its home before it goes on without reading ahead."""
+_CUT_OFF_S = 3
+"""A start that has waited this long for a site reports its stored position, in case that site is sealed next."""
 _START_NOW = 'start="now" (--start now) discards all pending events and starts with new ones'
 
 
@@ -71,6 +74,12 @@ class Subscription:
         """The numbers of the last delivery to the application and of the last acknowledged one."""
         self.restart = 0
         """See Progress."""
+        self.stores_frontier = False
+        """Whether acknowledging the last delivery stores the merge's position instead of the event's.
+
+        Only that can show that the event has ended its slice, which a successor must know if the site is lost. It
+        requires that the polling thread acknowledges.
+        """
         self._history = options.nonce
         self._schedule: Schedule = ()
         self._flagged: Reservation = {}
@@ -102,11 +111,16 @@ class Subscription:
         self._directory.use(sites)
         if start == "saved":
             self._read_ahead(topics)
-        self._directory.connect(sites, timeout_s)
+        is_cut_off = start == "saved" and self._is_cut_off(sites)
+        if is_cut_off:
+            self._log_stored(sites)
+        reports = is_cut_off and isinstance(self.ownership, FixedOwnership)  # Its takeover needs only its home.
+        self._directory.connect([self.ownership.home] if reports else sites, timeout_s)
         self._check_file(topics)
         if self.stored is not None:
             members = self._directory.membership.members
             self.stored.check_other_orders([members[site].log for site in topics if site in members])
+            self.stored.check_dump(self._options.first_point)
         after, resumes = self.stored.generation() if self.stored else 0, start == "saved"
         former = self.ownership.take_over(topics, after=after, resumes=resumes, timeout_s=timeout_s)
         progress = None if former is None else former.progress
@@ -124,6 +138,11 @@ class Subscription:
             if resumes and (unknown := sorted(site for site in skipped if not self._directory.membership.is_new(site))):
                 raise position_unknown(unknown[0])
             position = locate_start(self.stream, topics, has_row=position is not None)
+
+        if reports:
+            if progress is not None:
+                self._report_stored(progress, position)
+            self._directory.connect(sites, timeout_s)
 
         position = self._position = self._with_new_sites(position, topics, progress if resumes else None)
         self.stream.begin(position, self._schedule)
@@ -159,6 +178,45 @@ class Subscription:
                 if saved.progress is not None:
                     stored = None if self.stored is None else self.stored.unclaimed()
                     self.stream.read_ahead(stored or saved.progress.position, saved.progress.schedule)
+
+    def _is_cut_off(self, sites: Collection[str]) -> bool:
+        """Return whether the id has a store, and a site has not responded within a short time."""
+        if self.stored is not None:
+            try:
+                self._directory.connect(sites, min(_CUT_OFF_S, self._options.start_timeout_s))
+            except BrokerUnavailable:
+                return True
+            except SettingsError:  # A slow site may still report that the refused one is sealed.
+                pass
+        return False
+
+    def _report_stored(self, former: Progress, position: FederationPosition) -> None:
+        """Replace what the dead process had read with the stored position, from which a seal takes its time."""
+        assert self.stored is not None, "only a store can be ahead of the record"
+        if self.stored.has_marks():
+            return
+
+        # A frontier and its silence add up to the time of the record, which must not go back.
+        saved_ms = max((read.frontier_ms + read.silent_ms for read in former.reads.values()), default=0)
+        reads = {}
+        for cursor in position.cursors:
+            is_silent = bool(self._directory.pending([cursor.site]))
+            silent_ms = max(1, saved_ms - cursor.through_ms) if is_silent else 0
+            reads[cursor.site] = SiteRead(cursor.through_ms, cursor.last_ms, silent_ms)
+
+        read_ms = {site: read.frontier_ms for site, read in reads.items()}
+        progress = replace(former, position=position, read_ms=read_ms, reads=reads)
+        self.ownership.publish(progress, self._options.start_timeout_s)
+
+    def _log_stored(self, sites: Collection[str]) -> None:
+        """Log the time for `totalorder sites seal --at`. A later step meets any error of the store again."""
+        assert self.stored is not None, "only a store can be ahead of the record"
+        with suppress(Error):
+            position = None if self.stored.has_marks() else self.stored.unclaimed()
+            for cursor in () if position is None else position.cursors:
+                if cursor.site in self._directory.pending(sites):
+                    time_ms = max(cursor.through_ms, cursor.last_ms)
+                    _LOG.warning("waiting for site %s: the stored position is at slice time %d", cursor.site, time_ms)
 
     def _with_new_sites(
         self, position: FederationPosition, topics: Topics, former: Progress | None
@@ -361,7 +419,9 @@ class Subscription:
     def acknowledge(self, sequence: int, delivery: Delivery, within: Any = None) -> None:
         """Acknowledge the delivery with this number and all earlier ones."""
         if self.stored is not None:
-            self.stored.write(within, sequence, delivery.position)
+            is_frontier = self.stores_frontier and sequence == self.last_delivered
+            position = self.stream.merge.exact_position() if is_frontier else delivery.position
+            self.stored.write(within, sequence, position)
         elif sequence > self.acknowledged:
             events = sequence - self.acknowledged
             self.acknowledged, self._position = sequence, delivery.stamped_position
