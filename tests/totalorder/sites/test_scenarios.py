@@ -493,6 +493,52 @@ def test_a_change_to_only_a_sealed_site_that_knows_the_id_survives_a_restart(sho
     assert names(drain(shop.subscriber(["us/a"]))) == ["eu1"]
 
 
+def test_a_restart_with_only_a_sealed_site_that_does_not_know_the_id_is_refused(shop):
+    seal(shop, shop.us)
+    shop.us.is_sampling = True
+    shop.subscriber(["eu/a"]).close()
+    shop.publish("eu/a")
+    with pytest.raises(to.StateError, match=r"Position unknown: .* is at site 'eu'.*topic of 'eu' too"):
+        shop.subscriber(["us/a"])
+    assert shop.us.positions == {}
+    assert names(drain(shop.subscriber(["eu/a", "us/a"]))) == ["eu1"]
+
+
+def test_a_restart_at_a_sealed_home_with_an_old_position_is_refused(shop):
+    with shop.subscriber(["eu/a"]) as first:
+        seal(shop, shop.eu)
+        shop.rest(2, first)
+        first.subscribe(["eu/a", "us/a"])
+        shop.publish("us/a")
+    shop.eu.is_sampling = True
+    with pytest.raises(to.StateError, match=r"Position unknown: .* is at site 'us'"):
+        shop.subscriber(["eu/a"])
+    assert names(drain(shop.subscriber())) == ["us1"]
+
+
+def test_separate_uses_of_an_id_continue_while_one_site_is_sealed(shop):
+    shop.subscriber(["us/a"]).close()
+    other = shop.subscriber(["eu/a"])
+    seal(shop, shop.us)
+    shop.us.is_sampling = True
+    shop.publish("us/a", "eu/a")
+    assert (names(drain(shop.subscriber(["us/a"]))), names(drain(other))) == (["us1"], ["eu1"])
+
+
+def test_a_sealed_site_that_is_cut_off_resumes_its_ids_with_a_warning_and_starts_no_new_one(shop, caplog):
+    shop.subscriber(["us/a"]).close()
+    seal(shop, shop.us)
+    shop.us.is_sampling = True
+    shop.publish("us/a")
+    shop.kill(shop.eu)
+    assert names(drain(shop.subscriber(["us/a"]))) == ["us1"]
+    assert "cannot check whether site 'eu' has a later position" in caplog.text
+
+    with pytest.raises(to.StateError, match=r"Position unknown: .*site 'eu' cannot be read"):
+        shop.subscriber(["us/a"], id="new")
+    assert names(drain(shop.subscriber(["us/a"], id="new", start="earliest"))) == ["us1"]
+
+
 def test_a_record_from_before_the_seal_of_its_home_is_refused_while_the_other_sites_are_sealed(shop):
     shop.subscriber().close()
     seal(shop, shop.eu)

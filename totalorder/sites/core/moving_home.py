@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from totalorder.errors import StateError
 from totalorder.sites.core.membership import Membership
 from totalorder.sites.core.saved import KEY_PREFIX, Saved, current, decode_saved, position_unknown
+from totalorder.sites.core.schedule import all_topics
 
 
 def predecessor(found: Mapping[str, list[Saved]], membership: Membership, *, resumes: bool) -> Saved | None:
@@ -55,6 +56,29 @@ def _check_current(last: Saved, holders: set[str], unsealed: set[str], membershi
         raise position_unknown(others[0])
 
 
+def later_elsewhere(own: Iterable[Saved], others: Mapping[str, list[Saved]]) -> str | None:
+    """Return another site that has the id's position, if the records of sealed sites (`own`) have missed it."""
+    known = _newest(own)
+    for site, records in others.items():
+        saved = _newest(records)
+        if saved is None or saved.progress is None or not all_topics(saved.progress.schedule):
+            continue
+        if _is_missed(saved, known):
+            return site
+    return None
+
+
+def _newest(records: Iterable[Saved]) -> Saved | None:
+    return max((saved for saved in records if saved.progress is not None), key=lambda saved: saved.age, default=None)
+
+
+def _is_missed(saved: Saved, known: Saved | None) -> bool:
+    """A record of another history belongs to a separate use of the id."""
+    if known is None or known.progress is None or saved.progress is None:
+        return True
+    return known.age < saved.age and known.progress.history == saved.progress.history
+
+
 def missed_records(
     federation: str, site: str, own: Mapping[bytes, bytes], others: Iterable[Mapping[bytes, bytes]]
 ) -> dict[str, Saved]:
@@ -63,17 +87,11 @@ def missed_records(
     `own` and `others` are all records of the federation at that site and at the others. With a copy of the record, a
     process that starts with only this site's topics finds its predecessor.
     """
-
-    def is_missed(saved: Saved, known: Saved | None) -> bool:
-        if known is None or known.progress is None or saved.progress is None:
-            return True
-        return known.age < saved.age and known.progress.history == saved.progress.history
-
     known = _newest_by_id(federation, [own])
     return {
         subscriber: saved
         for subscriber, saved in _newest_by_id(federation, others).items()
-        if site in saved.sites and is_missed(saved, known.get(subscriber))
+        if site in saved.sites and _is_missed(saved, known.get(subscriber))
     }
 
 

@@ -5,14 +5,15 @@ delivery reservation at its home, and then reads that site. One of the two there
 process flags the reserved events as redelivered, or the old one stops before it delivers them.
 """
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
 
-from totalorder.errors import BrokerUnavailable, Fenced, SettingsError
-from totalorder.sites.core.moving_home import predecessor
+from totalorder.errors import BrokerUnavailable, Fenced, SettingsError, StateError
+from totalorder.sites.core.moving_home import later_elsewhere, predecessor
 from totalorder.sites.core.saved import (
     Process,
     Progress,
@@ -25,6 +26,10 @@ from totalorder.sites.core.saved import (
 )
 from totalorder.sites.session.client import KafkaSiteClient
 from totalorder.sites.session.directory import RETRY_S, WAIT_S, SiteDirectory, unreachable
+
+_LOG = logging.getLogger("totalorder.subscriber")
+_ELSEWHERE_S = 10.0
+"""How long a start at sealed sites waits for the other sites."""
 
 Found = Mapping[str, list[Saved]]
 """The id's records at each site."""
@@ -88,6 +93,8 @@ class Ownership(ABC):
             claim = self._record(None) if self.process.generation else None
             found = self._gather(sites, partial(self._exchange, claim), timeout_s)
             named = self._named(found)
+            if resumes and claim is None and named <= sites and not self.is_fixed:
+                self._check_unsealed_sites(found, timeout_s)
             if claim is not None:
                 self.check(saved for records in found.values() for saved in records)
             if not named <= sites:
@@ -102,6 +109,34 @@ class Ownership(ABC):
             self._former[site] = {key_of(self._prefix, one.process) for one in records if one.process < self.process}
         self.claimed = set(found)
         return predecessor(found, directory.membership, resumes=resumes)
+
+    def _check_unsealed_sites(self, found: Found, timeout_s: float) -> None:
+        """If all sites in `found` are sealed, raise StateError if another site has a position that they have missed."""
+        membership, links = self._directory.membership, self._directory.links
+        if not all(map(membership.is_sealed, found)):
+            return
+
+        unsealed = (site for site in self._directory.federation.ranks if not membership.is_sealed(site))
+        requests = {site: self.look_at(site) for site in unsealed if site in membership.members}
+        deadline = links.now() + min(timeout_s, _ELSEWHERE_S)
+        while not all(request.done() for request in requests.values()) and links.now() < deadline:
+            links.wait(WAIT_S)
+        others = {site: one.result() for site, one in requests.items() if one.done() and one.exception() is None}
+
+        own = [saved for records in found.values() for saved in records]
+        who = f"all topics of subscriber {self._id!r} are at sealed sites"
+        if (site := later_elsewhere(own, others)) is not None:
+            raise StateError(
+                f"Position unknown: {who}, but its position is at site {site!r}",
+                remedy=f"Start it with a topic of {site!r} too. For a separate subscriber, use another id",
+            )
+        for site in sorted(requests.keys() - others.keys()):
+            if not any(saved.progress is not None for saved in own):
+                raise StateError(
+                    f"Position unknown: {who}, which have none for it, and site {site!r} cannot be read",
+                    remedy='Wait until it is reachable. If the id is new, use start="earliest" or start="now" once',
+                )
+            _LOG.warning("%s, and it cannot check whether site %r has a later position", who, site)
 
     def _named(self, found: Found) -> set[str]:
         """Return the sites at which the id must be claimed, given its records so far."""
