@@ -49,7 +49,7 @@ def export(commit: str, folder: Path) -> dict[str, str]:
 
 def keep_domain(target: Path, folder: Path, environment: Mapping[str, str]) -> None:
     """Run the scenarios and archive their directory."""
-    for name in ("scenario.py", "wide.py", "live.py", "services.py"):
+    for name in ("scenario.py", "wide.py", "live.py", "services.py", "regions.py"):
         scenario = ROOT / "tests" / "support" / "releases" / name
         subprocess.run([sys.executable, scenario, folder / "domain"], cwd=folder, env=environment, check=True)
     with tarfile.open(target, "w:xz", preset=9) as packed:

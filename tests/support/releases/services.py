@@ -5,7 +5,7 @@ pending keys, and each group's commits with their metadata. Every id has closed.
 
 - mover is live. It replaced a group whose offsets are uneven, and has not yet passed all of them.
 - settled replaced a group and has finished every event. Its commits are after the transaction's markers.
-- regrouped did the same and was then reset backwards, so its own commits are far after its position.
+- regrouped did the same and was then reset backwards. In 0.8.0, that left its commits far after its position.
 - rewound is live and has a store. It applied every event, and was then reset backwards.
 - skipper has acknowledged some events, and a reset has skipped the next one.
 - branch is a live id of a federation and has a store. kiosk is one that reads by stamps and has none.

@@ -16,14 +16,17 @@ from totalorder.kafka.transport import Record
 from totalorder.upgrade.logs import Checksum
 
 RELEASES = Path(__file__).resolve().parents[2] / "fixtures" / "releases"
-FIRST, *_ = NAMES = ("0.1.0-5fa702a", "0.1.0-f912771", "0.5.0-b187d39d", "0.6.0-33e270f4", "0.8.0-0a7a2ad8")
+NAMES = ("0.1.0-5fa702a", "0.1.0-f912771", "0.5.0-b187d39d", "0.6.0-33e270f4", "0.8.0-0a7a2ad8", "0.9.0-03797966")
 """The releases, oldest first."""
+FIRST = NAMES[0]
 EARLY = NAMES[:2]
 """Those without a slice log, and without the domain of `wide`."""
-WITH_LIVE = NAMES[3:4]
+WITH_LIVE = (NAMES[3], *NAMES[5:])
 """Those with the domain of `live`. That of 0.8.0 was written without it."""
 WITH_SERVICES = NAMES[4:]
 """Those with the domain of `services`."""
+WITH_REGIONS = NAMES[5:]
+"""Those with the federation of `regions`."""
 
 
 def fixture(name, file):

@@ -1,5 +1,6 @@
 """The current code continues the domain that each release stored. `releases.scenario` describes these domains."""
 
+import base64
 import contextlib
 import json
 import os
@@ -14,10 +15,20 @@ from harness.spark_job import read_log
 from harness.spark_process import uncommit
 from harness.spark_shared import shared_session
 from kafka import TopicPartition
-from releases import live, scenario, services, wide
+from releases import live, regions, scenario, services, wide
 from releases.killed import run_until_killed
 from releases.scenario import STAMPED, TOPICS, UNSTAMPED, publish, row, subscriber, take
-from releases.stored import EARLY, FIRST, NAMES, WITH_LIVE, WITH_SERVICES, StoredDomain, last_commit, saved_state_values
+from releases.stored import (
+    EARLY,
+    FIRST,
+    NAMES,
+    WITH_LIVE,
+    WITH_REGIONS,
+    WITH_SERVICES,
+    StoredDomain,
+    last_commit,
+    saved_state_values,
+)
 from waiting import wait_until
 
 import totalorder as to
@@ -177,7 +188,9 @@ def check_live(domain, spark):
     assert len(stamped) == len(order)
     for id_ in ("witness", "screen", "ledger"):
         assert {each["g"] for each in deliveries if each["subscriber"] == id_} == stamped, id_
-    assert all(each in deliveries and each["outcome"] is each["inferred"] is None for each in old)
+    assert all(each in deliveries for each in old)
+    if domain.name == WITH_LIVE[0]:  # Its tables lack these columns.
+        assert all(each["outcome"] is each["inferred"] is None for each in old)
     assert {each["outcome"] for each in deliveries if each["g"] == max(stamped)} == {"acknowledged"}
     assert read_small(tables, "events")["headers"].null_count == live.IN_TABLES
     outcome = audit_incrementally(Evidence(tables, spark.newSession))
@@ -190,7 +203,11 @@ def check_services(domain, spark, caplog):
     root, servers = domain.root, domain.servers
     story = json.loads((root / "desk.json").read_text())
     assert {group: services.commits(servers, group) for group in story["commits"]} == story["commits"]
-    assert story["commits"]["old-team"][0] == [11, "totalorder:desk:regrouped:11"]
+    offset, metadata = story["commits"]["old-team"][0]
+    if domain.name == WITH_SERVICES[0]:
+        assert (offset, metadata) == (11, "totalorder:desk:regrouped:11")
+    else:
+        assert base64.b64decode(metadata, validate=True) == b"totalorder:desk:regrouped:%d" % offset
 
     where = {"domain": services.DOMAIN, "bootstrap_servers": servers}
     settings = make_settings(topics=services.TOPICS, checkpoint_dir=str(root / services.CHECKPOINT), **where)
@@ -217,10 +234,7 @@ def schema_versions(domain):
 @pytest.mark.spark
 @pytest.mark.parametrize(
     "name",
-    [
-        name if name in (FIRST, WITH_LIVE[-1], NAMES[-1]) else pytest.param(name, marks=pytest.mark.long)
-        for name in NAMES
-    ],
+    [name if name in (FIRST, NAMES[-1]) else pytest.param(name, marks=pytest.mark.long) for name in NAMES],
 )
 def test_the_domain_of_each_release_continues(name, spark, tmp_path, caplog):
     with opened(name, tmp_path) as domain:
@@ -238,6 +252,45 @@ def test_the_domain_of_each_release_continues(name, spark, tmp_path, caplog):
             check_wide(domain, spark)
         if name in WITH_LIVE:
             check_live(domain, spark)
+
+
+@pytest.mark.parametrize("name", WITH_REGIONS)
+def test_the_stored_federation_has_every_optional_field(name, tmp_path):
+    broker = StoredDomain(name, tmp_path).broker
+    logs = b"".join(path.read_bytes() for path in broker.rglob("bank-*/*.log"))
+    for field in ("skipped", "final", "fixed", "reads", "committed"):
+        assert f'"{field}":'.encode() in logs, field
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize("name", WITH_REGIONS)
+def test_the_regions_of_each_release_continue(name, spark, tmp_path):
+    with opened(name, tmp_path / "domain") as domain, contextlib.ExitStack() as jobs:
+        root, servers = domain.root, domain.servers
+        story = json.loads((root / "bank.json").read_text())
+        assert name.startswith(story["release"])
+        for site in regions.SITES:
+            where = {"domain": f"bank-{site}", "checkpoint_dir": str(regions.checkpoint_of(root, site))}
+            settings = make_settings(topics=regions.topics_of(site), bootstrap_servers=servers, **where)
+            jobs.enter_context(Sequencer(settings, spark=spark))
+
+        path = regions.federation(servers, root)  # It lacks `ap`, which is an error unless that site has left.
+        count = regions.WRITTEN + 2
+        regions.publish(servers, range(regions.WRITTEN, count))
+        order = regions.order(path, count)
+        assert order[: regions.WRITTEN] == story["order"]
+
+        with regions.exporting(servers, path):
+            assert regions.exported(servers, count) == dict.fromkeys(regions.SITES, order)
+            regions.run_ledger(servers, root)
+        regions.run(*regions.export(servers, path, "eu"), "--verify")
+        assert regions.seen(root, "ledger") == [number for number in order if number != regions.BAD]
+        (parked,) = regions.run("parked", "list", regions.PARKED, "-b", servers, "--json").splitlines()
+        assert "a bad payment" in parked
+
+        regions.run_clerk(path, root, count - regions.TAKEN)
+        assert regions.seen(root, "clerk") == order
+        assert regions.run_jumper(servers, len(story["jumper"])) == story["jumper"]
 
 
 @pytest.mark.long
