@@ -1,5 +1,6 @@
 """The edge benchmark's arithmetic, and one run at the smallest size."""
 
+import json
 import os
 import socket
 
@@ -35,6 +36,7 @@ def test_counting_tcp_bytes_leaks_no_descriptors():
 def test_the_command_measures_an_edge_group_and_nats(tmp_path):
     outcome = command.run(Request(size=Size.SMOKE, out=tmp_path))
     assert not outcome.broken
+    assert json.loads(json.dumps(outcome.data))
     steady = outcome.data["steady"]
     assert [(row["system"], row["deliveries"], row["missing"]) for row in steady] == [
         ("edge group", 180, 0),

@@ -8,8 +8,8 @@ import pytest
 
 from totalorder.cli.bench import _BENCHMARKS, _WRITING
 
-ELSEWHERE = ("kernel", "bytes", "growth", "rates")
-"""`make bench-smoke` runs the first three, and test_rates.py the last."""
+ELSEWHERE = ("kernel", "bytes", "growth", "rates", "edge", "epto", "replication")
+"""`make bench-smoke` runs the first three. Each of the others has such a run in its own test file."""
 
 pytestmark = [pytest.mark.long, pytest.mark.spark, pytest.mark.timeout(1500)]
 

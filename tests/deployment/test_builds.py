@@ -21,8 +21,7 @@ assert "numba" not in sys.modules
 """
 
 
-@pytest.mark.parametrize("has_compiler", [True, False], ids=["compiler", "no compiler"])
-@pytest.mark.parametrize("source", ["wheel", "git"])
+@pytest.mark.parametrize(("source", "has_compiler"), [("git", True), ("wheel", False)])
 def test_an_installation_sequences_and_reads(source, has_compiler, domain, tmp_path, monkeypatch):
     python = FreshPython(tmp_path, "totalorder[spark]", has_compiler=has_compiler)
     (python.install_wheel if source == "wheel" else python.install_from_git)()

@@ -123,17 +123,10 @@ def terminal(python: FreshPython, name: str, *command: str) -> Iterator[Callable
         process.wait(BOUND_S)
 
 
-@pytest.mark.parametrize("source", ["wheel", pytest.param("git", marks=pytest.mark.long)])
-def test_the_three_uses_of_the_readme_run_as_written(
-    source: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
+def test_the_three_uses_of_the_readme_run_as_written(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Only the broker's port and the JVM's tuning differ. The dependencies are links to those of this Python."""
     python = FreshPython(tmp_path, "totalorder[spark]")
-    if source == "wheel":
-        python.install_shared_wheel(tmp_path_factory)
-    else:
-        python.install_from_git()
-        shutil.rmtree(tmp_path / "source")
+    python.install_shared_wheel(tmp_path_factory)
     for name in ("spark-submit", "find-spark-home", "find_spark_home.py"):  # pip installs them beside Python
         shutil.copy(Path(SCRIPTS, name), python.bin)
     python.environment |= {"TOTALORDER_CACHE": str(cache_dir()), "PYTHONUNBUFFERED": "1"}

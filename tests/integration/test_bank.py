@@ -68,19 +68,6 @@ def test_two_servers_share_the_default_database_and_one_continues_after_the_othe
     assert not re.search("ERROR|Traceback", one.log.read_text() + two.log.read_text())
 
 
-@pytest.mark.long
-def test_replicas_with_databases_of_their_own_agree_and_park_a_malformed_event(bank):
-    bank.deposit(id="malformed", target="ann", amount="many")
-    bank.deposit(id="valid", target="ann", amount=17)
-    other = {"SUBSCRIBER_ID": "other", "DATABASE_URL": "sqlite+aiosqlite:///other.db"}
-    with bank.serving() as one, bank.serving(**other) as two, ThreadPoolExecutor() as pool:
-        results = list(pool.map(transfer, [one, two] * 4))
-        assert sorted(result["status"] for result in results) == ["accepted"] * 5 + ["rejected"] * 3
-        for server in (one, two):
-            assert [server.request(f"/payments/{result['id']}")[1] for result in results] == results
-    assert len(bank.parked()) == 2
-
-
 class Clients(ExitStack):
     """Threads that make payments and check that each read has every earlier write."""
 

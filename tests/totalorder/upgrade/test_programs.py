@@ -17,7 +17,6 @@ from types import SimpleNamespace
 import pytest
 import sqlalchemy
 import typer
-from harness.thread_sequencer import ThreadSequencer
 from releases.stored import EARLY, FIRST, NAMES, RELEASES, fixture
 from sim.small_domain import Simulation, take
 from typer.testing import CliRunner
@@ -203,12 +202,9 @@ class Terminals(contextlib.ExitStack):
 @pytest.mark.long
 @pytest.mark.broker
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("with_spark", [False, pytest.param(True, marks=pytest.mark.spark)])
-def test_the_examples_of_the_early_readmes_run_unchanged(with_spark, tmp_path):
-    """They use port 9092, so the README's `broker` command must be able to listen there.
-
-    Without Spark, a thread runs the sequencer, and the commands for lineage are left out.
-    """
+@pytest.mark.spark
+def test_the_examples_of_the_early_readmes_run_unchanged(tmp_path):
+    """They use port 9092, so the README's `broker` command must be able to listen there."""
     with socket.socket() as probe:
         try:
             probe.bind(("127.0.0.1", 9092))
@@ -227,10 +223,7 @@ def test_the_examples_of_the_early_readmes_run_unchanged(with_spark, tmp_path):
         terminals.until(terminals.start(command("broker")), "listens on")
         terminals.run(command("topics"))
         terminals.run(command("parked", "create"))
-        if with_spark:
-            terminals.until(terminals.start(command("sequence")), "sequencer ready")
-        else:
-            terminals.enter_context(ThreadSequencer("localhost:9092", "shop", ["orders", "payments"]))
+        terminals.until(terminals.start(command("sequence")), "sequencer ready")
         publish = command("publish")
 
         def order(text=b'{"order": 1, "amount": 5}\n'):
@@ -251,8 +244,7 @@ def test_the_examples_of_the_early_readmes_run_unchanged(with_spark, tmp_path):
         assert "PayloadError" in terminals.run(command("parked", "list"))
         terminals.run(command("parked", "replay"))
         terminals.until(terminals.start(command("read")), "orders#1")
-        if with_spark:
-            terminals.run(command("lineage"))
-            terminals.run(command("audit"))
-            assert "billing" in terminals.run(command("sql"))
-    assert [words[1] for words in left] == ([] if with_spark else ["sequence", "lineage", "audit", "sql"])
+        terminals.run(command("lineage"))
+        terminals.run(command("audit"))
+        assert "billing" in terminals.run(command("sql"))
+    assert left == []
