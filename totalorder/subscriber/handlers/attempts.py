@@ -22,16 +22,18 @@ from totalorder.subscriber.handlers.retries import Retries
 from totalorder.subscriber.monitoring.reporter import LOG
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
 from totalorder.subscriber.position import Position
-from totalorder.subscriber.positions.failures import Cause, cause_of
+from totalorder.subscriber.positions.continuity import Continuity, Fate
+from totalorder.subscriber.positions.failures import Cause, cause_of, follows_caught_error
 from totalorder.subscriber.positions.store import StoreConnections
 
 T = TypeVar("T")
 _MEMORY_WAIT_S = 0.001
 """The delay before any retry in a MemoryDomain, so that tests do not wait."""
 _REDELIVERED = "The event is not acknowledged and will be redelivered to the next Subscriber with this id"
-_REJECTED = (
-    f"{_REDELIVERED}. If the handler catches the error of a statement, run that statement in a savepoint. Otherwise "
-    "check that the store's tables exist and may be written"
+_REJECTED = f"{_REDELIVERED}. Check that the store's tables exist and may be written"
+_USE_SAVEPOINT = (
+    "If the handler catches the error of a statement, run that statement in a savepoint: begin_nested() in "
+    "SQLAlchemy, or transaction.atomic() in Django"
 )
 _REMEDIES = {
     Kind.EVENT: f"{_REDELIVERED}. Fix the handler, or pass retry= to try again or park= to move such events to a "
@@ -40,7 +42,11 @@ _REMEDIES = {
     Kind.UNAVAILABLE: f"{_REDELIVERED}. Pass retry= with enough attempts to outlast an outage",
     Kind.UNKNOWN_COMMIT: "Create a new Subscriber when the database is available. It skips the event if it was "
     "committed",
+    Kind.SCHEMA: f"{_REDELIVERED}. Migrate this database or fix the handler. Pass retry= to wait for a migration",
+    Kind.ABORTED: f"{_REDELIVERED}. {_USE_SAVEPOINT}",
 }
+_OF_HANDLER = (Kind.EVENT, Kind.SCHEMA)
+"""The kinds of failure that come from the handler's statements even at the commit."""
 
 
 class Recorder(Protocol):
@@ -70,7 +76,7 @@ class _Failure(NamedTuple):
 
     def error_class(self, history: "_History") -> type[Error]:
         """Return what a `run` with a store raises for this failure."""
-        if self.kind is Kind.EVENT:
+        if self.kind in _OF_HANDLER:
             return HandlerFailed if self.in_handler else _TransactionFailed
         return _TransactionFailed if history.has_handler_raised else StoreUnavailable
 
@@ -142,12 +148,18 @@ class Attempts:
         decision = history.retries.after(kind, error, self._plan.retry, what)
         if decision is End.RAISE:
             raised = HandlerFailed if self._store is None else failure.error_class(history)
-            is_rejected = kind is Kind.UNAVAILABLE and cause_of(error, self._unrelated) is Cause.REJECTED
-            remedy = _REJECTED if is_rejected else _REMEDIES[kind]
-            if kind is Kind.EVENT:
+            remedy = _REJECTED if self._is_rejected(failure) else _REMEDIES[kind]
+            if kind is Kind.EVENT and follows_caught_error(error):
+                remedy += f". {_USE_SAVEPOINT}"
+            if kind in _OF_HANDLER:
                 remedy += self._how_to_skip(event)
             raise raised(f"{what}: {describe_error(error)}", remedy=remedy) from error
         return None if decision is End.PARK else decision
+
+    def _is_rejected(self, failure: _Failure) -> bool:
+        """Return whether a working database has refused one of the store's own statements."""
+        cause = cause_of(failure.error, self._unrelated)
+        return failure.kind is Kind.UNAVAILABLE and cause in (Cause.REJECTED, Cause.MISSING)
 
     def _how_to_skip(self, event: Item) -> str:
         """Return a sentence with the command that skips the event, if its subscription can be reset."""
@@ -217,16 +229,18 @@ class Attempts:
 
         try:
             opening: Any = store.transaction(is_async=self._is_async)
-            connection, is_open = await self._result(opening) if self._is_async else opening
+            connection, continuity = await self._result(opening) if self._is_async else opening
         except store.failures as error:
             raise store.unavailable(error, "start a transaction") from error
 
         is_kept = False
         try:
             failure = await self._call(attempt, event, connection)
+            if failure is not None:
+                failure = await self._blame(store, connection, continuity, failure)
+            elif continuity.needs_proof or not continuity.is_open():
+                failure = await self._verify(store, connection, continuity, event)
             if failure is None:
-                if not is_open() and not store.is_lost(connection):
-                    raise _ended_transaction(event)
                 failure = await self._commit(
                     store, connection, partial(self._recorder.record, connection, event, worker)
                 )
@@ -238,11 +252,57 @@ class Attempts:
             return failure._replace(kind=Kind.UNAVAILABLE)  # the handler may have hidden the driver's error
         return failure
 
+    async def _verify(
+        self, store: StoreConnections, connection: Any, continuity: Continuity, event: Item
+    ) -> _Failure | None:
+        """Return None if the transaction that was begun for `event` can commit. Raises if no retry may follow."""
+        fate = await self._fate(store, connection, continuity)
+        if fate is Fate.INTACT:
+            return None
+        if fate is Fate.COMMITTED:
+            raise _committed_batch(event)
+        if (failure := self._caught_failure(continuity, fate)) is not None:
+            return failure
+
+        if fate is Fate.ABORTED or continuity.is_shared:
+            caught = continuity.errors[-1] if continuity.errors else StoreUnavailable("the transaction cannot commit")
+            return _Failure(Kind.ABORTED, caught)
+        raise _ended_transaction(event, continuity)
+
+    async def _blame(
+        self, store: StoreConnections, connection: Any, continuity: Continuity, failure: _Failure
+    ) -> _Failure:
+        """Return why a handler has failed. It may have caught the real cause, and then lacked its transaction."""
+        if failure.kind is not Kind.EVENT or all(self._judge(each).kind is Kind.EVENT for each in continuity.errors):
+            return failure
+        try:
+            caught = self._caught_failure(continuity, await self._fate(store, connection, continuity))
+        except StoreUnavailable:
+            return failure._replace(kind=Kind.UNAVAILABLE)
+        return failure if caught is None else caught._replace(in_handler=True)
+
+    async def _fate(self, store: StoreConnections, connection: Any, continuity: Continuity) -> Fate:
+        _require_connected(store, connection)
+        try:
+            fate: Fate = await self._result(continuity.bridge(continuity.fate))
+        except store.failures as error:
+            raise store.unavailable(error, "check a transaction") from error
+        return fate
+
+    def _caught_failure(self, continuity: Continuity, fate: Fate) -> _Failure | None:
+        """Return the error that has cost the transaction, if it is not the event's fault."""
+        if fate is Fate.ABORTED:
+            failures = map(self._judge, continuity.errors[-1:])  # a savepoint has undone the earlier ones
+            return next((each for each in failures if each.kind is not Kind.EVENT), None)
+        if fate is Fate.ENDED:
+            failures = map(self._judge, continuity.errors)
+            return next((each for each in failures if each.kind not in _OF_HANDLER), None)
+        return None
+
     async def _commit(
         self, store: StoreConnections, connection: Any, record: Callable[[], Awaitable[None]]
     ) -> _Failure | None:
-        if store.is_lost(connection):
-            raise StoreUnavailable(f"{store} lost the connection, and the handler ignored the error")
+        _require_connected(store, connection)
         await record()
         try:
             if (committing := connection.commit()) is not None:
@@ -252,8 +312,8 @@ class Attempts:
             if not isinstance(error, StoreUnavailable):
                 raise
             failure = self._judge(error, at_commit=True)
-            if failure.kind is Kind.EVENT and isinstance(error.__cause__, Exception):
-                return _Failure(Kind.EVENT, error.__cause__)
+            if failure.kind in _OF_HANDLER and isinstance(error.__cause__, Exception):
+                return _Failure(failure.kind, error.__cause__)
             return failure
         return None
 
@@ -338,11 +398,26 @@ class Attempts:
         LOG.warning("parked %s as %s after attempt %d: %s", event_label(event), where, attempts, describe_error(error))
 
 
-def _ended_transaction(event: Item) -> SettingsError:
+def _require_connected(store: StoreConnections, connection: Any) -> None:
+    if store.is_lost(connection):
+        raise StoreUnavailable(f"{store} lost the connection, and the handler ignored the error")
+
+
+def _ended_transaction(event: Item, continuity: Continuity) -> SettingsError:
+    caught = f". It had caught {describe_error(continuity.errors[-1])}" if continuity.errors else ""
     return SettingsError(
-        f"The handler ended the transaction of {event_label(event)}, so its position was not saved with it",
-        remedy="Do not commit, roll back or close the connection: run() does that. To roll back, raise. "
+        f"The handler ended the transaction of {event_label(event)}, so its position was not saved with it{caught}",
+        remedy="Do not commit, roll back or close the connection: run() does that. To roll back, raise. Do not catch "
+        "an error that rolls everything back, such as SQLite's RAISE(ROLLBACK), and run no DDL on MySQL. "
         "The event will be redelivered, so undo what the handler has committed",
+    )
+
+
+def _committed_batch(first: Item) -> SettingsError:
+    return SettingsError(
+        f"A handler committed the batch that starts with {event_label(first)}, without its position",
+        remedy="Do not commit through the driver's connection: run() commits. That event and the later ones will be "
+        "redelivered, so undo their effects",
     )
 
 

@@ -26,7 +26,8 @@ class Retry:
         most_s: The maximum delay, in seconds.
         exclude: The classes of errors that no retry would fix, such as PayloadError. An event that fails with one, or
             with an error raised `from` one, is parked or ends `run` at once. Conflicts and outages of the database
-            are still retried, and so is a PayloadError that a ConnectionError or TimeoutError has caused.
+            are still retried. So are a missing table or column, and a PayloadError that a ConnectionError or
+            TimeoutError has caused.
 
     Raises:
         SettingsError: `times` is not a positive integer, a delay is not a positive number, or `exclude` has anything
@@ -94,6 +95,8 @@ class Kind(Enum):
     CONFLICT = "the transaction conflicted"
     UNAVAILABLE = "the database was unavailable"
     UNKNOWN_COMMIT = "the commit was not confirmed"
+    SCHEMA = "the schema did not match"
+    ABORTED = "a caught error aborted the transaction"
 
 
 class Rule(NamedTuple):
@@ -105,6 +108,8 @@ class Rule(NamedTuple):
     reads_store: bool = False
     """Whether the event may have taken effect, so that the store must be read before the handler runs again."""
     may_park: bool = False
+    instead_of_parking: Retry | None = None
+    """The further retries of a `run` with `park`, which is not meant to end at an event."""
 
 
 RULES = {
@@ -112,6 +117,8 @@ RULES = {
     Kind.CONFLICT: Rule(at_least=Retry(times=20, first_s=0.005, most_s=1.0)),
     Kind.UNAVAILABLE: Rule(at_least=Retry(times=1), reconnects=True),
     Kind.UNKNOWN_COMMIT: Rule(at_least=Retry(times=1), reconnects=True, reads_store=True),
+    Kind.SCHEMA: Rule(at_least=None, instead_of_parking=Retry(most_s=5.0)),
+    Kind.ABORTED: Rule(at_least=Retry(times=1)),
 }
 
 
@@ -127,6 +134,8 @@ def kind_of(error: BaseException, unrelated: BaseException | None = None, *, at_
     cause = cause_of(error, unrelated)
     if cause is Cause.CONFLICT:
         return Kind.CONFLICT
+    if cause is Cause.MISSING and (at_commit or not isinstance(error, StoreUnavailable)):
+        return Kind.SCHEMA  # other replicas may have the table, and the store's own tables are not migrated
     if at_commit:  # only the database's own refusal proves that nothing was committed
         return Kind.EVENT if cause in (Cause.DUPLICATE, Cause.REJECTED) else Kind.UNKNOWN_COMMIT
     if cause in (Cause.LOCKED, Cause.UNAVAILABLE) or isinstance(error, StoreUnavailable):
@@ -157,6 +166,8 @@ def decide(kind: Kind, failures: int, retry: Retry | None, *, can_park: bool, ji
         return wait_s
     if own_s is not None:
         return own_s
+    if can_park and rule.instead_of_parking is not None:
+        return rule.instead_of_parking.wait_s(failures) or End.RAISE
     return End.PARK if rule.may_park and can_park else End.RAISE
 
 

@@ -56,6 +56,7 @@ class DjangoPositions(PositionStore):
     `run` calls each handler in an `atomic` block, as ATOMIC_REQUESTS does for a view, and replaces broken connections.
     The handler's second argument stands for `django.db.connections[using]`. A callback of `on_commit` runs after its
     event's commit and before the next event. If it raises, the error is logged and the event is not repeated.
+    Whatever the routers say, a handler reads the models that are written to this database from this database.
 
     Without `run`, call `ack(event, within=django.db.connection)` inside your own `atomic` block. The store creates its
     tables itself, without a migration.
@@ -95,12 +96,18 @@ class DjangoPositions(PositionStore):
         finally:
             with self._lock:
                 self._users -= 1
-            self._renew_connections()
+            self._retire_connections()
 
     def _reserved_in_loop(self) -> AbstractAsyncContextManager[None]:
         raise combination_error({"async": True, "DjangoPositions": self})
 
     def _renew_connections(self) -> None:
+        self._retire_connections()
+        with self._lock:
+            for connection in {db.connections[self._alias], *db.connections.all(initialized_only=True)}:
+                _empty_pool(connection)
+
+    def _retire_connections(self) -> None:
         with self._lock:
             unused, self._idle = self._idle, []
             unused += [self._threads.pop(thread) for thread in list(self._threads) if not thread.is_alive()]
@@ -201,10 +208,9 @@ class DjangoPositions(PositionStore):
         with self._lock:
             self._threads[thread], is_outdated = connection, thread in self._outdated
             self._outdated.discard(thread)
-        if is_outdated:
-            _close(connection)
+        _close_stale_connections(is_outdated=is_outdated)
         transaction = DjangoTransaction(connection)
-        return Transaction(transaction, lambda: transaction.is_open)
+        return Transaction(transaction, transaction.continuity)
 
     def _within(self, connection: Any) -> Execute:
         if isinstance(connection, DjangoTransaction):
@@ -237,6 +243,27 @@ def _vendor_of(alias: str) -> str:
             remedy="Use SqlAlchemyPositions, and write through the handler's connection",
         )
     return vendor
+
+
+def _close_stale_connections(*, is_outdated: bool) -> None:
+    """Close this thread's connections to all databases if they are outdated, and otherwise the broken ones."""
+    for connection in db.connections.all(initialized_only=True):
+        if connection.connection is None or connection.in_atomic_block:
+            continue
+        if is_outdated or (connection.errors_occurred and not connection.is_usable()):
+            _close(connection)
+        connection.errors_occurred = False
+
+
+def _empty_pool(connection: Any) -> None:
+    """Replace the connections of Django's pool. After a failover they still work, but lead to a read-only server."""
+    pool = getattr(connection, "pool", None) if connection.vendor == "postgresql" else None
+    if pool is None or pool.closed:
+        return
+    if hasattr(pool, "drain"):  # since psycopg_pool 3.3
+        pool.drain()
+    else:
+        connection.close_pool()
 
 
 def _close(connection: Any) -> None:

@@ -17,6 +17,8 @@ class Cause(Enum):
     """A wait for a lock timed out."""
     UNAVAILABLE = auto()
     """The database is unreachable, overloaded, full or read-only."""
+    MISSING = auto()
+    """The schema lacks a table, column, function or privilege that the statement needs, as around a migration."""
     DUPLICATE = auto()
     """A row with the same key exists."""
     REJECTED = auto()
@@ -35,9 +37,15 @@ _SQLSTATES = {
         *("25006", "25P03", "25P04"),  # a read-only server, and transaction timeouts
         *("26000", "42P05"),  # prepared statements on another of a pooler's connections
     ),
+    Cause.MISSING: (
+        *("3F000", "42P01", "42703", "42704", "42883"),  # a schema, table, column, type or function
+        *("42P10", "42501"),  # the constraint of an ON CONFLICT, and a privilege
+    ),
     Cause.DUPLICATE: ("23505",),
 }
 """Prefixes of PostgreSQL's error codes."""
+_OF_VALUES = {"42883": "operator does not exist", "42501": "row-level security"}
+"""The phrases with which these codes report an event's values instead: their type, or a row that a policy refuses."""
 _AFTER_MIGRATION_OR_FAILOVER = ("cached", "hot standby", "during recovery")
 """Phrases of the code 0A000 (not supported) for an outdated prepared statement, or a server that is now a standby."""
 _LOST = ("closed", "network error", "pool is closing", "initialized", "released back to the pool")
@@ -54,8 +62,14 @@ _MYSQL_CODES = {
         *(1290, 1792, 1836),  # a read-only server
         *(1317, 1969, 3024),  # interrupted statements
     ),
+    Cause.MISSING: (
+        *(1054, 1146, 1305, 1356, 1412, 1932),  # a column, table, routine or view
+        *(1142, 1143, 1370),  # a privilege
+    ),
     Cause.DUPLICATE: (1062,),
 }
+_SQLITE_MISSING = ("no such table", "no such column", "no such function", "has no column named", "ON CONFLICT clause")
+"""SQLite has one code for these and for syntax errors."""
 _SQLITE_NAMES = {
     Cause.CONFLICT: ("BUSY_SNAPSHOT",),
     Cause.LOCKED: ("BUSY", "LOCKED"),
@@ -78,6 +92,13 @@ def is_transaction_active(error: BaseException | None) -> bool:
     return error is not None and _sqlstate(error) == "25001"
 
 
+def follows_caught_error(error: BaseException) -> bool:
+    """Return whether PostgreSQL or Django has refused a statement only because an earlier one had failed."""
+    if type(error).__name__ == "TransactionManagementError":
+        return "error occurred in the current transaction" in str(error)
+    return any(each is not None and _sqlstate(each) == "25P02" for each in (error, error.__cause__))
+
+
 def _chain(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -94,6 +115,8 @@ def _own_cause(error: BaseException) -> Cause | None:
         return Cause.REJECTED
     if isinstance(error, sqlite3.Error):
         name = getattr(error, "sqlite_errorname", None)
+        if name == "SQLITE_ERROR" and any(phrase in str(error) for phrase in _SQLITE_MISSING):
+            return Cause.MISSING
         return _by_prefix(_SQLITE_NAMES, name.removeprefix("SQLITE_")) if name else None
     if packages & _DRIVERS:
         return _postgresql_cause(error)
@@ -101,10 +124,14 @@ def _own_cause(error: BaseException) -> Cause | None:
         if type(error).__name__ == "PoolError":
             return Cause.UNAVAILABLE
         code = getattr(error, "errno", None) or next(iter(error.args), None)
+        if code == 1305 and "SAVEPOINT" in str(error):
+            return None
         return next((cause for cause, codes in _MYSQL_CODES.items() if code in codes), None)
     if "sqlalchemy" in packages:
         if type(error).__name__ == "IntegrityError" and _package(type(error.__cause__).__module__) not in _KNOWN:
             return Cause.DUPLICATE  # the closest cause, for a driver whose codes are unknown
+        if type(error).__name__ == "NoSuchTableError":
+            return Cause.MISSING
         is_pool_timeout = type(error).__name__ == "TimeoutError"
         return Cause.UNAVAILABLE if is_pool_timeout or getattr(error, "connection_invalidated", False) else None
     if isinstance(error, OSError):  # some drivers let the errors of their sockets through
@@ -133,6 +160,8 @@ def _postgresql_cause(error: BaseException) -> Cause | None:
     code, message = _sqlstate(error), str(error)
     if code == "0A000" and any(phrase in message for phrase in _AFTER_MIGRATION_OR_FAILOVER):
         return Cause.UNAVAILABLE
+    if code in _OF_VALUES and _OF_VALUES[code] in message:
+        return Cause.REJECTED
     if code:
         return _by_prefix(_SQLSTATES, code)
 

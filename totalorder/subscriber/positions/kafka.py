@@ -17,6 +17,7 @@ from totalorder.kafka.producing.writer import MAX_ATTEMPTS, TransactionLost
 from totalorder.sequencer.wire.names import FEDERATION_PREFIX
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions import store
+from totalorder.subscriber.positions.continuity import Continuity
 from totalorder.subscriber.positions.other_order import other_order
 from totalorder.subscriber.positions.store import Execute, Holder, PositionRow, PositionStore, Transaction
 
@@ -371,7 +372,7 @@ class KafkaPositions(PositionStore):
 
     def _transaction(self, *, is_async: bool) -> Transaction:  # noqa: ARG002
         transaction = self.transaction()
-        return Transaction(transaction, transaction._is_open)
+        return Transaction(transaction, Continuity(transaction._is_open))
 
 
 def _encoded(given: object) -> bytes | None:

@@ -233,8 +233,9 @@ class SqlAlchemyPositions(PositionStore):
 
         assert self._in_loop is not None
         assert self._async_engine is not None
-        connection, is_open = begin(self._in_loop)
-        return Transaction(AsyncConnection(self._async_engine, connection), is_open)
+        connection, continuity = begin(self._in_loop)
+        continuity.bridge = greenlet_spawn
+        return Transaction(AsyncConnection(self._async_engine, connection), continuity)
 
     def _within(self, connection: Any) -> Execute:
         if type(connection) is ReusableConnection and connection.is_direct:

@@ -4,12 +4,13 @@ Returning a connection to the pool and taking it again costs as much as a statem
 """
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sqlalchemy import Connection, Engine, QueuePool
 from sqlalchemy.exc import DBAPIError
 
+from totalorder.subscriber.positions.continuity import Continuity, PostgresqlContinuity
 from totalorder.subscriber.positions.sqlalchemy_pools import Connections
 from totalorder.subscriber.positions.sqlalchemy_transactions import HandlerConnection, compiled
 from totalorder.subscriber.positions.store import Transaction
@@ -71,16 +72,19 @@ class ReusableConnection(HandlerConnection):
         """After a commit, offer the connection to the next transaction instead of closing it."""
         self._connections.keep(self)
 
-    def open(self) -> Callable[[], bool]:
+    def open(self) -> Continuity:
         """See HandlerConnection."""
         if self._cursor is None:
-            is_open = super().open()
+            continuity = super().open()
             self._cursor = self._pooled.cursor()
-            return is_open
+            return continuity
 
         transaction = self.begin()
-        self.begins_on_access = self.is_checked = True
-        return lambda: transaction.is_active
+        self.is_checked = True
+        self.continuity = PostgresqlContinuity(
+            lambda: transaction.is_active, self._query, self._pooled.driver_connection
+        )
+        return self.continuity
 
     @property
     def is_direct(self) -> bool:
@@ -91,7 +95,7 @@ class ReusableConnection(HandlerConnection):
     def execute_directly(self, statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
         """See Execute. If the connection is lost, SQLAlchemy finds out at the rollback."""
         cursor, (sql, parameters) = self._cursor, compiled(statement, self.dialect)
-        self.begins_on_access = False
+        self.continuity = None
         try:
             cursor.execute(sql, parameters(values))
             return cursor.rowcount, cursor.fetchall() if cursor.description else []

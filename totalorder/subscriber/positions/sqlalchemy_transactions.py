@@ -9,20 +9,25 @@
 """
 
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import lru_cache
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from sqlalchemy import Connection, Dialect, PoolProxiedConnection, RootTransaction, event, text
 
 from totalorder.errors import SettingsError
+from totalorder.subscriber.positions.continuity import (
+    Continuity,
+    PostgresqlContinuity,
+    SavepointContinuity,
+    SqliteContinuity,
+)
 from totalorder.subscriber.positions.sqlalchemy_pools import ConnectionFailed
 
 _LOCK_SQLITE = "UPDATE totalorder_positions SET nonce = nonce WHERE 0"
 """Waits for the write lock. A transaction that has read first would fail at once if another one has that lock."""
-_BEGIN_POSTGRESQL = "SHOW transaction_isolation"
-"""Makes the driver send its BEGIN. It takes no snapshot, so SET TRANSACTION may still follow."""
+MYSQL_DIALECTS = ("mysql", "mariadb")
 _EXECUTIONS = ("do_execute", "do_executemany", "do_execute_no_params")
 _LISTENING = threading.Lock()
 parsed = lru_cache(maxsize=256)(text)
@@ -47,6 +52,7 @@ class Watcher(Protocol):
     """The connection sets it when the handler may have changed something without a statement."""
 
     def note_statement(self, statement: str) -> None: ...
+    def note_driver_use(self) -> None: ...
     def refuse_commit(self) -> None: ...
 
 
@@ -75,9 +81,9 @@ class HandlerConnection(Connection):
     would cost a round trip, and hold an idle transaction and a pooler's connection while the handler does other work.
     """
 
-    begins_on_access = _is_committed = False
-    is_driver_used = False
-    """Whether anyone has asked for the driver's connection since this was last cleared."""
+    _is_committed = False
+    continuity: Continuity | None = None
+    """That of the transaction, from `open` until the store's first statement or the transaction's end."""
     is_checked = False
     """Whether `open` has ruled out autocommit. On PostgreSQL, that cannot change within the transaction."""
 
@@ -103,16 +109,56 @@ class HandlerConnection(Connection):
         """See Connection."""
         return _WatchedTransaction(self) if self.get_transaction() is None else super().begin()
 
-    def open(self) -> Callable[[], bool]:
-        """Start the transaction, and return a check that it is still open. Raises SettingsError in autocommit mode."""
+    def open(self) -> Continuity:
+        """Start the transaction. Raises SettingsError in autocommit mode."""
         transaction = self.get_transaction() or self.begin()  # a listener may have run a statement
         require_transaction(self)
 
-        if (sqlite := _sqlite_driver(self)) is None:
-            self.begins_on_access = self.is_checked = self.dialect.name == "postgresql"
-            return lambda: transaction.is_active
-        self.exec_driver_sql(_LOCK_SQLITE)
-        return lambda: transaction.is_valid and sqlite.in_transaction
+        if (sqlite := _sqlite_driver(self)) is not None:
+            self.exec_driver_sql(_LOCK_SQLITE)
+            self.continuity = SqliteContinuity(lambda: transaction.is_valid, self._query, sqlite)
+        elif self.dialect.name == "postgresql":
+            self.is_checked = True
+            driver = super().connection.driver_connection
+            self.continuity = PostgresqlContinuity(lambda: transaction.is_active, self._query, driver)
+        elif self.dialect.name in MYSQL_DIALECTS:
+            self.continuity = SavepointContinuity(lambda: transaction.is_active, self._query)
+        else:
+            self.continuity = Continuity(lambda: transaction.is_active)
+        return self.continuity
+
+    def _query(self, statement: str) -> Sequence[Sequence[Any]]:
+        """Run a statement that no listener sees."""
+        pooled = super().connection
+        try:
+            with closing(pooled.cursor()) as cursor:
+                cursor.execute(statement)
+                return cursor.fetchall() if cursor.description else ()
+        except Exception as error:
+            if isinstance(error, OSError) or self.dialect.is_disconnect(error, pooled, None):  # type: ignore[arg-type]
+                self.invalidate()
+            raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
+
+    def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *arguments: Any, **named: Any) -> Any:
+        """Every statement passes here. Only one that was given as text can control the transaction."""
+        if self.continuity is not None:
+            is_text = isinstance(statement, str) or getattr(statement, "isplaintext", False)
+            self.continuity.note_statement(str(statement) if is_text else "")
+        return super()._execute_context(dialect, constructor, statement, *arguments, **named)
+
+    def _handle_dbapi_exception(self, e: BaseException, *arguments: Any, **named: Any) -> NoReturn:
+        """Every error of the driver passes here. A listener of `handle_error` would slow the whole engine down."""
+        if self.continuity is not None and isinstance(e, self.dialect.loaded_dbapi.Error):
+            self.continuity.note_error(e)
+        super()._handle_dbapi_exception(e, *arguments, **named)
+
+    def _commit_impl(self) -> None:
+        self.continuity = None
+        super()._commit_impl()
+
+    def _rollback_impl(self) -> None:
+        self.continuity = None
+        super()._rollback_impl()
 
     def execution_options(self, **options: Any) -> Connection:
         """See Connection."""
@@ -137,20 +183,21 @@ class HandlerConnection(Connection):
     @property
     def connection(self) -> PoolProxiedConnection:
         """See Connection."""
-        pooled, self.is_driver_used = super().connection, True
-        if self.watcher is not None:
-            self.watcher.has_state = True
-        if self.begins_on_access and self._may_execute() and _is_idle(pooled.driver_connection):
-            try:
-                with closing(pooled.cursor()) as cursor:
-                    cursor.execute(_BEGIN_POSTGRESQL)
-            except Exception as error:
-                self.invalidate()
-                raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
+        pooled = super().connection
+        if self.continuity is not None:
+            if self.watcher is not None:
+                self.watcher.note_driver_use()
+            if self._may_execute():
+                self.continuity.note_driver_use(in_savepoint=self.in_nested_transaction())
         return pooled
 
+    @property
+    def info(self) -> dict[Any, Any]:
+        """See Connection. It gives no access to the driver."""
+        return super().connection.info
+
     def _may_execute(self) -> bool:
-        """An asyncio driver needs SQLAlchemy's greenlet, which properties such as `AsyncConnection.info` lack."""
+        """An asyncio driver needs SQLAlchemy's greenlet, which a use of `sync_connection` lacks."""
         if not self.dialect.is_async:
             return True
         from greenlet import getcurrent  # only asyncio drivers need this package
@@ -161,7 +208,7 @@ class HandlerConnection(Connection):
 def require_transaction(connection: Connection) -> None:
     """Make sure that the next statements commit together. Raises SettingsError in autocommit mode."""
     if isinstance(connection, HandlerConnection):
-        connection.begins_on_access = False  # the store's statement comes next
+        connection.continuity = None  # the store's statement comes next
         if connection.is_checked and connection.in_transaction():
             return
 
@@ -210,10 +257,3 @@ def _commits_at_once(connection: Connection) -> bool:
 def _has_autocommit(driver: Any) -> bool:
     getter = getattr(driver, "get_autocommit", None)
     return (getter() if callable(getter) else getattr(driver, "autocommit", False)) is True
-
-
-def _is_idle(driver: Any) -> bool:
-    """Return whether asyncpg, psycopg or psycopg2 has no transaction. pg8000 has no statement without BEGIN."""
-    if hasattr(driver, "is_in_transaction"):
-        return not driver.is_in_transaction()
-    return getattr(getattr(driver, "info", None), "transaction_status", None) == 0

@@ -7,6 +7,7 @@ from os import PathLike, fspath
 from typing import Any
 
 from totalorder.errors import SettingsError
+from totalorder.subscriber.positions.continuity import SqliteContinuity
 from totalorder.subscriber.positions.sql_version import check_version
 from totalorder.subscriber.positions.sqlite_connections import WAIT_S, SqliteConnections
 from totalorder.subscriber.positions.store import Execute, PositionStore, Transaction
@@ -85,7 +86,8 @@ class SqlitePositions(PositionStore):
 
     def _transaction(self, *, is_async: bool) -> Transaction:  # noqa: ARG002
         connection = self._connections.begin()
-        return Transaction(connection, lambda: connection.in_transaction)
+        continuity = SqliteContinuity(connection.is_lent, connection.query, connection)
+        return Transaction(connection, continuity)
 
     def _keep(self, connection: Any) -> bool:
         connection.close()  # see SqliteConnections

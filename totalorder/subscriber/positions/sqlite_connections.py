@@ -30,7 +30,7 @@ class _Usage:
 
     def __init__(self, file: tuple[int, int] | None, keep: "Callable[[_Connection], bool]") -> None:
         self.file, self.keep = file, keep
-        self.is_altered = self.has_inserted = self.is_committed = self.is_idle = False
+        self.is_altered = self.has_inserted = self.is_committed = self.is_idle = self.is_lent = False
         self.earlier_changes = 0
         self.authorizer: Callable[..., int] | None = None
         """The one that the connection's user has set. A batch has one until its commit."""
@@ -64,6 +64,14 @@ class _Connection(sqlite3.Connection):
         """Whether the connection differs from a new one, apart from its factories and its authorizer."""
         return self._usage.is_altered
 
+    def is_lent(self) -> bool:
+        """Return False once its user has closed it."""
+        return self._usage.is_lent
+
+    def query(self, statement: str) -> list[Any]:
+        """Return the rows of a statement."""
+        return self.execute(statement).fetchall()
+
     def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> None:
         """See sqlite3."""
         self._usage.authorizer = authorizer_callback
@@ -80,13 +88,14 @@ class _Connection(sqlite3.Connection):
         if usage.is_idle:
             return
         is_clean = usage.is_committed and not usage.is_altered and usage.authorizer is None
-        usage.is_committed = False
+        usage.is_committed = usage.is_lent = False
         if not (is_clean and not self.in_transaction and usage.keep(self)):
             super().close()
 
     def _begin(self) -> None:
         usage = self._usage
         usage.is_idle = False
+        usage.is_lent = True
         if self.row_factory is not None or self.text_factory is not str:
             self.row_factory, self.text_factory = None, str
         self.execute("BEGIN IMMEDIATE")  # because upgrading a lock does not wait
@@ -140,7 +149,7 @@ class SqliteConnections:
             if (connection := self._take()) is not None:
                 sqlite3.Connection.close(connection)
 
-    def begin(self) -> sqlite3.Connection:
+    def begin(self) -> _Connection:
         """Return a connection with an open transaction that has the write lock. The caller closes it."""
         file, connection = self._file(), self._take()
         if connection is not None and (file is None or connection._usage.file != file):
@@ -163,9 +172,10 @@ class SqliteConnections:
         return found.st_dev, found.st_ino
 
     def _connect(self, file: tuple[int, int] | None) -> _Connection:
-        # An asyncio handler may pass the connection to a thread.
+        # An asyncio handler may pass the connection to a thread. If SQLite rolls back under a handler, the isolation
+        # level keeps that handler's next changes from committing by themselves.
         connection = sqlite3.connect(
-            self._path, timeout=WAIT_S, isolation_level=None, check_same_thread=False, factory=_Connection
+            self._path, timeout=WAIT_S, isolation_level="IMMEDIATE", check_same_thread=False, factory=_Connection
         )
         connection._usage = _Usage(file, self._keep)
         connection.set_authorizer(None)

@@ -27,6 +27,7 @@ from totalorder.errors import (
 from totalorder.subscriber.live_position import AnyPosition, compare, confirmed_of, parse_position, witness_of
 from totalorder.subscriber.position import Position
 from totalorder.subscriber.positions.blockers import idle_blockers, row_owners
+from totalorder.subscriber.positions.continuity import Continuity
 from totalorder.subscriber.positions.failures import Cause, cause_of
 from totalorder.subscriber.refusals import combination_error
 from totalorder.subscriber.witness import WITNESS_FORM, Witness
@@ -79,7 +80,7 @@ class Transaction(NamedTuple):
     """A transaction that `run` opens for a handler. The connection's methods may return awaitables."""
 
     connection: Any
-    is_open: Callable[[], bool]
+    continuity: Continuity
 
 
 _READ = """

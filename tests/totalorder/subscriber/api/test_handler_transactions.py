@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import totalorder as to
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber.api.dead_letter import ParkedEvent
+from totalorder.subscriber.positions.continuity import Continuity
 from totalorder.subscriber.positions.store import Transaction
 
 CREATE = "CREATE TABLE effects (value TEXT)"
@@ -128,7 +129,7 @@ def test_a_failed_commit_is_retried_and_never_parked(tmp_path, monkeypatch, is_c
 
     def transaction(*, is_async):
         connection = sqlite3.connect(application.path, factory=Unreliable)
-        return Transaction(connection, lambda: True)
+        return Transaction(connection, Continuity(lambda: True))
 
     application = Application(tmp_path / "shop.db", "sqlite", is_async=False)
     monkeypatch.setattr(application.store, "_transaction", transaction)
@@ -223,7 +224,7 @@ def lose_first_commit(application, *, is_committed, stays_down=False):
             raise sqlite3.OperationalError("connection lost")
 
     def transaction(*, is_async):
-        return Transaction(sqlite3.connect(application.path, factory=Unreliable), lambda: True)
+        return Transaction(sqlite3.connect(application.path, factory=Unreliable), Continuity(lambda: True))
 
     application.store._transaction = transaction
 

@@ -152,6 +152,24 @@ def test_a_local_setting_lasts_for_one_event(shop, mode, driver):
     assert service.largest_batch >= 3
 
 
+BECOME = "set_config('app.tenant', 'ann', true)"
+HIDDEN_SETTINGS = {
+    "standard body": (f"CREATE FUNCTION f() RETURNS text RETURN {BECOME}", "SELECT f()"),
+    "atomic body": ("CREATE FUNCTION f() RETURNS text BEGIN ATOMIC SELECT become(); END", "SELECT f()"),
+    "view": (f"CREATE VIEW v AS SELECT {BECOME}; CREATE VIEW w AS TABLE v", "SELECT * FROM w"),
+    "default": ("CREATE TABLE t (id INTEGER, who TEXT DEFAULT become())", "INSERT INTO t VALUES (1)"),
+    "check": (f"CREATE TABLE t (id INTEGER CHECK ({BECOME} > ''))", "INSERT INTO t VALUES (1)"),
+}
+
+
+@pytest.mark.parametrize(("schema", "statement"), HIDDEN_SETTINGS.values(), ids=HIDDEN_SETTINGS)
+def test_a_setting_in_the_schema_lasts_for_one_event(shop, schema, statement):
+    service = shop("sequential", "psycopg", 8, schema=FUNCTIONS + schema)
+    service.apply_statements({4: [statement]})
+    assert (service.column("tenant"), service.parked) == ([""] * 8, 0)
+    assert service.largest_batch >= 3
+
+
 def test_a_setting_is_noticed_although_a_listener_of_the_application_executes_it(shop):
     def execute_it(cursor, statement, parameters, _):
         cursor.execute(statement, parameters)
@@ -185,7 +203,8 @@ def test_a_setting_through_the_driver_or_the_execution_options_lasts_for_one_eve
 
     service = shop("sequential", "psycopg", 10)
     service.apply(then)
-    assert (service.column("tenant"), set(service.calls.values())) == ([""] * 10, {1})
+    assert service.column("tenant") == [""] * 10
+    assert [service.calls[at] for at in range(1, 10)] == [2] * 3 + [1] * 6, "the driver is not lent within a batch"
 
 
 @apis(0)

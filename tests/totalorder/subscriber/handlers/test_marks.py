@@ -15,6 +15,7 @@ from waiting import async_wait_until
 
 import totalorder as to
 from totalorder.subscriber.handlers import inherited
+from totalorder.subscriber.positions.continuity import Continuity
 from totalorder.subscriber.positions.marks import Marks
 from totalorder.subscriber.positions.store import Holder, Transaction
 
@@ -78,7 +79,9 @@ class Shop(System):
                 if is_lost:
                     raise sqlite3.OperationalError("connection lost")
 
-        self.store._transaction = lambda **_: Transaction(sqlite3.connect(self.path, factory=Unreliable), lambda: True)
+        self.store._transaction = lambda **_: Transaction(
+            sqlite3.connect(self.path, factory=Unreliable), Continuity(lambda: True)
+        )
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import asyncio
 import json
 import threading
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 from django import db
@@ -245,6 +245,148 @@ def test_concurrency_is_reduced_to_what_the_pool_allows(shop, caplog):
     finally:
         pooled.close()
         pooled.close_pool()
+
+
+@every_mode
+def test_a_caught_error_without_atomic_names_its_event_and_the_remedy(shop, options):
+    def catch(number, _):
+        if number == 2:
+            with suppress(db.IntegrityError):
+                Effect.objects.create(id=Effect.objects.get(number=2).id, number=100)
+
+    with pytest.raises(to.StoreUnavailable, match=r"(?s)@2\).*IntegrityError.*atomic\(\)"):
+        shop.run(catch, **options)
+    shop.run(**options)
+    assert shop.effects == [0, 1, 2, 3, 4, 5]
+
+
+def test_a_statement_after_a_caught_error_advises_atomic(shop):
+    def catch(*_):
+        with suppress(db.IntegrityError):
+            Effect.objects.create(number=None)
+        Effect.objects.count()
+
+    with pytest.raises(to.HandlerFailed, match=r"atomic\(\)"):
+        shop.run(catch)
+
+
+@pytest.fixture
+def second_alias(shop):
+    """A second connection to the same database, which sees only what is committed."""
+    url = f"postgresql://test@/postgres?host={shop.folder}"
+    yield use_database("second", url if shop.folder else f"sqlite:///{db.connection.settings_dict['NAME']}")
+    db.connections["second"].close()
+    del db.connections["second"]
+    del db.connections.settings["second"]
+
+
+@pytest.mark.parametrize("options", [{}, {"batch_size": 10}])
+@pytest.mark.usefixtures("second_alias")
+def test_a_handler_reads_its_own_transaction_whatever_the_router_says(shop, monkeypatch, options):
+    class ReadReplica:
+        def db_for_read(self, model, **_):
+            return "second"
+
+        def db_for_write(self, model, **_):
+            return "second" if model is Child else "default"
+
+    seen = []
+    monkeypatch.setattr(db.router, "routers", [ReadReplica()])
+    shop.run(lambda *_: seen.append((Effect.objects.count(), Child.objects.all().db)), **options)
+    assert seen == [(count, "second") for count in range(1, 7)]
+    assert Effect.objects.all().db == "second"
+
+
+@on_postgresql
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_a_dropped_connection_to_a_second_database_is_replaced(shop, second_alias, is_caught):
+    reached = []
+
+    def use_second(number, _):
+        with suppress(*[db.Error] * is_caught), second_alias.cursor() as cursor:
+            if number == 2 and shop.calls[number] == 1:
+                cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+            cursor.execute("SELECT 1")
+            reached.append(number)
+
+    shop.run(use_second, park="parked")
+    assert (shop.effects, reached[-3:]) == ([0, 1, 2, 3, 4, 5], [3, 4, 5])
+
+
+@on_postgresql
+def test_a_retry_does_not_get_the_pools_connections_to_a_former_primary(shop):
+    def demote(number, _):
+        if number == 2 and shop.calls[number] == 1:
+            with ExitStack() as taken:
+                for _ in range(pooled.pool.get_stats()["pool_available"]):
+                    taken.enter_context(pooled.pool.connection()).execute("SET default_transaction_read_only = on")
+            db.connection.cursor().execute("SET transaction_read_only = on; DELETE FROM shop_effect")
+
+    db.connection.close()
+    pooled = use_database("default", f"postgresql://test@/postgres?host={shop.folder}", pool={"min_size": 6})
+    try:
+        pooled.pool.open(wait=True)
+        shop.run(demote)
+        assert shop.effects == [0, 1, 2, 3, 4, 5]
+    finally:
+        pooled.close()
+        pooled.close_pool()
+
+
+def set_in_a_later_wrapper(connection):
+    def prefix(execute, sql, *arguments):
+        return execute(f"SELECT set_config('app.user', 'ann', true); {sql}", *arguments)
+
+    with connection.execute_wrapper(prefix):
+        Effect.objects.filter(number=-1).update(number=-2)
+
+
+def set_by_callproc(connection):
+    connection.cursor().callproc("set_config", ["app.user", "ann", True])
+
+
+def set_by_copy(connection):
+    with connection.cursor().copy("COPY (SELECT set_config('app.user', 'ann', true)) TO STDOUT") as rows:
+        list(rows)
+
+
+@on_postgresql
+@pytest.mark.parametrize("is_debug", [False, True])
+@pytest.mark.parametrize("make_setting", [set_in_a_later_wrapper, set_by_callproc, set_by_copy])
+def test_a_local_setting_lasts_for_one_event(shop, monkeypatch, make_setting, is_debug):
+    def note_user(number, connection):
+        cursor = connection.cursor()
+        cursor.execute("SELECT coalesce(current_setting('app.user', true), '')")
+        users.append(cursor.fetchone()[0])
+        if number == 2:
+            make_setting(connection)
+
+    users = []
+    monkeypatch.setattr(db.connections["default"], "force_debug_cursor", is_debug)
+    shop.run(note_user, batch_size=10)
+    assert users == [""] * 6
+
+
+@on_postgresql
+@pytest.mark.parametrize("how", ["copy", "driver"])
+def test_a_later_event_cannot_repair_a_foreign_key_of_an_unseen_statement(shop, how):
+    def handle(event, connection):
+        if event.payload == 2 and how == "copy":
+            with connection.cursor().copy("COPY shop_child (parent_id) FROM STDIN") as rows:
+                rows.write_row([100])
+        elif event.payload == 2:
+            connection.connection.execute("INSERT INTO shop_child (parent_id) VALUES (100)")
+        elif event.payload == 3:
+            Effect.objects.create(id=100, number=100)
+
+    def serve():
+        with to.Subscriber(["orders"], **shop.settings()) as subscriber:
+            subscriber.run(handle, batch_size=10, park="parked")
+
+    with db.connection.schema_editor() as editor:
+        editor.create_model(Child)
+    shop.domain.run_until_idle(serve, timeout_s=BOUND_S)
+    assert (shop.parked, Child.objects.count()) == ([2], 0)
 
 
 @pytest.mark.parametrize("shop", ["sqlite"], indirect=True)

@@ -19,7 +19,7 @@ from totalorder.subscriber.handlers.batching.stores import Boundaries
 from totalorder.subscriber.handlers.host import Host, Item
 from totalorder.subscriber.handlers.policy import RULES, FailurePolicy, Kind
 from totalorder.subscriber.monitoring.reporter import LOG
-from totalorder.subscriber.positions.failures import Cause, cause_of
+from totalorder.subscriber.positions.continuity import Continuity
 from totalorder.subscriber.positions.store import StoreConnections
 
 MAX_EVENTS, MAX_BYTES, MAX_S = 10_000, 4 << 20, 0.25
@@ -132,7 +132,7 @@ class BatchAttempts(Attempts):
             self._suspects.add(events[count].sequence)
             return events[:count]
 
-        is_outage = kind is Kind.UNAVAILABLE and cause_of(failure.error, self._unrelated) is not Cause.REJECTED
+        is_outage = kind is Kind.UNAVAILABLE and not self._is_rejected(failure)
         if is_outage or count == 1:
             self._suspects.add(events[0].sequence)
             return ()
@@ -143,14 +143,16 @@ class BatchAttempts(Attempts):
     async def _transact(self, events: Sequence[Item], worker: int, progress: _Progress) -> _Failure | None:
         store = self._connections
         with store.wrapping_errors("start a transaction"):
-            connection, is_open = await self._result(store.transaction(is_async=self._is_async))
+            connection, continuity = await self._result(store.transaction(is_async=self._is_async))
         try:
             with self._boundaries.watching(connection) as boundary:
-                failure = await self._handle(events, connection, is_open, boundary, progress)
+                failure = await self._handle(events, connection, continuity, boundary, progress)
             if failure is not None:
                 return failure
 
             progress.is_committing = True
+            if continuity.needs_proof and (failure := await self._verify(store, connection, continuity, events[0])):
+                return failure
             record = partial(self._recorder.record_batch, connection, events[: progress.handled], worker)
             return await self._commit(store, connection, record)
         finally:
@@ -160,7 +162,7 @@ class BatchAttempts(Attempts):
         self,
         events: Sequence[Item],
         connection: Any,
-        is_open: Callable[[], bool],
+        continuity: Continuity,
         boundary: Boundary,
         progress: _Progress,
     ) -> _Failure | None:
@@ -174,14 +176,20 @@ class BatchAttempts(Attempts):
                 break
             if journal is not None:
                 journal.note_start(event.sequence)
-            if (failure := await self._call(1, event, connection)) is not None:
-                return failure
-            if boundary.has_refused or not is_open():
+            failure = await self._call(1, event, connection)
+            if boundary.has_refused:
                 return _Failure(Kind.EVENT, NotShared())
+            if not continuity.is_open() and (failure is None or continuity.is_shared):
+                ended = await self._verify(self._connections, connection, continuity, events[0])
+                return failure or ended or _Failure(Kind.EVENT, NotShared())
+            if failure is not None:
+                return failure
 
             is_last = event is last or clock() >= deadline or is_interrupted()
             try:
                 is_last = is_last or (boundary.has_state and not await boundary.cross())
+                if not is_last and not continuity.is_shared:
+                    await self._result(continuity.bridge(continuity.share))
             except self._connections.failures as error:
                 return self._judge(error)
 

@@ -16,28 +16,45 @@ WHERE (c.conname, c.connamespace) IN (SELECT conname, connamespace FROM pg_catal
 GROUP BY 1
 """
 """For each name of a deferrable constraint: whether all, or any, with that name are deferred, and it can be named."""
+_SET_CONFIG = "'pg_catalog.set_config(text, text, boolean)'::regprocedure::oid"
 _STATEFUL = rf"""
 WITH RECURSIVE own AS MATERIALIZED (
-    SELECT p.oid, lower(p.proname) AS name, lower(p.prosrc) AS source FROM pg_catalog.pg_proc p
+    SELECT p.oid, lower(p.proname) AS name,
+        lower(CASE p.prosrc WHEN '' THEN pg_get_functiondef(p.oid) ELSE p.prosrc END) AS source
+    FROM pg_catalog.pg_proc p
     WHERE p.oid >= {_FIRST_USER_OID} AND NOT EXISTS (
         SELECT FROM pg_catalog.pg_depend d
         WHERE d.classid = 'pg_catalog.pg_proc'::regclass AND d.objid = p.oid AND d.deptype = 'e'
     )
+), trees (owner, tree) AS MATERIALIZED (
+    SELECT ev_class, ev_action::text FROM pg_catalog.pg_rewrite WHERE oid >= {_FIRST_USER_OID}
+    UNION ALL SELECT adrelid, adbin::text FROM pg_catalog.pg_attrdef
+    UNION ALL SELECT conrelid, conbin::text FROM pg_catalog.pg_constraint WHERE contype = 'c'
+    UNION ALL SELECT polrelid, concat(polqual, polwithcheck) FROM pg_catalog.pg_policy
+), named (owner, target) AS MATERIALIZED (
+    SELECT owner, split_part(rest, ' ', 1)::oid
+    FROM trees, unnest((string_to_array(replace(tree, ':relid ', ':funcid '), ':funcid '))[2:]) AS rest
+    UNION SELECT tgrelid, tgfoid FROM pg_catalog.pg_trigger WHERE NOT tgisinternal
 ), uses AS MATERIALIZED (
     SELECT name, source FROM own
     UNION ALL
-    SELECT lower(c.relname), own.name FROM pg_catalog.pg_trigger t
-    JOIN own ON own.oid = t.tgfoid JOIN pg_catalog.pg_class c ON c.oid = t.tgrelid
+    SELECT lower(c.relname), coalesce(own.name, lower(used.relname), 'set_config') FROM named
+    JOIN pg_catalog.pg_class c ON c.oid = named.owner
+    LEFT JOIN own ON own.oid = named.target LEFT JOIN pg_catalog.pg_class used ON used.oid = named.target
+    WHERE own.oid IS NOT NULL OR used.oid IS NOT NULL OR named.target = {_SET_CONFIG}
 ), stateful AS (
     SELECT lower(relname) AS name FROM pg_catalog.pg_class WHERE relpersistence = 't' AND relkind IN ('r', 'p')
     UNION
-    SELECT name FROM own WHERE source ~ '\m(set_config|set\s+(local|constraints)|temp(orary)?\s+table)\M'
+    SELECT name FROM uses WHERE source ~ '\m(set_config|set\s+(local|constraints)|temp(orary)?\s+table)\M'
     UNION
     SELECT uses.name FROM uses JOIN stateful ON strpos(uses.source, stateful.name) > 0
 )
 SELECT name FROM stateful
 """  # noqa: S608
-"""Temporary tables, functions that make settings, and the functions and triggers' tables that use any of these."""
+"""Temporary tables, functions that make settings, and the functions, views and tables that use any of these.
+
+A table uses its triggers, rules, defaults, checks and policies. Their stored trees name functions and tables by OID.
+"""
 _WITHOUT_DEFERRAL = ("mysql", "mariadb", "mssql")
 
 

@@ -1,7 +1,7 @@
 """The boundary between two events on Django's connection."""
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,21 +16,23 @@ _SAVEPOINT_NAME = re.compile(r'(?<=SAVEPOINT )"s\d+_x\d+"\Z')
 def django_boundary(database: Database, transaction: Any) -> Iterator[Boundary]:
     """Watch a DjangoTransaction."""
     boundary = _DjangoBoundary(database, transaction)
-    with transaction.execute_wrapper(boundary.watch):
+    transaction.watcher = boundary.watch
+    try:
         yield boundary
+    finally:
+        transaction.watcher = None
 
 
 class _DjangoBoundary(SqlBoundary):
+    _misses_statements = True
+
     def __init__(self, database: Database, transaction: Any) -> None:
         super().__init__(database, transaction.vendor)
         self._transaction = transaction
 
-    def watch(self, execute: Callable[..., Any], statement: Any, *arguments: Any) -> Any:
-        if not isinstance(statement, str):  # it was composed by the driver
-            self.note_statement("unknown")
-        elif statement not in self.harmless:
+    def watch(self, statement: str) -> None:
+        if statement not in self.harmless:
             self.note_statement(_SAVEPOINT_NAME.sub(OWN_SAVEPOINT, statement))
-        return execute(statement, *arguments)
 
     async def cross(self) -> bool:
         continues = await super().cross()
@@ -40,8 +42,6 @@ class _DjangoBoundary(SqlBoundary):
     def _connection_state(self) -> str | None:
         if self._transaction.has_callbacks:
             return "a handler has called on_commit, whose callback must run before the next event"
-        if self._transaction.get_rollback():
-            return "a handler has marked the transaction for a rollback"
         return None
 
     def _execute(self, statement: str) -> Sequence[Sequence[Any]]:

@@ -30,6 +30,9 @@ class Database:
 class SqlBoundary(Boundary, ABC):
     """A subclass calls `note_statement` before each statement. `dialect` is a name such as "postgresql"."""
 
+    _misses_statements = False
+    """Whether a handler can use the driver's connection unnoticed."""
+
     def __init__(self, database: Database, dialect: str) -> None:
         self._database, self._dialect = database, dialect
         self._catalog: Catalog | None = None
@@ -67,7 +70,7 @@ class SqlBoundary(Boundary, ABC):
         if self._subtransactions >= self._max_subtransactions:
             return False
 
-        if (check := catalog.check) is not None and statements:
+        if (check := catalog.check) is not None and (statements or self._misses_statements):
             await self._run(lambda: self._query(check))
         elif len(self.harmless) < _MAX_HARMLESS:
             self.harmless.update(one for one in statements if effect_of(one, catalog.stateful) is Effect.NONE)
