@@ -157,6 +157,28 @@ def test_an_event_whose_records_kafka_refuses_is_parked(shop, out, monkeypatch):
     assert list(filter(None, values(shop.partitions(parked)[0]))) == order[1::2]
 
 
+def test_only_an_event_alone_waits_for_a_missing_topic(shop, out, monkeypatch):
+    class Wait(float):
+        """Is over as soon as the producer compares the elapsed time with it."""
+
+        def __le__(self, elapsed_s):
+            waits.append(elapsed_s)
+            return True
+
+    def handle(event, transaction):
+        transaction.produce(f"{out}.not" if event.value == order[5] else out, event.value)
+
+    waits = []
+    monkeypatch.setattr("totalorder.kafka.producing.producer._NEW_TOPIC_S", Wait())
+    shop.create(parked := f"{shop.domain}.parked", cleanup_policy="compact")
+    with subscriber_of(shop, store_of(shop), live=False) as subscriber:
+        order = values(shop.order(len(shop.publish(12))))
+        subscriber.stop(drain=True)
+        subscriber.run(handle, batch_size=100, park=parked, signals=False)
+    assert values(shop.partitions()[0]) == order[:5] + order[6:]
+    assert len(waits) == 1
+
+
 def test_a_topic_that_would_expire_the_position_is_refused(shop):
     shop.create(f"{shop.domain}.position")
     with pytest.raises(to.SettingsError, match="Unsuitable position topic"):

@@ -47,7 +47,17 @@ class BatchProducer:
     fenced. Each call waits out an outage of up to `timeout_s`, and raises Refused or BrokerUnavailable.
     """
 
-    def __init__(self, brokers: Brokers, *, transaction_ms: int, batch_bytes: int, compression: str) -> None:
+    def __init__(
+        self,
+        brokers: Brokers,
+        *,
+        transaction_ms: int,
+        batch_bytes: int,
+        compression: str,
+        waits_for: Callable[[str], bool],
+    ) -> None:
+        self._waits_for = waits_for
+        """Returns whether records wait for this topic, or a partition of it, to appear."""
         self._brokers, self._transaction_ms = brokers, transaction_ms
         self._batch_bytes, self._compression = batch_bytes, compression
         self._topic_bytes: dict[str, int] = {}
@@ -99,7 +109,8 @@ class BatchProducer:
             if leaders and not absent:
                 return leaders
             reason = f"{topic} has no partition {min(absent)}" if leaders else f"{topic} does not exist"
-            if time.monotonic() - started >= (_NEW_PARTITION_S if leaders else _NEW_TOPIC_S):
+            wait_s = _NEW_PARTITION_S if leaders else _NEW_TOPIC_S
+            if not self._waits_for(topic) or time.monotonic() - started >= wait_s:
                 raise Refused(UNKNOWN_TOPIC, reason, topic)
             raise BrokerUnavailable(reason)
 

@@ -73,6 +73,7 @@ class TransactionalWriter:
         is_open: Whether a transaction has started and not ended.
         is_aborted: Whether the writer is inactive only because an abort left its sequence numbers in doubt.
         send_at: The monotonic time at which appended records have waited for `linger.ms`. Call `send_if_due` then.
+        waits_for_topics: Whether a record waits for a missing topic or partition. One for `topic` always does.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class TransactionalWriter:
         self._tuning = {name: given.get(name, default) for name, default in TUNABLE.items()}
         self.is_open = self.is_aborted = False
         self.send_at, self._queued_bytes = math.inf, 0
+        self.waits_for_topics = True
         self._producer: Any = None
         self._failure: Error | None = None
         self._cancelled = threading.Event()
@@ -119,6 +121,7 @@ class TransactionalWriter:
             transaction_ms=self.timeout_ms,
             batch_bytes=min(self._record_bytes, int(self._number("batch.size"))),
             compression=self._compression,
+            waits_for=lambda topic: self.waits_for_topics or topic == self.topic,
         )
         self._call(self._producer.init_transactions, "start a transactional producer")
 

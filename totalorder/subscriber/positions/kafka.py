@@ -146,6 +146,10 @@ class KafkaTransaction:
         """The same as `close`, under the name that database connections use."""
         self.close()
 
+    def _speculate(self) -> None:
+        """Fail at once at a missing topic. A batch may fail several times before it finds the event that must wait."""
+        self._writer.waits_for_topics = False
+
     def _is_open(self) -> bool:
         return self._positions._open is self
 
@@ -244,6 +248,7 @@ class KafkaPositions(PositionStore):
                     remedy="Create the Subscriber first, and end each transaction before the next",
                 )
             self._recover_from_abort()
+            self._writer.waits_for_topics = True
             transaction = KafkaTransaction(self)
             transaction._attempt(self._writer.begin, None)
             self._open = transaction
