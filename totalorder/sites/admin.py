@@ -441,14 +441,12 @@ def _refuse(error: Error, *, only_warns: bool) -> None:
 
 def create_membership_topic(site: Site) -> None:
     """Create `<domain>.sites`, unless it exists. It never expires, and is replicated like the domain's stamps."""
-    from totalorder.kafka.kafka_python import clients
+    from totalorder.kafka.kafka_python import clients, replication
     from totalorder.kafka.kafka_python.topic_creation import APPEND_TIME, TIMESTAMP_TYPE, NewTopic, create
 
     configs = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1", TIMESTAMP_TYPE: APPEND_TIME}
     with clients.kafka_errors(site.bootstrap_servers), clients.admin(site.bootstrap_servers, site.kafka) as admin:
         (stamps,) = admin.describe_topics([DomainTopics(domain=site.domain).stamps])
         replicas = min(len(partition["replica_nodes"]) for partition in stamps["partitions"])
-        topic = NewTopic(
-            name=site.membership_topic, partitions=1, replicas=replicas, configs=configs, optional=((TIMESTAMP_TYPE,),)
-        )
-        create(admin, [topic])
+        topic = NewTopic(name=site.membership_topic, partitions=1, configs=configs, optional=((TIMESTAMP_TYPE,),))
+        create(admin, [replication.durable(topic, brokers=replicas, replicas=replicas)])

@@ -20,6 +20,7 @@ class SiteStatus:
         sealed_ms: The time of its seal.
         problem: What needs attention.
         behind_ms: How far its slices lag those of another site, beyond one heartbeat and the time of the requests.
+        warnings: The weak settings of its cluster.
     """
 
     site: str
@@ -29,6 +30,7 @@ class SiteStatus:
     sealed_ms: int | None
     problem: str | None
     behind_ms: int | None
+    warnings: tuple[str, ...] = ()
 
 
 def site_statuses(survey: Survey) -> list[SiteStatus]:
@@ -36,6 +38,7 @@ def site_statuses(survey: Survey) -> list[SiteStatus]:
     pulses, slack_ms, down = _watch_jobs(survey)
     newest_ms = max((pulse.newest_ms for pulse in pulses.values()), default=0)
     membership, shared = survey.membership, survey.split() or survey.omitted()
+    warnings = _cluster_warnings(survey, [site for site in pulses if not membership.has_left(site)])
 
     found: list[SiteStatus] = []
     for site, rank in survey.federation.ranks.items():
@@ -52,9 +55,16 @@ def site_statuses(survey: Survey) -> list[SiteStatus]:
             sealed_ms=membership.absences(site)[-1].sealed_ms if is_sealed else None,
             problem=problem,
             behind_ms=behind_ms,
+            warnings=tuple(warnings.get(site, ())),
         )
         found.append(status)
     return found
+
+
+def _cluster_warnings(survey: Survey, sites: list[str]) -> dict[str, list[str]]:
+    """A cluster that does not describe its settings has no warnings."""
+    is_far = len({site.bootstrap_servers for site in survey.federation.sites}) > 1
+    return survey.request(sites, lambda client: client.warnings(is_far=is_far))[0]
 
 
 def _watch_jobs(survey: Survey) -> tuple[dict[str, Pulse], int, dict[str, bool]]:

@@ -86,6 +86,9 @@ class SimSite:
     def is_job_down(self):
         return not self.is_stamping
 
+    def warnings(self, *, is_far):
+        return []
+
     def offsets(self, topics, g):
         """Return the offsets after the first g events."""
         return {Source(topic, "id", 0): at + 2 for at, (topic, _) in enumerate(self.events[:g]) if topic in topics}

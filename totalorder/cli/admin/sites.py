@@ -80,7 +80,7 @@ def join(
 
 
 def status(federation: FederationFile = "sites.toml", timeout_s: Timeout = 20.0, as_json: Json = False) -> None:
-    """Print one line for each site, and its problem if it has one."""
+    """Print one line for each site, and then the problems and warnings."""
     with _admin(federation, timeout_s) as admin:
         found = admin.status()
     width = max(len("SITE"), *(len(site.site) for site in found))
@@ -94,8 +94,9 @@ def status(federation: FederationFile = "sites.toml", timeout_s: Timeout = 20.0,
         seal = "" if site.sealed_ms is None else f"  (sealed at {site.sealed_ms})"
         print(f"{site.site:<{width}}  {site.rank:>4}  {site.state:<11}  {times}{seal}".rstrip())
     problems = [site.problem for site in found if site.problem]
-    if problems and not as_json:
-        print("", *(printable(problem.encode()) for problem in problems), sep="\n")
+    warnings = [f"Warning: {warning}" for site in found for warning in site.warnings]
+    if (problems or warnings) and not as_json:
+        print("", *(printable(line.encode()) for line in (*problems, *warnings)), sep="\n")
     if problems:
         raise typer.Exit(1)
 

@@ -72,6 +72,13 @@ class TopicInspector:
         """Returns the number of running brokers."""
         return len(self._request(self._admin.describe_cluster)["brokers"])
 
+    def broker_values(self, name: str) -> list[str]:
+        """Returns each running broker's value of a setting. There are none if this user may not describe them."""
+        ids = [str(broker["broker_id"]) for broker in self._request(self._admin.describe_cluster)["brokers"]]
+        resources = [ConfigResource(ConfigResourceType.BROKER, broker, {name: None}) for broker in ids]
+        found = self._request(lambda: self._admin.describe_configs(resources, config_filter="all"))["broker"]
+        return [configs[name]["value"] for configs in found.values() if configs.get(name, {}).get("value")]
+
     def topics(self) -> list[str]:
         """Returns the names of all topics that this user may describe."""
         return sorted(self._request(self._admin.list_topics))

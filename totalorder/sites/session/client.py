@@ -177,6 +177,12 @@ class KafkaSiteClient:
         """Return whether a standby has written the last offset sample."""
         return LogTails(self.transport, Options(topics=None, start="now", **self.reader_arguments())).is_job_down()
 
+    def warnings(self, *, is_far: bool) -> list[str]:
+        """See `cluster_warnings`."""
+        from totalorder.sites.brokers import cluster_warnings  # subscribers need no admin client
+
+        return cluster_warnings(self.site, is_far=is_far)
+
     def topics_after(self, time_ms: int) -> list[str]:
         """Return the event topics that have records after the slices through `time_ms`, sampled or not."""
         self.newest_ms()
