@@ -7,7 +7,9 @@ import shlex
 import sqlite3
 import threading
 import time
+from collections import Counter
 from contextlib import closing, redirect_stderr, redirect_stdout
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,12 +19,13 @@ from consumer_groups.simulated import GROUP, PLACES, GroupSimulation
 from sim.receipts import receipts_of
 
 from service_life.model import Effect, Model, Published
-from service_life.plan import Service
+from service_life.plan import Service, has_replicas
 from service_life.state_writer import Committed, SimStateWriter
 from totalorder.cli import parked
 from totalorder.cli.admin import subscriptions
 from totalorder.kafka.builtin import live_transport, transport as builtin
 from totalorder.kafka.transport import Partition
+from totalorder.sinks.trace.timeline import Delivery
 from totalorder.subscriber.positions import kafka as kafka_positions
 from totalorder.subscriber.standby import turn
 from totalorder.testing.kafka import SimTransport
@@ -31,6 +34,12 @@ DEAD_LETTERS = Partition("parked", 0)
 POSITION_TOPIC = "s.position"
 KEYS = "uvwxyz"
 _REST_S = 0.5
+_SCHEMA = """
+CREATE TABLE effects (number, is_tagged);
+CREATE TABLE ledger (number, key, balance);
+CREATE TABLE forbidden (number);
+CREATE TRIGGER refuse BEFORE INSERT ON forbidden BEGIN SELECT RAISE(ROLLBACK, 'forbidden'); END;
+"""
 
 
 class SharedTransport(SimTransport):
@@ -57,8 +66,31 @@ class SharedTransport(SimTransport):
             return super().send(partition, key, value, **options)
 
 
+@dataclass
+class Replica:
+    """An id of the service. `trips` counts how often each event has met a passing fault of its database."""
+
+    id: str
+    initial: str
+    database: Path
+    model: Model
+    trips: Counter[int] = field(default_factory=Counter)
+
+    def create_tables(self) -> None:
+        with closing(sqlite3.connect(self.database)) as connection:
+            connection.executescript(_SCHEMA)
+
+    def balances(self) -> list[tuple[int, int]]:
+        """Return each applied event with its key's balance after it, which depends on all of that key's history."""
+        with closing(sqlite3.connect(self.database)) as connection:
+            return connection.execute("SELECT number, balance FROM ledger ORDER BY number").fetchall()
+
+
 class LifeDomain(GroupSimulation):
-    """The service "s" reads the topics a and b. `connect` opens the clients that the product creates itself."""
+    """The service reads the topics a and b. `connect` opens the clients that the product creates itself.
+
+    `replica` is the one that runs now. The first has the id "s".
+    """
 
     def __init__(self, monkeypatch, seed: int, service: Service, folder: Path) -> None:
         super().__init__(monkeypatch)
@@ -67,14 +99,15 @@ class LifeDomain(GroupSimulation):
         """For the events. Unlike `rng`, it does not depend on how often threads poll."""
         self.fetched = self.draws.choice([8, 100, 500])
         self.lock = threading.RLock()
-        self.model, self._has_filter = Model(has_store=service.positions is not None), service.where is not None
+        self._has_filter = service.where is not None
         self.numbers: dict[tuple[str, int, int], int] = {}
 
         self.kafka.create(DEAD_LETTERS.topic, 1)
         self.kafka.policies[DEAD_LETTERS.topic] = "compact"
-        self.database = folder / "service.db"
-        with closing(sqlite3.connect(self.database)) as connection:
-            connection.execute("CREATE TABLE effects (number, is_tagged)")
+        initial = "complete" if has_replicas(seed) else "earliest"
+        self.replica = Replica("s", initial, folder / "s.db", Model(has_store=service.positions is not None))
+        self.replica.create_tables()
+        self.replicas = [self.replica]
 
         self.committed = Committed()
         self.connect = self.transport
@@ -87,6 +120,14 @@ class LifeDomain(GroupSimulation):
         monkeypatch.setattr(turn, "start_forwarding", lambda *_: None)
         self._sampled = -1, 0.0
         self.tick(0.1)
+
+    @property
+    def model(self) -> Model:
+        return self.replica.model
+
+    @property
+    def database(self) -> Path:
+        return self.replica.database
 
     def transport(self):
         return SharedTransport(self)
@@ -114,7 +155,9 @@ class LifeDomain(GroupSimulation):
     def append(self, place: tuple[str, int], key: str, half: int, fault: str | None = None) -> int:
         number, offset = len(self.numbers), self.kafka.end(Partition(*place))
         self.numbers[*place, offset] = number
-        self.model.publish(Published(*place, offset, key, is_wanted=not (half and self._has_filter)), fault)
+        event = Published(*place, offset, key, is_wanted=not (half and self._has_filter))
+        for replica in self.replicas:
+            replica.model.publish(event, fault)
         self.write(place[0], json.dumps({"half": half}), partition=place[1], time_ms=number + 1, key=key.encode())
         return offset
 
@@ -142,12 +185,14 @@ class LifeDomain(GroupSimulation):
         return [Effect(*row) for row in rows]
 
     def dead_letters(self, since: int = 0) -> list[tuple[int, int | None]]:
-        """Return the event of each record from an offset on, with the record's offset or, for a tombstone, None."""
+        """Return the event of the replica's records from an offset on, with their offset or None for a tombstone."""
         found = []
         for record in self.kafka.ever(DEAD_LETTERS)[since:]:
             if record.key.startswith(b"/replayed/"):
                 continue
-            _, topic, _, partition, offset = record.key.decode().split("/")
+            subscriber, topic, _, partition, offset = record.key.decode().split("/")
+            if subscriber != self.replica.id:
+                continue
             number = self.numbers[topic, int(partition), int(offset)]
             found.append((number, None if record.value is None else record.offset))
         return found
@@ -160,8 +205,14 @@ class LifeDomain(GroupSimulation):
         return {place: commit.offset for place, commit in self.groups.commits.get(GROUP, {}).items()}
 
     def receipts(self) -> list[tuple[int, str | None]]:
-        found = receipts_of(self.kafka, "s")
-        return [(self.numbers[one.source.topic, one.source.partition, one.offset], one.outcome) for one in found]
+        """Return each receipt's event and outcome. Without an outcome, that is "finished" if `trace` would say so."""
+        found = []
+        for one in receipts_of(self.kafka, self.replica.id):
+            facts = {"outcome": one.outcome, "attempts": one.attempts, "error": one.error, "inferred": one.inferred}
+            traced = Delivery(subscriber=self.replica.id, process=one.nonce, time_ms=0, tag=None, **facts)
+            outcome = one.outcome or ("finished" if traced.is_finished else None)
+            found.append((self.numbers[one.source.topic, one.source.partition, one.offset], outcome))
+        return found
 
     # --- commands -----------------------------------------------------------------------------------------------------
 

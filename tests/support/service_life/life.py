@@ -1,12 +1,9 @@
 """Lives through the steps of a plan as an operator would, and checks each result against the model."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
-import pytest
 from consumer_groups.simulated import PLACES
 
 from service_life.domain import DEAD_LETTERS, POSITION_TOPIC, LifeDomain
@@ -16,25 +13,9 @@ from service_life.process import BadEvent, Process
 from totalorder.errors import Error, HandlerFailed, SequencerUnavailable, SettingsError
 from totalorder.kafka.transport import Partition
 
-_MEMORY = Path("/dev/shm")
-
-
-def live(seed: int, service: Service, steps: Sequence[Step], *, audits: bool, log: Callable[[str], object]) -> None:
-    """Run one life. Raises Violation, or an error that the product must not raise."""
-    with (
-        pytest.MonkeyPatch.context() as monkeypatch,
-        TemporaryDirectory(prefix="life", dir=_MEMORY if _MEMORY.is_dir() else None) as folder,
-    ):
-        life = Life(LifeDomain(monkeypatch, seed, service, Path(folder)), service, log)
-        log(str(service))
-        for step in steps:
-            log(str(step))
-            life.take(step)
-        life.finish(audits=audits)
-
 
 class Life:
-    """One service and its operator."""
+    """The domain's current replica and its operator."""
 
     def __init__(self, domain: LifeDomain, service: Service, log: Callable[[str], object]) -> None:
         self._domain, self._model, self._service, self._log = domain, domain.model, service, log
@@ -45,6 +26,14 @@ class Life:
         """Whether the next process must start without the job."""
         self._holds_group = False
         """Whether the service made the group's last commit."""
+
+    @property
+    def service(self) -> Service:
+        return self._service
+
+    @property
+    def has_started(self) -> bool:
+        return self._has_started
 
     def take(self, step: Step) -> None:
         match step:
@@ -132,7 +121,15 @@ class Life:
         if process.has_started and self._service.group_id:
             self._holds_group = True
             model.check_commits(domain.group_offsets())
+        if self._needs_restart(process):
+            return self._run(replace(step, load=0))
         return self._failure(process)
+
+    def _needs_restart(self, process: Process) -> bool:
+        """Return whether a passing fault of the database has ended the process. With `park`, it awaits a migration."""
+        if process.has_rolled_back and "ended the transaction" in str(process.error):
+            return True
+        return self._service.park is None and "the schema did not match" in str(process.error)
 
     def _check_writes(self, process: Process, events: int, seconds: float) -> None:
         """A live service that writes for each event gets slower when it is behind."""
@@ -170,7 +167,7 @@ class Life:
 
     def _reset_command(self, target: str) -> str:
         store = f" --position-topic {POSITION_TOPIC}" if self._service.positions == "KafkaPositions" else ""
-        return f"totalorder subscriptions reset s --domain d {target}{store}"
+        return f"totalorder subscriptions reset {self._domain.replica.id} --domain d {target}{store}"
 
     def _run_reset(self, command: str) -> None:
         self._domain.start_job()

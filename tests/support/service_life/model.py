@@ -101,6 +101,18 @@ class Model:
             self.faults[number] = fault
             self.ever_bad.add(number)
 
+    def of_new_replica(self, *, from_dump: bool) -> "Model":
+        """Return the model of another id. It shares the handler's faults."""
+        wanted = {number for number, event in enumerate(self.events) if event.is_wanted}
+        return Model(
+            has_store=True,
+            events=list(self.events),
+            pending=set(self.pending) if from_dump else wanted,
+            repeatable=set(self.repeatable) if from_dump else set(),
+            faults=self.faults,
+            ever_bad=set(self.ever_bad),
+        )
+
     def names(self, numbers: Iterable[int]) -> str:
         return ", ".join(f"{number} ({self.events[number].location})" for number in sorted(numbers)[:8])
 
@@ -221,8 +233,10 @@ class Model:
     def check_receipts(self, receipts: Collection[tuple[int, str | None]]) -> None:
         """Check the receipts, each an event's number and its outcome, after the service has caught up and closed."""
         unwanted = {number for number, event in enumerate(self.events) if not event.is_wanted}
+        applied = {number for number, count in self.applied.items() if count}
         allowed = {
-            "acknowledged": {number for number, count in self.applied.items() if count},
+            "acknowledged": applied,
+            "finished": applied,
             "parked": self.ever_parked,
             "failed": self.ever_bad,
             "filtered": unwanted | self.by_group,
@@ -232,7 +246,7 @@ class Model:
             wrong = {number for number, given in receipts if given == outcome} - numbers
             require(not wrong, f"wrong receipt: {outcome} for {self.names(wrong)}")
 
-        missing = (allowed["acknowledged"] | self.ever_parked) - {number for number, _ in receipts}
+        missing = (applied | self.ever_parked) - {number for number, _ in receipts}
         require(not missing, f"no receipt: {self.names(missing)}")
         counts = Counter(number for number, outcome in receipts if outcome == "acknowledged")
         require(not counts - self.applied, f"more acknowledgements than effects: {self.names(counts - self.applied)}")

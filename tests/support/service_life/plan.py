@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import asdict, dataclass, fields, replace
+from functools import partial
 from typing import Literal
 
 from totalorder.subscriber.refusals import refused_combination
@@ -24,7 +25,8 @@ DRAWN = {
 }
 """The values of each option. Repeated values are more likely."""
 NOT_DRAWN = {
-    "the same in every life": ("topics", "id", "domain", "initial", "signals", "keys", "lease_s"),
+    "the same in every life": ("topics", "domain", "signals", "keys", "lease_s"),
+    "set for each replica": ("id", "initial"),
     "set by a reset": ("start",),
     "for real brokers": ("bootstrap_servers", "kafka", "client", "control_key"),
     "for faults that no life has": ("on_lost", "start_timeout_s", "outage_timeout_s", "stalled_after_s"),
@@ -73,10 +75,14 @@ class Service(_Printed):
 
 @dataclass(frozen=True, kw_only=True)
 class Publish(_Printed):
-    """Publish events while the service is stopped. `bad` is the fault of one of the last ones."""
+    """Publish events while the service is stopped. `bad` is the fault of one of the last ones.
+
+    With "rolls back", the database ends the transaction, and the handler catches the error. That fault, "no table" and
+    "no column" pass after a few attempts, whose number differs between replicas.
+    """
 
     count: int
-    bad: Literal["fails", "fails once", "locked once", "kills"] | None = None
+    bad: Literal["fails", "fails once", "locked once", "kills", "rolls back", "no table", "no column"] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,24 +150,42 @@ class SecondId(_Printed):
     """Start another id with the same group and topics, and the opposite filter."""
 
 
-Step = Publish | Serve | Reset | Consume | Job | Deploy | Fix | Replay | SecondId
+@dataclass(frozen=True, kw_only=True)
+class At(_Printed):
+    """Take the next steps at this replica, if it exists."""
+
+    replica: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewReplica(_Printed):
+    """Add a replica, from a dump of the current one or on an empty database, and take the next steps there."""
+
+    from_dump: bool
+    batch_size: int | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Expire(_Printed):
+    """Let all replicas catch up. Retention then deletes what was published or stamped before that."""
+
+    records: Literal["events", "stamps"]
+
+
+Step = Publish | Serve | Reset | Consume | Job | Deploy | Fix | Replay | SecondId | At | NewReplica | Expire
+
+
+def has_replicas(seed: int) -> bool:
+    """Return whether the life of a seed has several replicas. Those have no resets and no consumer group."""
+    return seed % 4 == 3
 
 
 def draw(seed: int) -> tuple[Service, list[Step]]:
     """Return a service and its life. The life ends with a process that catches up."""
     rng = random.Random(seed)
-    service = _service(str(seed), {})
-
-    def serve(**given: object) -> Serve:
-        end = rng.choice([None, None, "stop", "kill in handler", "kill in request"])
-        drawn = {
-            "end": end,
-            "after": 0 if end is None else rng.randint(1, 60 if end == "kill in request" else 10),
-            "load": rng.choice([0, 3, 12]),
-            "toggles_job": rng.random() < 0.15,
-            "remedy": rng.choice(["skip", "skip", "fix", None]),
-        }
-        return Serve(**drawn | given)
+    if has_replicas(seed):
+        return _draw_replicas(rng)
+    service, serve = _service(str(seed), {}), partial(_serve, rng)
 
     def publish() -> Publish:
         return Publish(
@@ -171,9 +195,7 @@ def draw(seed: int) -> tuple[Service, list[Step]]:
     def reset() -> Reset:
         return Reset(to=rng.choice(["earliest", "now", *(round(rng.random(), 2) for _ in range(3))]))
 
-    def deploy() -> Deploy:
-        kept = {name: value for name, value in asdict(service).items() if name not in _DEPLOYED}
-        return Deploy(service=_service(str(rng.random()), kept))
+    deploy = partial(_deploy, rng, service)
 
     def rollback() -> list[Step]:
         return [Publish(count=rng.randint(1, 12)), Consume(most=rng.choice([1, 3, 1_000]))]
@@ -200,6 +222,73 @@ def draw(seed: int) -> tuple[Service, list[Step]]:
     for _ in range(rng.randint(3, 8)):
         steps += rng.choice(episodes)()
     return service, [*steps, serve(end=None, after=0, remedy="skip")]
+
+
+def _draw_replicas(rng: random.Random) -> tuple[Service, list[Step]]:
+    """Every replica gets the same bad events, and its operator skips them. So the replicas must end up equal."""
+    store = rng.choice(["SqlitePositions", "SqlAlchemyPositions"])
+    service = _service(str(rng.random()), {"loop": "run", "positions": store, "group_id": None})
+    serve = partial(_serve, rng, remedy="skip")
+    faults = [None, "locked once", "fails", "fails", "kills", "rolls back", "rolls back", "no table", "no column"]
+    if service.retry:
+        faults.append("fails once")
+
+    def publish() -> Publish:
+        return Publish(count=rng.randint(1, 12), bad=rng.choice(faults))
+
+    def anywhere() -> At:
+        return At(replica=rng.choice([0, 0, 1, 1, 2, 3]))
+
+    def everywhere() -> list[Step]:
+        return [At(replica=0), serve(end=None), At(replica=1), serve(end=None)]
+
+    def kill() -> Serve:
+        return serve(end="kill in handler", after=rng.randint(1, 8))
+
+    def new(*, from_dump: bool) -> NewReplica:
+        return NewReplica(from_dump=from_dump, batch_size=rng.choice(DRAWN["batch_size"]))
+
+    def expire() -> Expire:
+        return Expire(records=rng.choice(["events", "stamps"]))
+
+    episodes = [
+        lambda: [publish(), anywhere(), serve()],
+        lambda: [publish(), publish(), *everywhere()],
+        lambda: [Publish(count=60, bad=rng.choice(faults)), anywhere(), kill(), kill()],
+        lambda: [anywhere(), _deploy(rng, service), publish(), serve()],
+        lambda: [Job(runs=rng.random() < 0.3), publish(), anywhere(), serve()],
+        lambda: [publish(), anywhere(), kill(), new(from_dump=True), serve()],
+        lambda: [new(from_dump=False), serve()],
+        lambda: [expire(), new(from_dump=False), anywhere(), new(from_dump=True), serve()],
+    ]
+    if service.park:
+        episodes += [
+            lambda: [Publish(count=3, bad="fails"), *everywhere(), Replay()],
+            lambda: [Publish(count=3, bad="fails"), anywhere(), serve(), Replay(), *everywhere(), Replay()],
+        ]
+
+    other_limit = rng.choice([limit for limit in DRAWN["batch_size"] if limit != service.batch_size])
+    steps = [publish(), serve(), NewReplica(from_dump=False, batch_size=other_limit), publish(), serve()]
+    for _ in range(rng.randint(3, 5)):
+        steps += rng.choice(episodes)()
+    return service, steps
+
+
+def _serve(rng: random.Random, **given: object) -> Serve:
+    end = rng.choice([None, None, "stop", "kill in handler", "kill in request"])
+    drawn = {
+        "end": end,
+        "after": 0 if end is None else rng.randint(1, 60 if end == "kill in request" else 10),
+        "load": rng.choice([0, 3, 12]),
+        "toggles_job": rng.random() < 0.15,
+        "remedy": rng.choice(["skip", "skip", "fix", None]),
+    }
+    return Serve(**drawn | given)
+
+
+def _deploy(rng: random.Random, service: Service) -> Deploy:
+    kept = {name: value for name, value in asdict(service).items() if name not in _DEPLOYED}
+    return Deploy(service=_service(str(rng.random()), kept))
 
 
 def _service(seed: str, kept: dict[str, object]) -> Service:

@@ -10,7 +10,7 @@ import sqlite3
 import threading
 import time
 from collections import Counter
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import sqlalchemy
 from waiting import BOUND_S
@@ -25,6 +25,11 @@ from totalorder.testing.kafka import SimCrash
 _STALL_S, _STALL_CPU_S = 90.0, 2.0
 """A process has stalled if it calls no handler for both times. Simulated time passes while a thread awaits the CPU."""
 _INSERT = "INSERT INTO effects VALUES (?, ?)"
+_BOOK = """
+INSERT INTO ledger SELECT :number, :key,
+    (31 * coalesce((SELECT balance FROM ledger WHERE key = :key ORDER BY rowid DESC LIMIT 1), 0) + :number) % 1000003
+"""
+_NOT_MIGRATED = {"no table": "SELECT number FROM added", "no column": "SELECT added FROM ledger"}
 
 
 class BadEvent(Exception):
@@ -57,6 +62,7 @@ class Process:
         fatal: The event that killed it.
         writes: Its writes to Kafka, by topic.
         is_stalled: Whether it had to be stopped although events were pending.
+        has_rolled_back: Whether the database has ended a transaction under the handler.
     """
 
     def __init__(self, domain: LifeDomain, service: Service, step: Serve) -> None:
@@ -64,7 +70,7 @@ class Process:
         self.error: Exception | None = None
         self.fatal: int | None = None
         self.writes: Counter[str] = Counter()
-        self.is_killed = self.is_stalled = self.has_started = False
+        self.is_killed = self.is_stalled = self.has_started = self.has_rolled_back = False
         self.calls = 0
 
         self._subscriber = None
@@ -118,7 +124,8 @@ class Process:
     def _settings(self) -> dict[str, object]:
         service, domain = self._service, self.domain
         settings = {name: getattr(service, name) for name in DRAWN if name not in OF_RUN}
-        settings |= domain.settings("s", _Client(self)) | {"initial": "earliest", "positions": self._store()}
+        settings |= domain.settings(domain.replica.id, _Client(self))
+        settings |= {"initial": domain.replica.initial, "positions": self._store()}
         settings["topics"] = None if service.pattern else ["a", "b"]
         if service.standby:  # it opens its own clients
             return settings | {"transport": None}
@@ -193,7 +200,7 @@ class Process:
         if hasattr(connection, "produce"):  # before any failure, which must roll it back
             connection.produce("effects", json.dumps(effect))
         elif connection is not None:
-            getattr(connection, "exec_driver_sql", connection.execute)(_INSERT, tuple(effect))
+            self._write(getattr(connection, "exec_driver_sql", connection.execute), effect, fault)
 
         with self.domain.lock:
             self._called_at = self.domain.now, time.process_time()
@@ -217,6 +224,25 @@ class Process:
             elif self._step.end == "kill in handler" and self.calls >= self._step.after:
                 self._kill()
                 raise SimCrash
+
+    def _write(self, execute, effect: Effect, fault: str | None) -> None:
+        """Write before and after the database's fault. Neither write may outlast a rollback."""
+        execute(_INSERT, tuple(effect))
+        if fault == "rolls back" and self._trips(effect.number, most=2):
+            self.has_rolled_back = True
+            with suppress(sqlite3.IntegrityError, sqlalchemy.exc.IntegrityError):
+                execute("INSERT INTO forbidden VALUES (1)")
+        if fault in _NOT_MIGRATED and self._trips(effect.number, most=5):
+            execute(_NOT_MIGRATED[fault])
+        execute(_BOOK, {"number": effect.number, "key": self._model.events[effect.number].key})
+
+    def _trips(self, number: int, *, most: int) -> bool:
+        """Count an attempt, and return whether the event's fault is still there at this replica."""
+        domain = self.domain
+        with domain.lock:
+            self._called_at = domain.now, time.process_time()
+            domain.replica.trips[number] += 1
+            return domain.replica.trips[number] <= (number + domain.replicas.index(domain.replica)) % (most + 1)
 
     # --- what happens around it, under the domain's lock --------------------------------------------------------------
 

@@ -7,19 +7,26 @@ import logging
 import sys
 import time
 import traceback
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from itertools import count
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parents[1])
 
-from service_life.life import live
-from service_life.plan import draw
+import pytest
+
+from service_life.domain import LifeDomain
+from service_life.life import Life
+from service_life.plan import Service, Step, draw, has_replicas
+from service_life.replicas import Replicas
 from totalorder.sequencer.wire import invariants
 
-_AUDITS_EVERY = 10
+_MEMORY = Path("/dev/shm")
+_AUDITED = (0, 3, 10)
+"""The seeds out of every 20 whose lives must pass the audits."""
 _SHRINK_S, _HANG_S = 20.0, 600.0
 
 
@@ -42,12 +49,27 @@ class Failure(NamedTuple):
         return "\n".join([*self.lines, f"{type(self.error).__name__}: {self.error}", f"To reproduce it: {command}"])
 
 
+def live(seed: int, service: Service, steps: Sequence[Step], *, audits: bool, log: Callable[[str], object]) -> None:
+    """Run one life. Raises Violation, or an error that the product must not raise."""
+    with (
+        pytest.MonkeyPatch.context() as monkeypatch,
+        TemporaryDirectory(prefix="life", dir=_MEMORY if _MEMORY.is_dir() else None) as folder,
+    ):
+        kind = Replicas if has_replicas(seed) else Life
+        life = kind(LifeDomain(monkeypatch, seed, service, Path(folder)), service, log)
+        log(str(service))
+        for step in steps:
+            log(str(step))
+            life.take(step)
+        life.finish(audits=audits)
+
+
 def attempt(seed: int, without: Collection[int] = ()) -> Failure | None:
     """Run the life of a seed."""
     (service, steps), lines = draw(seed), []
     steps = [step for at, step in enumerate(steps) if at not in without]
     try:
-        live(seed, service, steps, audits=seed % _AUDITS_EVERY == 0, log=lines.append)
+        live(seed, service, steps, audits=seed % 20 in _AUDITED, log=lines.append)
     except Exception as error:
         return Failure(seed, frozenset(without), error, lines)
     return None
