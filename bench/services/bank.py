@@ -21,7 +21,8 @@ from totalorder.bench.harness.topics import create_topics
 from totalorder.bench.services.plan import Figures, Measured, Row, ServicesPlan
 from totalorder.bench.services.stores import Stores, database_of
 from totalorder.bench.services.transfers import ACCOUNTS
-from totalorder.errors import EnvironmentProblem, Error
+from totalorder.errors import Error
+from totalorder.extras import missing_extra
 from totalorder.local.broker import HOST, free_port
 
 DOMAIN, TOPICS = "bank", ("deposits", "transfers")
@@ -37,10 +38,7 @@ Payment = dict[str, Any]
 def check_available() -> None:
     """Raises EnvironmentProblem unless the bank's packages are installed."""
     if not all(map(find_spec, ("fastapi", "uvicorn"))):
-        raise EnvironmentProblem(
-            "The part bank needs FastAPI and uvicorn",
-            remedy="Run it in a checkout after `make setup`, or add --only backlog,live,restart",
-        )
+        raise missing_extra("bench", "The part bank")
 
 
 def measure(deployment: Deployment, stores: Stores, plan: ServicesPlan, rows: Sequence[Row]) -> Iterator[Measured]:
