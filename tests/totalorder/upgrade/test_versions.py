@@ -59,6 +59,7 @@ RELEASED["0.7.0"] = RELEASED["0.6.0"] | {
 }
 RELEASED["0.8.0"] = RELEASED["0.7.0"]
 RELEASED["0.9.0"] = RELEASED["0.8.0"]
+RELEASED["0.10.0"] = RELEASED["0.9.0"]
 
 
 def in_code():
