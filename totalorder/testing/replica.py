@@ -1,10 +1,10 @@
 """Runs a handler on some events under one schedule, with a new database and a new MemoryDomain."""
 
 import inspect
-import sqlite3
 import tempfile
+import threading
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,25 +14,16 @@ from totalorder.subscriber.event import Event
 from totalorder.subscriber.handlers.host import Item
 from totalorder.subscriber.handlers.keys import KeyReader, KeysOf
 from totalorder.subscriber.handlers.policy import Retry
+from totalorder.subscriber.positions.sqlite import SqlitePositions
 from totalorder.subscriber.positions.store import PositionStore
+from totalorder.testing.clock import shiftable, shifted
+from totalorder.testing.databases import reversing_results, skip_an_id
 from totalorder.testing.domain import MemoryDomain
 from totalorder.testing.schedules import Schedule
 
 _DEAD_LETTERS = "check.parked"
-_TABLES = """
-SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT GLOB 'totalorder_*' AND name NOT GLOB 'sqlite_*'
-"""
-
-
-def sqlite_rows(path: Path) -> list[tuple[Any, ...]]:
-    """Return the rows of the application's tables, each with the name of its table first."""
-    with closing(sqlite3.connect(path)) as connection:
-        rows = [
-            (table, *row)
-            for (table,) in connection.execute(_TABLES).fetchall()
-            for row in connection.execute('SELECT * FROM "{}"'.format(table.replace('"', '""')))  # noqa: S608
-        ]
-    return sorted(rows, key=repr)
+_ONE_AT_A_TIME = threading.RLock()
+"""Held during a run, because it replaces functions of the whole process."""
 
 
 class Outcome(NamedTuple):
@@ -41,6 +32,14 @@ class Outcome(NamedTuple):
     state: object
     parked: list[int]
     order: list[int]
+    first_error: str | None
+    """The error of the first parked event."""
+    is_in_file: bool
+    """Whether the store has used the path that it was given."""
+
+    def agrees_with(self, other: "Outcome") -> bool:
+        """Return whether two replicas have the same state and parked events."""
+        return (self.state, self.parked) == (other.state, other.parked)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,9 +59,21 @@ class Service:
         """Handle the events with these indexes. Raises what `run` raises."""
         with tempfile.TemporaryDirectory(prefix="totalorder-check-") as folder, MemoryDomain() as domain:
             path = Path(folder, "service.db")
-            replica = _Replica(self, domain, self.store(path), indexes, schedule)
-            replica.serve()
-            return Outcome(self.state(path), replica.parked(), replica.order)
+            with _ONE_AT_A_TIME, ExitStack() as patches:
+                if schedule.clock is not None:
+                    patches.enter_context(shiftable())
+                if schedule.reverses_results:
+                    patches.enter_context(reversing_results(path))
+                store = self.store(path)
+                # SqlitePositions stands in for no other database, and SQLite reuses the id of a rolled-back row.
+                if schedule.skips_ids and path.exists() and not isinstance(store, SqlitePositions):
+                    skip_an_id(path)
+                replica = _Replica(self, domain, store, indexes, schedule)
+                replica.serve()
+
+            first_error = next((one.about.error for one in domain.parked(_DEAD_LETTERS)), None)
+            is_in_file = path.exists()
+            return Outcome(self.state(path), replica.parked(), replica.order, first_error, is_in_file)
 
 
 class _Replica:
@@ -73,6 +84,7 @@ class _Replica:
     ) -> None:
         self._service, self._domain, self._store = service, domain, store
         self._batch_size, self._crashes = schedule.batch_size, set(schedule.crashes)
+        self._clock = schedule.clock
         self._has_crashed = False
         self._topics = sorted({event.topic for event in service.events})
         self._indexes: dict[tuple[str, int], int] = {}
@@ -123,7 +135,8 @@ class _Replica:
     def _main(self) -> None:
         def handle(event: Event, connection: Any) -> object:
             index, chosen = self._substitute(event)
-            result = self._service.handler(chosen, connection)
+            with shifted(self._clock, self._service.events[index].timestamp_ms):
+                result = self._service.handler(chosen, connection)
             self._crash_after(index)
             return result
 
@@ -133,7 +146,8 @@ class _Replica:
     async def _main_async(self) -> None:
         async def handle(event: Event, connection: Any) -> None:
             index, chosen = self._substitute(event)
-            await self._service.handler(chosen, connection)
+            with shifted(self._clock, self._service.events[index].timestamp_ms):
+                await self._service.handler(chosen, connection)
             self._crash_after(index)
 
         async with AsyncSubscriber(self._topics, positions=self._store, **self._settings("check")) as subscriber:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from totalorder.subscriber.handlers.scheduler import Job, Keys, Scheduler
+from totalorder.testing.clock import Clock
 
 _BATCH_SIZES = (None, 2, 3, 100)
 _CRASHES = 2
@@ -23,6 +24,11 @@ class Schedule:
     """Of the handlers that may run at the same time, the one with the lowest rank commits first."""
     crashes: frozenset[int] = frozenset()
     """The events after whose first handler the process dies, before it commits."""
+    clock: Clock | None = None
+    reverses_results: bool = False
+    """Whether a query without ORDER BY returns its rows in the opposite order."""
+    skips_ids: bool = False
+    """Whether a rollback has used up a generated id of each table."""
 
     @classmethod
     def drawn(cls, seed: int, events: int, *, is_concurrent: bool) -> Self:
@@ -33,6 +39,9 @@ class Schedule:
             batch_size=_BATCH_SIZES[seed % len(_BATCH_SIZES)],
             ranks=ranks if is_concurrent else None,
             crashes=frozenset(rng.sample(range(events), min(events, _CRASHES))),
+            clock="later" if seed % 2 else "event",
+            reverses_results=True,
+            skips_ids=True,
         )
 
     def order(self, indexes: Sequence[int], keys: Sequence[Keys]) -> list[int]:

@@ -3,10 +3,17 @@
 import json
 import random
 import sqlite3
+import subprocess
+import sys
+import threading
+import time
 from contextlib import closing
+from datetime import UTC, date, datetime
 from itertools import combinations
+from time import time as seconds
 
 import pytest
+import sqlalchemy
 from hypothesis import given, strategies as st
 
 import totalorder as to
@@ -47,7 +54,8 @@ def only_target(event):
 
 
 def check(handler=book, events=PAYMENTS, **options):
-    check_handler(handler, events, **{"store": new_store, "deserializer": lambda e: json.loads(e.value)} | options)
+    defaults = {"store": new_store, "deserializer": lambda e: json.loads(e.value), "hash_seeds": ()}
+    check_handler(handler, events, **defaults | options)
 
 
 def differences(*arguments, **options):
@@ -100,6 +108,132 @@ def test_a_failure_that_depends_on_the_order_is_found(park, text):
     error = differences(handler, keys=only_target, park=park, state=lambda _: None)
     assert error.events == [PAYMENTS[1], PAYMENTS[3]]
     assert text in error.what
+
+
+def writing(value_of):
+    return lambda event, connection: connection.execute(_ADD, (str(value_of(event, connection)), 1))
+
+
+CLOCKS = {
+    "today": lambda event: date.today(),  # noqa: DTZ011
+    "year": lambda event: datetime.now(UTC).year,
+    "imported name": lambda event: seconds() // 86_400,
+    "formatted": lambda event: time.strftime("%Y-%m"),
+    "older than an hour": lambda event: time.time() - event.timestamp_ms / 1000 > 3_600,
+    "younger than a century": lambda event: time.time_ns() / 1e6 - event.timestamp_ms < 100 * 365 * 86_400_000,
+}
+
+
+@pytest.mark.parametrize("clock", CLOCKS.values(), ids=CLOCKS)
+def test_a_write_that_depends_on_the_clock_is_found(clock):
+    originals = time.time, vars(datetime)["now"]
+    error = differences(writing(lambda event, _: clock(event)), events=PAYMENTS[:1])
+    assert "The second replica's clock" in error.what
+    assert "event.timestamp_ms" in error.remedy
+    assert (time.time, vars(datetime)["now"]) == originals
+
+
+def test_a_limit_without_an_order_is_found():
+    def handler(order):
+        def handle(event, connection):
+            book(event, connection)
+            connection.execute(_ADD, connection.execute(f"SELECT name, 1 FROM accounts {order} LIMIT 1").fetchone())
+
+        return handle
+
+    error = differences(handler(""), events=PAYMENTS[:2])
+    assert "ORDER BY" in error.remedy
+    check(handler("ORDER BY name"), events=PAYMENTS[:2], seeds=range(4))
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        "id INTEGER NOT NULL, n, PRIMARY KEY (id)",
+        "id integer primary key autoincrement, n",
+        "id INTEGER PRIMARY KEY, n",
+    ],
+)
+def test_a_generated_id_is_found_unless_the_database_is_sqlite(columns):
+    def store(kind):
+        def new(path):
+            with closing(sqlite3.connect(path)) as connection:
+                connection.execute(f"CREATE TABLE lines ({columns})")
+            return kind(path)
+
+        return new
+
+    def inserting(statement):
+        return lambda event, connection: connection.execute(sqlalchemy.text(statement), {"n": event.payload["amount"]})
+
+    stand_in = store(lambda path: to.SqlAlchemyPositions(sqlalchemy.create_engine(f"sqlite:///{path}")))
+    options = {"events": PAYMENTS[:1], "seeds": range(2)}
+    error = differences(inserting("INSERT INTO lines (n) VALUES (:n)"), store=stand_in, **options)
+    assert "rolled back" in error.what
+    check(inserting("INSERT INTO lines VALUES (:n, :n)"), store=stand_in, **options)
+    own = store(to.SqlitePositions)
+    check(lambda event, connection: connection.execute("INSERT INTO lines (n) VALUES (1)"), store=own, **options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "value_of", [lambda event, _: hash(event.topic) % 1000, lambda *_: next(iter({"ann", "bob"}))], ids=["hash", "set"]
+)
+def test_a_write_that_depends_on_the_hash_seed_is_found(value_of):
+    error = differences(writing(value_of), seeds=[0], hash_seeds=range(1, 5))
+    assert "PYTHONHASHSEED" in error.what
+    assert "sort" in error.remedy
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("error")
+def test_a_correct_bank_passes_in_other_processes():
+    check(keys=rows, seeds=[0], hash_seeds=range(1, 5))
+
+
+@pytest.mark.slow
+def test_a_script_is_checked_in_other_processes_without_running_again(tmp_path):
+    script = """
+import sqlite3
+import totalorder as to
+from totalorder.testing import check_handler, make_event
+
+def store(path):
+    sqlite3.connect(path).execute("CREATE TABLE shards (n)")
+    return to.SqlitePositions(path)
+
+def shard(event, depth=2):
+    return shard(event, depth - 1) if depth else hash(event.value)
+
+def handle(event, connection):
+    connection.execute("INSERT INTO shards VALUES (?)", (shard(event),))
+
+open(__file__ + ".runs", "a").write("run")
+check_handler(handle, [make_event("orders", "apple")], store=store, seeds=[0])
+"""
+    (tmp_path / "main.py").write_text(script)
+    ended = subprocess.run([sys.executable, tmp_path / "main.py"], capture_output=True, text=True, check=False)
+    assert "Replicas differ with PYTHONHASHSEED=1 and 2" in ended.stderr
+    assert (tmp_path / "main.py.runs").read_text() == "run"
+
+
+def test_no_process_is_started_for_another_database(tmp_path):
+    def store(path):
+        return new_store(tmp_path / path.parent.name)
+
+    with pytest.warns(UserWarning, match="only with a store in the SQLite file"):
+        check(store=store, state=lambda _: None, seeds=[0], hash_seeds=[1])
+
+
+def test_a_check_without_other_hash_seeds_warns():
+    lock = threading.Lock()
+    with pytest.warns(UserWarning, match="has not varied the hash seed.*lock"):
+        check(lambda *arguments: lock and book(*arguments), seeds=[0], hash_seeds=range(1, 5))
+
+
+def test_a_handler_that_parks_everything_fails():
+    with pytest.raises(to.HandlerFailed, match=r"parks every event.*ZeroDivisionError"):
+        check(lambda event, connection: 1 / 0, park=True, state=lambda _: None)
 
 
 def test_nothing_passes_unseen():

@@ -8,6 +8,7 @@ from typing import Any
 
 from totalorder.cli.options import printable
 from totalorder.cli.subscribe import bytes_field
+from totalorder.sequencer.wire.receipts import REJECTED
 from totalorder.sinks.trace.timeline import Coverage, Delivery, EventTrace, SubscriberTrace, Trace
 from totalorder.text import utc_text
 
@@ -65,9 +66,8 @@ def _event_lines(event: EventTrace) -> Iterator[str]:
     untimed = []
     for subscriber in event.subscribers:
         name = _text(subscriber.subscriber)
-        for delivery in subscriber.deliveries:
-            if not delivery.inferred:
-                timed.append((delivery.time_ms, f"{name}: {_delivery_text(delivery)}"))
+        reported = (delivery for delivery in subscriber.deliveries if not delivery.inferred)
+        timed += ((delivery.time_ms, f"{name}: {_delivery_text(delivery)}") for delivery in reported)
         if subscriber.state in _STATES:
             untimed.append(f"{name}: {_state_text(subscriber)}")
 
@@ -82,6 +82,8 @@ def _event_lines(event: EventTrace) -> Iterator[str]:
 def _delivery_text(delivery: Delivery) -> str:
     if delivery.is_reset:
         return "skipped by a reset"
+    if delivery.outcome == "acknowledged" and (delivery.error or "").startswith(REJECTED):
+        return f"rejected ({_text((delivery.error or '').removeprefix(REJECTED))})"
     text = _OUTCOMES.get(delivery.outcome) or _text(delivery.outcome or "")
     if delivery.tag in ("lost", "lost again"):
         text = "got a loss notice instead"
