@@ -29,6 +29,7 @@ if TYPE_CHECKING:
         Defect as Defect,
         EnvironmentProblem as EnvironmentProblem,
         Error as Error,
+        EventRejected as EventRejected,
         EventsLost as EventsLost,
         Fenced as Fenced,
         ForeignEvent as ForeignEvent,
@@ -36,9 +37,11 @@ if TYPE_CHECKING:
         HistoryLost as HistoryLost,
         LimitExceeded as LimitExceeded,
         NotCommitted as NotCommitted,
+        OutcomeUnknown as OutcomeUnknown,
         PayloadError as PayloadError,
         PreflightFailed as PreflightFailed,
         Rejected as Rejected,
+        RequestConflict as RequestConflict,
         SequencerUnavailable as SequencerUnavailable,
         SettingsError as SettingsError,
         StateError as StateError,
@@ -58,6 +61,8 @@ if TYPE_CHECKING:
         RelayReader as RelayReader,
         RelayUnavailable as RelayUnavailable,
     )
+    from totalorder.service.service import Service as Service
+    from totalorder.service.state import State as State
     from totalorder.sites.core.position import FederationPosition as FederationPosition
     from totalorder.sites.events import SiteEvent as SiteEvent, SiteLost as SiteLost
     from totalorder.sites.federation import Federation as Federation
@@ -89,7 +94,7 @@ if TYPE_CHECKING:
     )
     from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions as SqlAlchemyPositions
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 _ERRORS = (
     "AlreadyDone",
@@ -98,6 +103,7 @@ _ERRORS = (
     "Defect",
     "EnvironmentProblem",
     "Error",
+    "EventRejected",
     "EventsLost",
     "Fenced",
     "ForeignEvent",
@@ -105,9 +111,11 @@ _ERRORS = (
     "HistoryLost",
     "LimitExceeded",
     "NotCommitted",
+    "OutcomeUnknown",
     "PayloadError",
     "PreflightFailed",
     "Rejected",
+    "RequestConflict",
     "SequencerUnavailable",
     "SettingsError",
     "StateError",
@@ -121,6 +129,8 @@ _OF_EXTRAS = {
     **dict.fromkeys(("KafkaPositions", "KafkaTransaction"), "totalorder.subscriber.positions.kafka"),
     "DjangoPositions": "totalorder.subscriber.positions.django",
     "SqlAlchemyPositions": "totalorder.subscriber.positions.sqlalchemy",
+    "Service": "totalorder.service.service",
+    "State": "totalorder.service.state",
     **dict.fromkeys(("AccessDenied", "AsyncRelayReader", "RelayReader", "RelayUnavailable"), "totalorder.relay"),
     **dict.fromkeys(("EdgeEvent", "EdgeGroup", "Missed", "Place", "Uplink"), "totalorder.edge"),
 }

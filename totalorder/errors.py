@@ -172,3 +172,36 @@ class PayloadError(Error):
 
 class LimitExceeded(Error):
     """A size or a count exceeds one of totalorder's limits."""
+
+
+class EventRejected(Error):
+    """A service has rejected an event and dropped its changes, on every replica alike.
+
+    A handler raises it to reject its event, and `Service.submit` raises it to the caller.
+
+    Attributes:
+        reason: Why. A caller gets its first 1,000 characters.
+        kind: The name of the class that the handler has raised, or "MalformedPayload", "ConstraintViolated" or
+            "ResultTooLarge". Receipts record it.
+    """
+
+    def __init__(self, reason: str, *, kind: str = "") -> None:
+        super().__init__(str(reason))
+        self.reason = str(reason)
+        self.kind = kind or type(self).__name__
+
+
+class RequestConflict(EventRejected):
+    """A request has the id of an earlier one, but another topic or payload. It has no effect."""
+
+
+class OutcomeUnknown(Error):
+    """`Service.submit` has no result yet, and the request may still take effect. Repeat it with the same id.
+
+    Attributes:
+        id: The request's id.
+    """
+
+    def __init__(self, what: str, *, remedy: str = "", id: str = "") -> None:  # noqa: A002
+        super().__init__(what, remedy=remedy)
+        self.id = id

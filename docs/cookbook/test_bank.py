@@ -1,46 +1,36 @@
 """Tests of bank.py that need no Kafka, Spark or Java.
 
-pip install pytest httpx2    # and the packages that bank.py names
+pip install pytest httpx2 fastapi sqlalchemy
 pytest test_bank.py
 """
 
 import importlib
-from contextlib import AbstractAsyncContextManager
 
 import bank
 import pytest
 from fastapi.testclient import TestClient
-from sqlalchemy import create_engine
-from sqlalchemy.ext.asyncio import create_async_engine
 
-import totalorder as to
-from totalorder.testing import check_handler, make_event
+from totalorder.testing import make_state
 
 pytest_plugins = ["totalorder.testing.plugin"]  # the fixture memory_domain
 
 
-class Producer(AbstractAsyncContextManager):
-    """Replaces the bank's Kafka producer."""
+def test_a_transfer_moves_money():
+    ann = bank.Account("ann", 10)
+    state = make_state(ann)
 
-    def __init__(self, domain):
-        self.domain = domain
+    result = bank.transfer(bank.Transfer(id="p1", source="ann", target="bob", amount=7), state)
 
-    async def send_and_wait(self, topic, value):
-        self.domain.publish(topic, value)
-
-    async def __aexit__(self, *error):
-        pass
+    assert result["status"] == "accepted"
+    assert (ann.balance, state.get(bank.Account, "bob").balance) == (3, 7)
 
 
 @pytest.fixture
 def app(memory_domain, monkeypatch, tmp_path):
-    memory_domain.create_dead_letter_topic("bank.parked")
     monkeypatch.setenv("KAFKA_SERVERS", memory_domain.bootstrap_servers)
     monkeypatch.setenv("DOMAIN", memory_domain.domain)
-    monkeypatch.setenv("DATABASE_URL", f"sqlite+aiosqlite:///{tmp_path}/bank.db")
-    importlib.reload(bank)  # it reads its settings when it is imported
-    monkeypatch.setattr(bank, "AIOKafkaProducer", lambda **_: Producer(memory_domain))
-    return bank.app
+    monkeypatch.setenv("DATABASE_URL", f"sqlite:///{tmp_path}/bank.db")
+    return importlib.reload(bank).app  # it reads its settings when it is imported
 
 
 def test_an_overdraft_is_rejected(app):
@@ -50,36 +40,21 @@ def test_an_overdraft_is_rejected(app):
             transfer = {"id": payment, "source": "ann", "target": "bob", "amount": 7}
             assert client.post("/transfers", json=transfer).json()["status"] == status
         assert client.get("/accounts/ann").json()["balance"] == 3
+        assert client.get("/payments/p3").json()["status"] == "rejected"
+
+
+def test_a_repeated_request_pays_once(app):
+    with TestClient(app) as client:
+        for amount, status_code in ((10, 200), (10, 200), (99, 409)):
+            response = client.post("/deposits", json={"id": "p1", "target": "ann", "amount": amount})
+            assert response.status_code == status_code
+        assert client.get("/accounts/ann").json()["balance"] == 10
 
 
 def test_a_restart_applies_the_missed_payments_once(app, memory_domain):
     with TestClient(app) as client:
         client.post("/deposits", json={"id": "p1", "target": "ann", "amount": 10})
+    memory_domain.publish("deposits", "no payment")
     memory_domain.publish("deposits", {"id": "p2", "target": "ann", "amount": 5})
     with TestClient(app) as client:
         assert client.get("/accounts/ann").json()["balance"] == 15
-
-
-def test_an_unreadable_event_is_parked(app, memory_domain):
-    memory_domain.publish("deposits", "no payment")
-    with TestClient(app) as client:
-        assert client.post("/deposits", json={"id": "p1", "target": "ann", "amount": 10}).status_code == 200
-    assert [event.value for event in memory_domain.parked("bank.parked")] == [b"no payment"]
-
-
-def new_store(path):
-    bank.Base.metadata.create_all(create_engine(f"sqlite:///{path}"))
-    return to.SqlAlchemyPositions(create_async_engine(f"sqlite+aiosqlite:///{path}"))
-
-
-PAYMENTS = [
-    make_event("deposits", {"id": "p1", "target": "ann", "amount": 10}),
-    make_event("deposits", {"id": "p2", "target": "cid", "amount": 5}),
-    make_event("transfers", {"id": "p3", "source": "ann", "target": "bob", "amount": 7}),
-    make_event("transfers", {"id": "p4", "source": "ann", "target": "cid", "amount": 7}),
-    make_event("transfers", {"id": "p5", "source": "cid", "target": "dan", "amount": 1}),
-]
-
-
-def test_replicas_agree():
-    check_handler(bank.apply, PAYMENTS, store=new_store, keys=bank.rows, deserializer=bank.parse)

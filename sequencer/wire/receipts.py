@@ -63,6 +63,8 @@ COLUMNS = {
 """The columns and their NumPy and Arrow type names."""
 FLAGS = ("compacted", "out_of_order", "inferred", "before_grant")
 """The directory's keys that have one bit per row."""
+REJECTED = "rejected:"
+"""An `error` that starts with this is the kind of a service's rejection."""
 RUNS = ("outcome", "attempts", "error")
 """The directory's keys that have runs of equal values."""
 MAX_ATTEMPTS = 2**31 - 1

@@ -30,6 +30,8 @@ class MemoryClients(Protocol):
 
 DOMAINS: dict[str, Callable[[Any], MemoryClients]] = {}
 """For each open domain's address, a function from a Subscriber's Options to its clients. It may refuse the options."""
+PUBLISHERS: dict[str, Callable[..., int]] = {}
+"""For each such address, the domain's `publish`."""
 
 
 def memory_clients(options: Any) -> MemoryClients | None:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 class Kind(Enum):
     """A kind of consumer. Its asyncio class, if it has one, takes the same options."""
 
+    SERVICE = "Service"
     SUBSCRIBER = "Subscriber"
     READER = "Reader"
     FEDERATION_SUBSCRIBER = "Subscriber of a federation"
@@ -51,7 +52,8 @@ class Combination(NamedTuple):
 
 # --- groups of kinds --------------------------------------------------------------------------------------------------
 
-_ALL = frozenset(Kind)
+_ALL = frozenset(Kind) - {Kind.SERVICE}
+"""A Service's column is added at the end of the table."""
 _SUBSCRIBER = frozenset({Kind.SUBSCRIBER})
 _READER = frozenset({Kind.READER})
 _SITES_SUBSCRIBER = frozenset({Kind.FEDERATION_SUBSCRIBER})
@@ -134,7 +136,7 @@ def _in_file(remedy: str) -> Row:
 
 # --- the table --------------------------------------------------------------------------------------------------------
 
-OPTIONS: Mapping[str, Row] = {
+_OPTIONS: Mapping[str, Row] = {
     # What to read.
     "topics": Row(_ALL - _TRANSACTIONS, _transactions()),
     "pattern": Row(
@@ -213,6 +215,37 @@ OPTIONS: Mapping[str, Row] = {
 }
 FOR_TESTS = ("transport", "live_transport", "clock", "wall_clock", "nonce")
 
+_SERVICE_TAKES = (
+    *("topics", "live", "initial", "group_id", "export", "lease_s", "save_interval_s", "receipts", "control_key"),
+    *("domain", "bootstrap_servers", "kafka", "client", "federation", "home", "wait_for", "batch_size"),
+    *("start_timeout_s", "outage_timeout_s", "stalled_after_s", "max_buffered", "max_unconfirmed", "kafka_topics"),
+    *("on_granted", "on_change", "on_stalled"),
+)
+_SERVICE_REFUSES = {
+    **dict.fromkeys(("pattern", "where"), "It reads all events of its handlers' topics"),
+    **dict.fromkeys(("on_lost", "park", "retry"), "No replica may skip an event. Reject it in the handler instead"),
+    **dict.fromkeys(("max_wait_ms", "max_buffered_events"), "Replicas would get different orders"),
+    **dict.fromkeys(("concurrency", "keys"), "It applies whole batches in memory, which is faster"),
+    **dict.fromkeys(("positions", "standby"), "It keeps its position in `database`, and every worker is a standby"),
+    **dict.fromkeys(FOR_TESTS, "Test it with a MemoryDomain"),
+    "id": "Its id is its name and `replica`",
+    "start": "Use initial= for a new replica",
+    "deserializer": "Pass it to on()",
+    "signals": "Pass it to run()",
+}
+
+
+def _with_service(name: str, row: Row) -> Row:
+    if name in _SERVICE_TAKES:
+        return row._replace(takes=row.takes | {Kind.SERVICE})
+    if name in _SERVICE_REFUSES:
+        refusal = Refusal("A Service does not take the argument {option}", _SERVICE_REFUSES[name])
+        return row._replace(refused={**row.refused, Kind.SERVICE: refusal})
+    return row
+
+
+OPTIONS: Mapping[str, Row] = {name: _with_service(name, row) for name, row in _OPTIONS.items()}
+
 VALUES: Mapping[str, Row] = {
     "a point in the order": Row(_ALL - _CDC, _NO_POINT),
     "a time of publication": Row(
@@ -224,6 +257,9 @@ VALUES: Mapping[str, Row] = {
 """The values of `start`, `initial` and `until` that some kind refuses. A point is "now", a position or a time."""
 
 OWN_OPTIONS: Mapping[frozenset[Kind], tuple[str, ...]] = {
+    frozenset({Kind.SERVICE}): (
+        *("name", "models", "database", "replica", "create_tables", "keep_requests_s", "max_waiting", "collector"),
+    ),
     _RELAY: ("relays", "tls"),
     _TRANSACTIONS: ("tables", "also", "require_snapshot", "key_deserializer", "max_memory_bytes", "spill_dir"),
     _EXPORTS: (

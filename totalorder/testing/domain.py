@@ -15,7 +15,7 @@ from totalorder.kafka.topic_names import check_topic_name
 from totalorder.kafka.transport import Partition
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.dead_letter import ParkedEvent
-from totalorder.subscriber.in_memory import DOMAINS, SCHEME
+from totalorder.subscriber.in_memory import DOMAINS, PUBLISHERS, SCHEME
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.standby.forwarder import is_database
 from totalorder.subscriber.validation import check_count, check_name, check_seconds
@@ -81,10 +81,12 @@ class MemoryDomain:
             self._create(topic)
         self._cluster.sample()
         DOMAINS[self.bootstrap_servers] = self._connect
+        PUBLISHERS[self.bootstrap_servers] = self.publish
 
     def close(self) -> None:
         """Make the address invalid. Subscribers that are still open crash."""
         DOMAINS.pop(self.bootstrap_servers, None)
+        PUBLISHERS.pop(self.bootstrap_servers, None)
         self._crash()
 
     def __enter__(self) -> Self:

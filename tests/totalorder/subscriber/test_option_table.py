@@ -30,6 +30,8 @@ def options_of(kind):
     """Return the names that the kind's constructor or settings accept."""
     if kind in (Kind.SUBSCRIBER, Kind.FEDERATION_SUBSCRIBER):
         return arguments(to.Subscriber.__init__, to.Subscriber.run, to.AsyncSubscriber.run)
+    if kind is Kind.SERVICE:
+        return arguments(to.Service.__init__, to.Subscriber.__init__, to.Subscriber.run)
     if kind in (Kind.READER, Kind.FEDERATION_READER):
         return arguments(to.Reader.__init__)
     if kind is Kind.RELAY_READER:
@@ -89,6 +91,7 @@ def test_no_combination_is_hidden_by_an_earlier_one():
 
 SITES = {"federation": "missing.toml"}
 CONSTRUCTORS = {
+    Kind.SERVICE: partial(to.Service, "x", models=[], database="sqlite:///unused.db", domain="d"),
     Kind.SUBSCRIBER: partial(to.Subscriber, ["a"], id="x", domain="d"),
     Kind.READER: partial(to.Reader, ["a"], domain="d"),
     Kind.FEDERATION_SUBSCRIBER: partial(FederationSubscriber, ["a"], id="x", **SITES),

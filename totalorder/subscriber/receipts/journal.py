@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.limits import MAX_COUNT
-from totalorder.sequencer.wire.receipts import MAX_ATTEMPTS, MAX_ERROR_CHARS, Outcome
+from totalorder.sequencer.wire.receipts import MAX_ATTEMPTS, MAX_ERROR_CHARS, REJECTED, Outcome
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.receipts.step_log import StepLog
 
@@ -115,6 +115,10 @@ class DeliveryJournal:
         """Note that an attempt has failed. Only the error's class is kept, because its message may hold user data."""
         name = type(error).__name__[:MAX_ERROR_CHARS] or "?"
         self._update(number, outcome=Outcome.FAILED, attempts=min(attempt, MAX_ATTEMPTS), error=name)
+
+    def note_rejected(self, number: int, kind: str) -> None:
+        """Note that a service has rejected the event, and committed that."""
+        self._update(number, outcome=Outcome.ACKNOWLEDGED, error=f"{REJECTED}{ascii(kind)[1:-1]}"[:MAX_ERROR_CHARS])
 
     def note_parked(self, number: int) -> None:
         """Note that the event's dead-letter record is written."""

@@ -1,0 +1,320 @@
+"""Applies the events of one transaction, in their order.
+
+1. Parse the payloads, and load the rows that `prefetch` expects.
+2. Call each handler. A row that is not loaded costs a query.
+3. After such a miss, *dry runs* of the remaining events find their rows, which are then loaded together. A dry run gets
+   its own payload, ends at the first unknown row, and leaves nothing behind. So dry runs affect only speed.
+4. Write the changes.
+
+A rejection drops the event's changes. Any other error raises EventFailed, and the caller rolls back.
+"""
+
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from typing import Any, NoReturn
+
+from totalorder.errors import EventRejected
+from totalorder.service.handlers import Handler, encode_result, rejection_of
+from totalorder.service.prefetch import Prefetcher
+from totalorder.service.requests import LAST_ID, OwnTables, Request, RequestLog, digest_of, outcome_of, request_in
+from totalorder.service.rows.tables import Stored
+from totalorder.service.rows.workspace import Change, Rows, Workspace
+from totalorder.service.state import Interrupt, Run, State
+from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.event import Event
+from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
+
+MAX_S = 0.25
+"""A batch ends when its handlers have taken this long."""
+_CLOCK_EVERY = 32
+_MAX_ROUNDS = 8
+"""Rounds of dry runs in one batch."""
+_MIN_DRY_EVENTS = 2
+_LESSONS_PER_ROUND = 8
+_NO_HANDLER: Any = object()
+"""The payload of an event that an export has copied for other services."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program:
+    """The parts of a service that its batches share."""
+
+    id: str
+    handlers: Mapping[str, Handler]
+    own: OwnTables
+    prefetcher: Prefetcher = field(default_factory=Prefetcher)
+
+
+class EventFailed(Exception):
+    """The event at `index` has failed, and the transaction must roll back. The cause is the error."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__(index)
+        self.index = index
+
+
+class Batch(Run):
+    """One attempt at some events.
+
+    Attributes:
+        index: The event whose handler runs.
+        rejections: The rejected events, by index.
+    """
+
+    def __init__(self, program: Program, workspace: Workspace, events: EventBatch[Event]) -> None:
+        self._program = program
+        self._workspace = workspace
+        self._events = events
+        self._state = State(workspace, self)
+        self.index = 0
+        self.rejections: dict[int, EventRejected] = {}
+
+        self._topics = events.topic
+        self._values = events.value
+        self._requests = {
+            index: request
+            for index, headers in enumerate(events.headers)
+            if headers and (request := request_in(headers)) is not None
+        }
+        self._log: RequestLog | None = None
+        self._built: Sequence[Event] = ()
+
+        self._is_interrupted = False
+        self._failure: Exception | None = None
+        """The database's error that has interrupted the handler."""
+        self._misses: list[tuple[int, Rows, Any]] = []
+        self._rounds = 0
+        self._dry_ids = 0
+        """How many ids the dry runs of this round have taken."""
+
+    @property
+    def answered(self) -> Sequence[Stored]:
+        """The rows of the requests that were applied, rejected or repeated."""
+        return () if self._log is None else self._log.answered
+
+    def apply(self, first_rejection: EventRejected | None = None) -> int:
+        """Apply and write a prefix of the events, and return its length. Raises EventFailed or the database's error.
+
+        `first_rejection` rejects the first event, whose changes the database has refused.
+        """
+        payloads = self._parse_all()
+        if first_rejection is not None:
+            payloads[0] = first_rejection
+        self._prefetch(payloads)
+
+        count = self._call_handlers(payloads)
+        if self._log is None:
+            self._workspace.flush()
+        else:
+            self._log.finish()
+        return count
+
+    # --- payloads -----------------------------------------------------------------------------------------------------
+
+    def _parse_all(self) -> list[Any]:
+        """Return each event's payload or rejection. The list ends before an event that cannot be judged now."""
+        payloads = []
+        for index in range(len(self._topics)):
+            try:
+                payloads.append(self._parse(index))
+            except Exception as error:
+                if index == 0:
+                    raise EventFailed(0) from error
+                break
+        return payloads
+
+    def _parse(self, index: int) -> Any:
+        handler = self._program.handlers.get(self._topics[index])
+        if handler is None:
+            return _NO_HANDLER
+        try:
+            if handler.deserializer is not None:
+                return handler.deserializer(self._event_at(index))
+            value = self._values[index]
+            return handler.parse(b"null" if value is None else value)
+        except Exception as error:
+            if (rejection := handler.malformed(error)) is None:
+                raise
+            return rejection
+
+    def _event_at(self, index: int) -> Event:
+        self._built = self._built or list(self._events)
+        return self._built[index]
+
+    def _prefetch(self, payloads: Sequence[Any]) -> None:
+        if ids := [request.id for request in self._requests.values() if isinstance(request, Request)]:
+            self._log = RequestLog(self._workspace, self._program.own, ids)
+
+        by_topic: defaultdict[str, list[Any]] = defaultdict(list)
+        for topic, payload in zip(self._topics, payloads, strict=False):
+            by_topic[topic].append(payload)
+        self._program.prefetcher.load(self._workspace, by_topic)
+
+    # --- the real run -------------------------------------------------------------------------------------------------
+
+    def _call_handlers(self, payloads: Sequence[Any]) -> int:
+        handlers, topics, requests = self._program.handlers, self._topics, self._requests
+        workspace, misses = self._workspace, self._misses
+        call = self._call_traced if _is_tracing() else self._call
+        deadline = time.monotonic() + MAX_S
+
+        for index, payload in enumerate(payloads):
+            self.index = index
+            if payload is _NO_HANDLER:
+                continue
+            handler = handlers[topics[index]]
+            if index in requests:
+                self._apply_request(call, handler, payload, requests[index])
+            elif (rejection := call(handler, payload, False)) is not None:
+                assert isinstance(rejection, EventRejected), "only a request has a result"
+                self.rejections[index] = rejection
+
+            if workspace.must_commit or ((misses or index % _CLOCK_EVERY == 0) and time.monotonic() > deadline):
+                return index + 1
+            if misses:
+                began = time.monotonic()
+                self._find_rows(range(index + 1, len(payloads)))
+                deadline += time.monotonic() - began
+        return len(payloads)
+
+    def _apply_request(
+        self,
+        call: Callable[[Handler, Any, bool], Any],
+        handler: Handler,
+        payload: Any,
+        request: Request | EventRejected,
+    ) -> None:
+        index = self.index
+        if isinstance(request, EventRejected):
+            self.rejections[index] = request
+            return
+
+        assert self._log is not None, "the batch has a request"
+        digest = digest_of(self._topics[index], self._values[index])
+        if (first := self._log.find(request)) is None:
+            outcome = call(handler, payload, True)
+            self._log.record(request, digest, int(self._events.timestamp_ms[index]), outcome)
+        else:
+            outcome = outcome_of(first, digest)
+            self._log.answered.append(first)
+        if isinstance(outcome, EventRejected):
+            self.rejections[index] = outcome
+
+    def _call(self, handler: Handler, payload: Any, has_caller: bool) -> bytes | EventRejected | None:
+        """Call a handler, and keep or drop its changes. Returns its rejection, or for a caller its encoded result."""
+        if isinstance(payload, EventRejected):
+            return payload
+
+        state = self._state
+        outcome: bytes | EventRejected | None = None
+        changes: list[Change] | None = None
+        try:
+            result = handler.function(payload, state)
+            if has_caller:
+                outcome = encode_result(result)
+            changes = state._changes()
+        except Interrupt:
+            pass
+        except handler.rejects as error:
+            outcome = rejection_of(error)
+        except Exception as error:
+            if self._failure is None:
+                raise EventFailed(self.index) from error
+
+        if self._failure is not None:
+            raise self._failure
+        state._end(changes)
+        return outcome
+
+    def _call_traced(self, handler: Handler, payload: Any, has_caller: bool) -> bytes | EventRejected | None:
+        traced: AbstractContextManager[Any] = handler_span(self._event_at(self.index), id=self._program.id)
+        with traced as span:
+            outcome = self._call(handler, payload, has_caller)
+            if isinstance(outcome, EventRejected):
+                span.set_attribute("totalorder.rejection", outcome.kind)
+        return outcome
+
+    # --- dry runs -----------------------------------------------------------------------------------------------------
+
+    def _find_rows(self, remaining: Sequence[int]) -> None:
+        """Load the rows that the remaining events need, as far as dry runs find them."""
+        self._learn()
+        self._misses.clear()
+        while len(remaining) >= _MIN_DRY_EVENTS and self._rounds < _MAX_ROUNDS:
+            self._rounds += 1
+            remaining = self._run_dry(remaining)
+
+            keys: defaultdict[Rows, list[Any]] = defaultdict(list)
+            for _, rows, key in self._misses:
+                keys[rows].append(key)
+            for rows, own in keys.items():
+                self._workspace.load(rows, own)
+            self._learn()
+            self._misses.clear()
+
+    def _run_dry(self, indexes: Sequence[int]) -> list[int]:
+        """Call the handlers without effect. Returns the events that have ended at an unknown row."""
+        real_index, unfinished = self.index, []
+        self.is_dry, self._dry_ids = True, 0
+        deadline = time.monotonic() + MAX_S
+
+        for index in indexes:
+            self.index, self._is_interrupted = index, False
+            missed = len(self._misses)
+            try:
+                payload = self._parse(index)
+                if payload is not _NO_HANDLER and not isinstance(payload, EventRejected):
+                    self._program.handlers[self._topics[index]].function(payload, self._state)
+            except (Exception, Interrupt):  # noqa: S110 - the real run decides
+                pass
+            self._state._end(None)
+
+            if self._is_interrupted and len(self._misses) > missed:
+                unfinished.append(index)
+            if time.monotonic() > deadline:
+                break
+
+        self.index, self.is_dry = real_index, False
+        return unfinished
+
+    def _learn(self) -> None:
+        for index, rows, key in self._misses[:_LESSONS_PER_ROUND]:
+            self._program.prefetcher.learn(self._topics[index], self._parse(index), rows.table, key)
+
+    # --- Run ----------------------------------------------------------------------------------------------------------
+
+    def event(self) -> Event:
+        """See Run."""
+        return self._event_at(self.index)
+
+    def next_id(self, state: State) -> int:
+        """See Run. Dry runs count on, so that they find the keys of the rows that the real run will add."""
+        model = self._program.own.counters.model
+        counter: Any = state.get(model, LAST_ID) or state.add(model(name=LAST_ID, value=0))
+        if self.is_dry:
+            self._dry_ids += 1
+            return int(counter.value + self._dry_ids)
+        counter.value += 1
+        return int(counter.value)
+
+    def note_miss(self, rows: Rows, key: Any) -> None:
+        """See Run."""
+        self._misses.append((self.index, rows, key))
+
+    def interrupt(self, error: Exception | None = None) -> NoReturn:
+        """See Run."""
+        self._is_interrupted = True
+        self._failure = self._failure or error
+        raise Interrupt
+
+
+def _is_tracing() -> bool:
+    """Return whether the application records spans. FastAPI imports OpenTelemetry even if it does not."""
+    trace = sys.modules.get(TRACING_MODULE)
+    if trace is None:
+        return False
+    return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider | trace.NoOpTracerProvider)

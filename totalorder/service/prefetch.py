@@ -1,0 +1,77 @@
+"""Guesses which rows a batch needs from its payloads. A wrong guess costs only time.
+
+A key is usually a field of the payload. When a handler misses a row, this module looks for such a field. Later batches
+load that field's values at once, and then need no dry runs.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from totalorder.errors import Error
+from totalorder.service.rows.tables import Table
+from totalorder.service.rows.workspace import Workspace
+
+_MAX_GUESSES = 8
+"""For one topic. It bounds the rows that a field which matched by chance can make a batch load."""
+_MAX_FIELDS = 100
+Guess = tuple[type, tuple[str, ...]]
+"""A model, and the payload's field for each column of its key."""
+
+
+class Prefetcher:
+    """It lasts as long as the worker."""
+
+    def __init__(self) -> None:
+        self._guesses: defaultdict[str, list[Guess]] = defaultdict(list)
+
+    def learn(self, topic: str, payload: object, table: Table, key: Any) -> None:
+        """Note that the handler of this payload needed a key."""
+        guesses, fields = self._guesses[topic], _fields_of(payload)
+        if len(guesses) >= _MAX_GUESSES or len(fields) > _MAX_FIELDS:
+            return
+
+        parts = (key,) if table.key_name is not None else key
+        matches = [
+            [name for name, value in fields.items() if type(value) is type(part) and value == part] for part in parts
+        ]
+        if all(len(names) == 1 for names in matches):
+            guess = table.model, tuple(names[0] for names in matches)
+            if guess not in guesses:
+                guesses.append(guess)
+
+    def load(self, workspace: Workspace, payloads: Mapping[str, Sequence[object]]) -> None:
+        """Load the rows that the payloads of each topic probably need."""
+        keys: defaultdict[type, list[Any]] = defaultdict(list)
+        for topic, own in payloads.items():
+            for model, names in self._guesses[topic]:
+                keys[model] += _keys(workspace.tables[model], names, own)
+
+        for model, wanted in keys.items():
+            workspace.load(workspace.by_model[model], wanted)
+
+
+def _fields_of(payload: object) -> Mapping[str, Any]:
+    if isinstance(payload, dict):
+        return payload
+    names = getattr(payload, "__struct_fields__", None) or getattr(payload, "__dataclass_fields__", None)
+    return {name: getattr(payload, name) for name in names} if names else getattr(payload, "__dict__", {})
+
+
+def _column(payloads: Sequence[Any], name: str) -> list[Any]:
+    return [payload.get(name) if type(payload) is dict else getattr(payload, name, None) for payload in payloads]
+
+
+def _keys(table: Table, names: Sequence[str], payloads: Sequence[object]) -> list[Any]:
+    columns = [_column(payloads, name) for name in names]
+    if (key_type := table.key_type) is not None:
+        return [key for key in columns[0] if type(key) is key_type]
+    return list(_converted(table, columns[0] if table.key_name is not None else list(zip(*columns, strict=True))))
+
+
+def _converted(table: Table, given: Sequence[object]) -> Iterator[Any]:
+    for each in given:
+        with suppress(Error):
+            if (key := table.key_from(each)) is not None:
+                yield key

@@ -1,0 +1,5 @@
+"""The application's tables, as a service reads and writes them.
+
+`columns` and `tables` describe the models, and refuse what would let replicas differ. `catalog` does the same for the
+database's own schema. `workspace` holds the rows of one transaction, and `statements` and `queries` have its SQL.
+"""

@@ -1,0 +1,215 @@
+"""The rows of one transaction: those that were loaded, and the changes that are not written yet.
+
+Changes are normally *merged*: a row is written once, however many events have changed it. That would hide a step from
+a constraint or a trigger, so a change that the database checks is a `_Step`, and steps are written one by one, in
+order. The steps go first. A merged write has the row's newest values, so it never undoes one.
+
+Nothing is kept between transactions.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
+from typing import Any, NamedTuple
+
+from sqlalchemy import Connection, NestedTransaction
+
+from totalorder.errors import Error
+from totalorder.service.rows import queries, statements
+from totalorder.service.rows.catalog import Rules
+from totalorder.service.rows.columns import Unfit
+from totalorder.service.rows.queries import Query
+from totalorder.service.rows.tables import Stored, Table
+
+_MAX_SAVEPOINTS = 48
+"""PostgreSQL slows down when a transaction has more than 64."""
+
+
+class Rows:
+    """The part of a workspace for one table."""
+
+    __slots__ = ("known", "merged", "rules", "table")
+
+    def __init__(self, table: Table, rules: Rules) -> None:
+        self.table = table
+        self.rules = rules
+        self.known: dict[Any, Stored | None] = {}
+        """The current row of each key that was loaded or changed, or None if there is none."""
+        self.merged: dict[Any, Stored | None] = {}
+        """For each key with a merged change, a row if the database has one, and otherwise None."""
+
+
+Change = tuple[Rows, Any, Stored | None, Stored | None]
+"""A key, and its row before and after an event."""
+
+
+class _Step(NamedTuple):
+    table: Table
+    action: str
+    names: tuple[str, ...]
+    row: Stored
+
+
+class Workspace:
+    """Any method that uses the connection may raise the database's error. The transaction must then roll back."""
+
+    def __init__(self, connection: Connection, rules: Mapping[Table, Rules]) -> None:
+        self.connection = connection
+        self.by_model = {table.model: Rows(table, own) for table, own in rules.items()}
+        self.tables = {table.model: table for table in rules}
+        self.has_rules = any(own.is_checked for own in rules.values())
+        self.must_commit = False
+        """Whether the transaction must end after the current event."""
+        self._steps: list[_Step] = []
+        self._savepoints = 0
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    def rows_of(self, model: Any) -> Rows:
+        """Return the part of a model that `by_model` lacks. Only a test's workspace has one."""
+        name = getattr(model, "__name__", type(model).__name__)
+        raise Error(f"{name} is not among the service's models", remedy="Add it to `models`")
+
+    def prepare(self, statement: object) -> Query:
+        """See `queries.prepare`."""
+        return queries.prepare(statement, self.tables)
+
+    def load(self, rows: Rows, keys: Iterable[Any]) -> None:
+        """Make the keys known."""
+        table, known = rows.table, rows.known
+        missing = {key: None for key in keys if key not in known}
+        known.update(missing)
+        try:
+            if possible := _possible(table, list(missing)):
+                self._remember(rows, self._select(table, possible))
+        except BaseException:
+            for key in missing:
+                del known[key]
+            raise
+
+    def _select(self, table: Table, keys: Sequence[Any]) -> list[Stored]:
+        return statements.load(self.connection, table, keys)
+
+    def _remember(self, rows: Rows, found: Sequence[Stored]) -> list[Any]:
+        keys = list(map(rows.table.key_of, found))
+        rows.known.update(zip(keys, found, strict=True))
+        return keys
+
+    def query(self, query: Query) -> Sequence[Any]:
+        """Return a query's records, or the keys if it selects whole rows. Call `flush` first."""
+        records = self.connection.execute(query.statement).all()
+        if query.table is None:
+            return records
+        return self._remember(self.by_model[query.table.model], query.table.loaded(records))
+
+    # --- changing -----------------------------------------------------------------------------------------------------
+
+    def apply(self, changes: Sequence[Change]) -> None:
+        """Take over the changes of one event, each of which has a different key."""
+        if self.has_rules:
+            self._apply_checked(changes)
+            return
+        for rows, key, before, after in changes:
+            rows.known[key] = after
+            rows.merged.setdefault(key, before)
+
+    def _apply_checked(self, changes: Sequence[Change]) -> None:
+        has_effects = any(rows.rules.has_effects for rows, *_ in changes)
+        if has_effects:
+            self.flush()
+
+        for rows, key, before, after in sorted(changes, key=_write_order):
+            rows.known[key] = after
+            step = _step(rows.table, before, after)
+            rules = rows.rules
+            is_checked = not rules.checked_names.isdisjoint(step.names) if before and after else rules.is_checked
+            if is_checked or has_effects:
+                self._steps.append(step)
+                self.must_commit |= rules.is_deferred
+                if after is None:
+                    rows.merged.pop(key, None)
+            else:
+                rows.merged.setdefault(key, before)
+
+        if has_effects:
+            self.flush()
+            self.forget()
+
+    def put(self, rows: Rows, key: Any, row: Stored | None) -> None:
+        """Change a known key of a table without rules."""
+        rows.merged.setdefault(key, rows.known[key])
+        rows.known[key] = row
+
+    def forget(self) -> None:
+        """Drop the loaded rows, because the database has changed them. Call `flush` first."""
+        for rows in self.by_model.values():
+            rows.known.clear()
+
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Write all changes."""
+        steps, self._steps = self._steps, []
+        for (table, action, names), run in groupby(steps, lambda step: (step.table, step.action, step.names)):
+            statements.write(self.connection, table, action, names, [step.row for step in run], in_order=True)
+
+        for rows in self.by_model.values():
+            if rows.merged:
+                self._write_merged(rows)
+
+    def _write_merged(self, rows: Rows) -> None:
+        inserted, updated, deleted = [], [], []
+        for key, before in rows.merged.items():
+            if (after := rows.known[key]) is None:
+                if before is not None:
+                    deleted.append(before)
+            elif before is None:
+                inserted.append(after)
+            elif rows.table.value_names:
+                updated.append(after)
+        rows.merged.clear()
+
+        table = rows.table
+        for action, changed in (("delete", deleted), ("update", updated), ("insert", inserted)):
+            if changed:
+                names = table.value_names if action == "update" else ()
+                statements.write(self.connection, table, action, names, changed, in_order=False)
+
+    def savepoint(self) -> NestedTransaction:
+        """Write all changes, and return a point to which `undo` can return."""
+        self.flush()
+        self._savepoints += 1
+        self.must_commit |= self._savepoints >= _MAX_SAVEPOINTS
+        return self.connection.begin_nested()
+
+    def undo(self, savepoint: NestedTransaction) -> None:
+        """Drop all changes since a savepoint. Call `flush` first."""
+        savepoint.rollback()
+        self.forget()
+
+
+def _possible(table: Table, keys: list[Any]) -> list[Any]:
+    """Return the keys that the table can hold. The database might fail on the others, or match another row."""
+    if table.key_type is None:
+        return keys  # they are the results of `key_from`
+    store = table.key_fields[0].codec.store
+    try:
+        return list(map(store, keys))
+    except Unfit:
+        return [key for key in keys if table.key_from(key) is not None]
+
+
+def _write_order(change: Change) -> tuple[Any, ...]:
+    """Order one event's writes as a flush of SQLAlchemy's ORM does: parents first, but their deletions last."""
+    rows, key, before, after = change
+    if after is None:
+        return 1, -rows.table.order, rows.table.name, False, key
+    return 0, rows.table.order, rows.table.name, before is None, 0 if before is None else key
+
+
+def _step(table: Table, before: Stored | None, after: Stored | None) -> _Step:
+    if after is None:
+        assert before is not None, "a change has a row"
+        return _Step(table, "delete", (), before)
+    if before is None:
+        return _Step(table, "insert", (), after)
+    return _Step(table, "update", tuple(name for name in table.value_names if after[name] != before[name]), after)

@@ -1,0 +1,397 @@
+"""`Service`: handlers over the application's tables, and everything that keeps them running."""
+
+import asyncio
+import json
+import math
+import signal
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
+from typing import Any, TypeVar
+from uuid import uuid4
+
+from sqlalchemy import URL, Engine
+
+from totalorder.errors import Error, EventRejected, OutcomeUnknown, SettingsError, StateError, SubscriptionEnded
+from totalorder.kafka.topic_names import check_topic_name
+from totalorder.monitoring.subscribers import SubscriberCollector
+from totalorder.service.batch import Program
+from totalorder.service.handlers import Handler, to_json
+from totalorder.service.requests import Request, digest_of, outcome_of
+from totalorder.service.rows.tables import Stored
+from totalorder.service.settings import Settings
+from totalorder.service.worker.applier import LOG
+from totalorder.service.worker.callers import Caller
+from totalorder.service.worker.database import Database
+from totalorder.service.worker.publisher import Record
+from totalorder.service.worker.supervisor import Worker
+from totalorder.subscriber.event import Event
+from totalorder.subscriber.handlers.policy import Retry
+from totalorder.subscriber.handlers.signals import ended_by_signals
+from totalorder.subscriber.monitoring.tracing import TRACING_MODULE
+from totalorder.subscriber.positions.sqlalchemy import SqlAlchemyPositions
+from totalorder.subscriber.validation import check_deserializer, check_seconds
+
+F = TypeVar("F", bound=Callable[..., Any])
+Row = TypeVar("Row")
+_PREPARE_S, _SHUTDOWN_S = 10.0, 15.0
+"""How long a lifespan waits for the first check of the database, and for the worker's end."""
+
+
+class Service:
+    """Applies the events of some topics to SQL tables, so that every replica has the same tables and results.
+
+        ledger = Service("ledger", models=Base, database=DATABASE_URL, domain="bank")
+
+        @ledger.on("deposits")
+        def deposit(payment: Deposit, state: State) -> int:
+            account = state.get(Account, payment.target) or state.add(Account(payment.target, 0))
+            account.balance += payment.amount
+            return account.balance
+
+    Start it with `lifespan` in an ASGI application, or with `run`. Any number of processes may do so for one database:
+    one applies the events, and the others stand by. All of them serve `submit` and `sync`. After an outage or a
+    takeover, the service starts again by itself. See docs/guides/services.md.
+
+    Args:
+        name: The service's name: 1 to 24 characters from a-z 0-9 _ -.
+        models: The SQLAlchemy models that the handlers use: a declarative base, or a list. Only the service may write
+            to their tables.
+        database: A SQLAlchemy URL or Engine of PostgreSQL, SQLite or MariaDB, with a blocking driver.
+        replica: The name of this database, if the service has several. The subscriber id is then "NAME.REPLICA".
+        create_tables: Whether a new replica creates the models' tables. Leave it off if you use migrations.
+        batch_size: The maximum number of waiting events that share a transaction, up to 10,000. It affects only speed.
+        keep_requests_s: For at least how many seconds the id of a request is remembered. The default is seven days.
+        max_waiting: How many calls of `submit` may wait at once in this process.
+        collector: Reports the metrics of this process while it is the active one.
+        **options: Arguments of Subscriber (docs/reference/options.md), such as `domain`, `bootstrap_servers` and
+            `kafka`. The defaults are `live=True` and `initial="complete"`. In a region, pass `export`, and its ordered
+            topic as `topics`.
+
+    Raises:
+        SettingsError: An argument is invalid, or a model would let replicas differ. The message names the column.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        models: Any,
+        database: str | URL | Engine,
+        replica: str | None = None,
+        create_tables: bool = False,
+        batch_size: int = 10_000,
+        keep_requests_s: int = 604_800,
+        max_waiting: int = 10_000,
+        collector: SubscriberCollector | None = None,
+        **options: Any,
+    ) -> None:
+        self._settings = Settings(
+            name=name,
+            replica=replica,
+            batch_size=batch_size,
+            keep_requests_s=keep_requests_s,
+            max_waiting=max_waiting,
+            collector=collector,
+            options=options,
+        )
+        self._database = Database(database, name, models, create_tables=create_tables)
+        self._store = SqlAlchemyPositions(self._database.engine)
+        self._handlers: dict[str, Handler] = {}
+        self._worker: Worker | None = None
+
+    def __repr__(self) -> str:
+        return f"<Service {self._settings.id!r}>"
+
+    @property
+    def engine(self) -> Engine:
+        """The replica's database, for your reads."""
+        return self._database.engine
+
+    def on(
+        self,
+        topic: str,
+        *,
+        rejects: type[Exception] | tuple[type[Exception], ...] = (),
+        deserializer: Callable[[Event], Any] | None = None,
+    ) -> Callable[[F], F]:
+        """Return a decorator that makes `handler(payload, state)` the topic's handler, and returns it unchanged.
+
+        The payload is read from JSON as the type of its annotation: a pydantic model, a dataclass, a `msgspec.Struct`
+        or a built-in type. With `bytes`, it is the record's value. The result goes to the caller of `submit`.
+
+        A handler must depend only on its arguments, and do no I/O. It may be called several times for one event.
+        An error that does not reject the event holds the replica there, with retries, until you deploy a fix.
+
+        Args:
+            topic: The topic.
+            rejects: The errors that reject the event, besides EventRejected.
+            deserializer: A function from the Event to its payload, for other formats than JSON. A ValueError from it
+                rejects the event as malformed.
+
+        Raises:
+            SettingsError: The topic has a handler, the function is unsuitable, or the service is running.
+        """
+        if not isinstance(topic, str):
+            raise SettingsError("on() needs a topic", remedy='Write @service.on("orders")')
+        check_topic_name(topic)
+        check_deserializer(deserializer)
+        classes = Retry(exclude=rejects).exclude
+        assert isinstance(classes, tuple), "Retry has made it one"
+
+        def register(function: F) -> F:
+            if topic in self._handlers or self._is_running:
+                remedy = "Give each topic one handler, before the service starts"
+                raise SettingsError(f"Cannot add a handler for the topic {topic!r}", remedy=remedy)
+            self._handlers[topic] = Handler(function, classes, deserializer)
+            return function
+
+        return register
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_running(self) -> bool:
+        return self._worker is not None and not self._worker.is_stopping
+
+    def _start(self) -> Worker:
+        if self._is_running:
+            raise StateError(f"{self!r} is already running", remedy="Call run() or enter its lifespan once")
+        if not self._handlers:
+            raise SettingsError(f"{self!r} has no handlers", remedy="Import the module that defines them first")
+        options = self._settings.for_subscriber(self._handlers, self._store)
+        program = Program(id=self._settings.id, handlers=dict(self._handlers), own=self._database.own)
+        self._worker = Worker(self._settings, program, self._database, options)
+        return self._worker
+
+    def run(self, *, signals: bool = True) -> None:
+        """Run as a plain worker until `stop` is called.
+
+        Args:
+            signals: Whether SIGTERM and SIGINT call `stop`. This works only in the main thread.
+
+        Raises:
+            Error: An error that no restart would fix, such as SettingsError or EventsLost.
+        """
+        worker = self._start()
+        with ended_by_signals(worker.stop, str, is_async=False) if signals else nullcontext():
+            worker.run()
+
+    def stop(self) -> None:
+        """Stop after the current transaction. Safe to call from a signal handler or another thread."""
+        if self._worker is not None:
+            self._worker.stop()
+
+    @asynccontextmanager
+    async def lifespan(self, app: object = None) -> AsyncIterator[None]:
+        """Run the service in a thread during a block. Pass it as `FastAPI(lifespan=service.lifespan)`.
+
+        The block starts once the database was checked, without waiting for Kafka. An error that no restart would fix
+        is logged, and raised when the block ends. To end it, an application that runs in the main thread gets SIGTERM,
+        and a block without an application is cancelled.
+
+        Args:
+            app: The ASGI application, if there is one.
+        """
+        worker = self._start()
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        is_inside = False
+
+        def end_block() -> None:
+            if not is_inside:
+                return
+            if app is None and task is not None:
+                task.cancel()
+            elif threading.current_thread() is threading.main_thread():
+                signal.raise_signal(signal.SIGTERM)
+
+        thread = threading.Thread(target=_work, args=(worker, loop, end_block), name="totalorder-service", daemon=True)
+        thread.start()
+        try:
+            await asyncio.to_thread(worker.prepared.wait, _PREPARE_S)
+            if worker.failure is None:
+                is_inside = True
+                yield
+        finally:
+            is_inside = False
+            worker.stop()
+            await asyncio.to_thread(thread.join, _SHUTDOWN_S)
+            if isinstance(worker.failure, Exception):
+                raise worker.failure
+
+    def _running_worker(self) -> Worker:
+        if self._worker is None:
+            raise StateError(f"{self!r} is not running", remedy="Pass its lifespan to the application, or call run()")
+        if self._worker.is_stopping:
+            raise self._worker.ended()
+        return self._worker
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    @property
+    def ready(self) -> bool:
+        """Whether the replica has caught up once since this process started, for a readiness probe. It never blocks."""
+        return self._worker is not None and self._worker.is_ready
+
+    async def sync(self, timeout_s: float = 20.0) -> None:
+        """Wait until the database has every event that Kafka had acknowledged before this call, in any region.
+
+        Args:
+            timeout_s: How many seconds to wait. A takeover takes more than six.
+
+        Raises:
+            SyncTimeout: The time is up. The message says what is pending.
+            SubscriptionEnded: The service has stopped.
+        """
+        check_seconds("timeout_s", timeout_s)
+        await self._running_worker().sync(timeout_s)
+
+    async def get(self, model: type[Row], key: object, *, timeout_s: float = 20.0) -> Row | None:
+        """Call `sync`, and then read one row. For other reads, call `sync` yourself and use `engine`.
+
+        Args:
+            model: One of the service's models.
+            key: The primary key.
+            timeout_s: As for `sync`.
+
+        Returns:
+            The row, detached from its session, or None.
+
+        Raises:
+            StoreUnavailable: The database has failed. `sync` has further errors.
+        """
+        await self.sync(timeout_s)
+        return await asyncio.to_thread(self._database.get, model, key)
+
+    async def result(self, id: str, *, timeout_s: float = 20.0) -> Any:  # noqa: A002
+        """Call `sync`, and then return the result of an earlier `submit`, as plain JSON values.
+
+        Args:
+            id: The request's id.
+            timeout_s: As for `sync`.
+
+        Returns:
+            The result, or None if the id is unknown or has expired.
+
+        Raises:
+            EventRejected: The request was rejected. `get` has further errors.
+        """
+        found: Any = await self.get(self._database.own.requests.model, id, timeout_s=timeout_s)
+        if found is None:
+            return None
+        if isinstance(outcome := outcome_of(vars(found), found.digest), EventRejected):
+            raise outcome
+        return json.loads(outcome)
+
+    async def submit(
+        self,
+        topic: str,
+        payload: object,
+        *,
+        id: str | None = None,  # noqa: A002
+        key: str | bytes | None = None,
+        timeout_s: float = 20.0,
+    ) -> Any:
+        """Publish an event, and return its handler's result once this replica has committed it.
+
+        Args:
+            topic: A topic that has a handler.
+            payload: It is published as JSON, or unchanged if it is `bytes`.
+            id: The request's id, of up to 200 characters. A repeated request takes effect once and gets the first
+                outcome, in any worker or region. By default, each call has a new id.
+            key: The record's key. It selects the partition, and has no influence on the order.
+            timeout_s: How many seconds to wait. A takeover takes more than six.
+
+        Returns:
+            The result, after a round trip through JSON. It has the type of the handler's return annotation.
+
+        Raises:
+            EventRejected: The event was rejected.
+            RequestConflict: An earlier request with this id had another topic or payload.
+            OutcomeUnknown: The time is up or the service has stopped. The event may still take effect.
+            LimitExceeded: Too many calls are waiting, or the event is too large. It was not published.
+            BrokerUnavailable: The event could not be published.
+        """
+        check_seconds("timeout_s", timeout_s)
+        worker = self._running_worker()
+        if (handler := self._handlers.get(topic)) is None:
+            raise SettingsError(f"{self!r} has no handler for the topic {topic!r}", remedy="Define one with on()")
+        request = Request(uuid4().hex if id is None else id, self._settings.keep_requests_s)
+        headers = [request.header(), *_trace_headers()]
+        value = _encoded(payload)
+        if not isinstance(key, str | bytes | None):
+            raise SettingsError(f"Invalid key: {key!r:.100}", remedy="Pass a text or bytes")
+
+        with worker.callers.waiting(request.id, len(value)) as caller:
+            settle = partial(worker.callers.note_published, caller)
+            key = key.encode() if isinstance(key, str) else key
+            worker.publisher.publish(Record(topic, key, value, headers, settle, lambda: not caller.outcome.cancelled()))
+            row = await _await_row(worker, caller, request, timeout_s)
+
+        outcome = outcome_of(row, digest_of(topic, value))
+        if isinstance(outcome, EventRejected):
+            raise outcome
+        return handler.result_from(outcome)
+
+
+def _work(worker: Worker, loop: asyncio.AbstractEventLoop, end_block: Callable[[], None]) -> None:
+    try:
+        worker.run()
+    except Exception as error:
+        LOG.error("the service has ended: %s", error, exc_info=not isinstance(error, Error))
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(end_block)
+    except BaseException:  # noqa: S110 - a MemoryDomain has simulated a crash
+        pass
+
+
+async def _await_row(worker: Worker, caller: Caller, request: Request, timeout_s: float) -> Stored:
+    """Return the committed row of a request that is being published."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            found = await caller.outcome
+            if isinstance(found, dict) and found["expires_ms"] < (time.time() + request.keep_s / 2) * 1_000:
+                # The id is old, and may expire before this event's turn. The event would then get a new result.
+                while caller.published_at is None:
+                    await asyncio.sleep(0.01)
+                await worker.sync(math.inf)
+                caller.outcome = asyncio.get_running_loop().create_future()
+                found = await caller.outcome
+    except TimeoutError:
+        waited_for = "Kafka's acknowledgement" if caller.published_at is None else "its result"
+        found = OutcomeUnknown(f"It has waited {timeout_s:g} s for {waited_for}")
+    except SubscriptionEnded as ended:
+        found = ended
+
+    if isinstance(found, OutcomeUnknown | SubscriptionEnded):
+        what = ". ".join(
+            filter(None, (f"The outcome of request {request.id!r} is unknown", found.what, worker.obstacle()))
+        )
+        raise OutcomeUnknown(what, remedy="It may still take effect. Repeat it with the same id", id=request.id)
+    if isinstance(found, Error):
+        raise found
+    return found
+
+
+def _encoded(payload: object) -> bytes:
+    try:
+        return payload if isinstance(payload, bytes) else to_json(payload)
+    except (ValueError, TypeError) as error:
+        raise SettingsError(
+            f"The payload cannot be written as JSON: {error}", remedy="Pass a model, or bytes"
+        ) from None
+
+
+def _trace_headers() -> list[tuple[str, bytes]]:
+    """Let the handler's span continue the caller's trace."""
+    trace = sys.modules.get(TRACING_MODULE)
+    if trace is None or not trace.get_current_span().get_span_context().is_valid:
+        return []
+    from opentelemetry import propagate
+
+    carrier: dict[str, str] = {}
+    propagate.inject(carrier)
+    return [(name, value.encode()) for name, value in carrier.items()]

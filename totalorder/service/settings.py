@@ -1,0 +1,101 @@
+"""The arguments of a Service, and those of the subscribers that it opens."""
+
+import inspect
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from totalorder.errors import SettingsError
+from totalorder.monitoring.subscribers import SubscriberCollector
+from totalorder.sequencer.wire.names import FEDERATION_PREFIX
+from totalorder.service.requests import MAX_KEEP_S
+from totalorder.sites.federation import Federation
+from totalorder.subscriber import Subscriber
+from totalorder.subscriber.handlers.batching.attempts import MAX_EVENTS
+from totalorder.subscriber.option_table import OPTIONS, Kind
+from totalorder.subscriber.options import Options
+from totalorder.subscriber.positions.store import PositionStore
+from totalorder.subscriber.refusals import check_options
+from totalorder.subscriber.validation import check_count, check_name, checked_topics
+
+_NAME = re.compile(r"[a-z][a-z0-9_-]{0,23}")
+"""It is part of the names of tables and indexes."""
+_DEFAULTS = {"live": True, "initial": "complete"}
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)  # a repr would show secrets
+class Settings:
+    """See Service. `options` has the arguments for the subscriber that the application has given."""
+
+    name: str
+    replica: str | None
+    batch_size: int
+    keep_requests_s: int
+    max_waiting: int
+    collector: SubscriberCollector | None
+    options: Mapping[str, Any]
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.name, str) or not _NAME.fullmatch(self.name):
+            remedy = "Use 1 to 24 characters from a-z 0-9 _ -, and start with a letter"
+            raise SettingsError(f"Invalid service name: {self.name!r:.100}", remedy=remedy)
+        for name, most in (("batch_size", MAX_EVENTS), ("keep_requests_s", MAX_KEEP_S), ("max_waiting", 1_000_000)):
+            check_count(name, value := getattr(self, name))
+            if value > most:
+                raise SettingsError(f"{name} = {value} must be at most {most}")
+        if self.collector is not None and not isinstance(self.collector, SubscriberCollector):
+            raise SettingsError(f"Invalid collector: {self.collector!r:.100}", remedy="Pass a SubscriberCollector")
+        self._check_options()
+
+    def _check_options(self) -> None:
+        check_options(Kind.SERVICE, {name: name for name in self.options})
+        for name in self.options:
+            if name not in OPTIONS or Kind.SERVICE not in OPTIONS[name].takes:
+                remedy = "docs/reference/options.md lists its options"
+                raise SettingsError(f"A Service does not take the argument {name}", remedy=remedy)
+
+        if self.options.get("federation") is None and not self.options.get("domain"):
+            raise SettingsError("Missing argument: domain", remedy="Pass domain=, or federation= for several sites")
+        if (self.options.get("export") is None) != (self.options.get("topics") is None):
+            raise SettingsError(
+                "A Service takes topics= and export= only together",
+                remedy="It reads the topics of its handlers. In a region, name the export and its ordered topic",
+            )
+        check_name(self.id, self.options.get("domain") or "federation")
+        self.brokers()
+
+    @property
+    def id(self) -> str:
+        """The replica's subscriber id."""
+        return f"{self.name}.{self.replica}" if self.replica else self.name
+
+    @property
+    def is_from_start(self) -> bool:
+        """Whether a new replica starts with the first event, so that its database must be empty."""
+        return {**_DEFAULTS, **self.options}["initial"] in ("complete", "earliest")
+
+    def order(self) -> str:
+        """Return the name under which the store keeps the replica's position."""
+        if (federation := self.options.get("federation")) is None:
+            return str(self.options["domain"])
+        return FEDERATION_PREFIX + Federation.load(federation).name
+
+    def brokers(self) -> tuple[str, Mapping[str, Any] | None]:
+        """Return the brokers to publish to, and their client settings."""
+        if (federation := self.options.get("federation")) is None:
+            return self.options.get("bootstrap_servers", Options.bootstrap_servers), self.options.get("kafka")
+        if not self.options.get("home"):
+            raise SettingsError("A Service of a federation needs home=", remedy="Name the site to which it publishes")
+        home = Federation.load(federation).site(self.options["home"])
+        return home.bootstrap_servers, home.kafka
+
+    def for_subscriber(self, handled: Collection[str], store: PositionStore) -> dict[str, Any]:
+        """Return the arguments of a Subscriber. Raises SettingsError for those that are invalid on their own."""
+        options = {**_DEFAULTS, **self.options, "id": self.id, "standby": True, "positions": store}
+        options["topics"] = list(checked_topics(options.get("topics") or sorted(handled)))
+
+        arguments = inspect.signature(Subscriber.__init__).bind(None, **options)
+        arguments.apply_defaults()
+        Options(**{name: value for name, value in arguments.arguments.items() if name not in ("self", "nonce")})
+        return options

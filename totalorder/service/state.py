@@ -1,0 +1,254 @@
+"""`State`: the tables as one event's handler sees them."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any, NoReturn, TypeVar
+
+from sqlalchemy import NestedTransaction, Select
+
+from totalorder.errors import Error, EventRejected
+from totalorder.service.rows import queries
+from totalorder.service.rows.tables import Stored, Table, unavailable
+from totalorder.service.rows.workspace import Change, Rows, Workspace
+from totalorder.subscriber.event import Event
+
+Row = TypeVar("Row")
+T = TypeVar("T")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MAX_TIME_MS = 253_370_764_799_999
+"""The end of the year 9998. A producer can give a record any timestamp."""
+_UNKNOWN: Any = object()
+_new = object.__new__
+
+
+class Interrupt(BaseException):
+    """Ends a handler's call early. `except Exception` does not catch it, and catching it anyway changes nothing."""
+
+
+class State:
+    """The service's tables after all earlier events. A handler gets it as its second argument.
+
+    Rows are instances of your models. Change one by assigning to its attributes. The changes take effect when the
+    handler returns, and are dropped if it raises. A row is valid only until then, and has no relationships.
+
+    For a test of a handler, `totalorder.testing.make_state` creates one without a database.
+    """
+
+    __slots__ = ("_by_model", "_open", "_run", "_savepoint", "_workspace")
+
+    def __init__(self, workspace: Workspace, run: "Run") -> None:
+        self._workspace = workspace
+        self._by_model = workspace.by_model
+        self._run = run
+        self._open: dict[tuple[Rows, Any], list[Any]] = {}
+        """For each key that the handler has a row of: that row, or None after `delete`, and the workspace's version."""
+        self._savepoint: NestedTransaction | None = None
+        """Set if a query has needed this event's own changes to be written."""
+
+    @property
+    def event(self) -> Event:
+        """The event. Its offset, position and tag differ between replicas, so do not store them."""
+        return self._run.event()
+
+    @property
+    def time(self) -> datetime:
+        """The timestamp of the event's record, in UTC. Use it instead of the clock. A later event's can be earlier."""
+        return _EPOCH + timedelta(milliseconds=min(max(self.event.timestamp_ms, 0), _MAX_TIME_MS))
+
+    def next_id(self) -> int:
+        """Return the service's next number, from 1. It replaces a sequence, and is the same on every replica."""
+        return self._run.next_id(self)
+
+    def get(self, model: type[Row], key: object) -> Row | None:
+        """Return the row with a primary key, or None.
+
+        Args:
+            model: The model.
+            key: The primary key, or a tuple if it has several columns.
+
+        Raises:
+            EventRejected: The key has the wrong type.
+        """
+        rows = self._by_model.get(model) or self._workspace.rows_of(model)
+        table = rows.table
+        if type(key) is not table.key_type and (key := table.key_from(key)) is None:
+            return None
+        if (opened := self._open.get((rows, key))) is not None:
+            return opened[0]  # type: ignore[no-any-return]
+
+        if (stored := rows.known.get(key, _UNKNOWN)) is _UNKNOWN:
+            stored = self._load(rows, key)
+        if stored is None:
+            return None
+
+        row: Row = _new(table.row_class)
+        row.__dict__.update(stored)
+        if table.shows:
+            _show(table, stored, row)
+        self._open[rows, key] = [row, stored]
+        return row
+
+    def add(self, row: Row) -> Row:
+        """Add a new row, and return it.
+
+        Raises:
+            EventRejected: A row with its primary key exists, or the key is invalid.
+        """
+        rows = self._by_model.get(row.__class__) or self._workspace.rows_of(row.__class__)
+        table, values = rows.table, row.__dict__
+        for name, default in table.defaults:
+            if values.get(name) is None:
+                values[name] = default()
+        key = table.new_key(row)
+
+        if (opened := self._open.get((rows, key))) is not None:
+            if opened[0] is None or opened[0] is row:
+                opened[0] = row
+                return row
+        elif (stored := rows.known.get(key, _UNKNOWN)) is None or (
+            stored is _UNKNOWN and self._load(rows, key, is_new=True) is None
+        ):
+            self._open[rows, key] = [row, None]
+            return row
+        raise EventRejected(f"The table {table.name} already has a row with this key", kind="ConstraintViolated")
+
+    def delete(self, row: object) -> None:
+        """Delete a row that `get`, `add` or `query` has returned."""
+        rows = self._by_model.get(row.__class__) or self._workspace.rows_of(row.__class__)
+        opened = self._open.get((rows, rows.table.new_key(row)))
+        if opened is None or (opened[0] is not row and opened[0] is not None):
+            raise Error("state.delete() needs a row of this event", remedy="Get it with state.get() or state.query()")
+        opened[0] = None
+
+    def query(self, statement: Select[Any]) -> list[Any]:
+        """Run a SELECT, which sees this event's changes so far. It costs a round trip, so prefer `get`.
+
+        The primary key, or else the selected columns, are added to its ORDER BY. So the order is always the same.
+
+        Args:
+            statement: It selects one model or any columns, and may have joins, subqueries and a limit. It reads only
+                the service's models, and calls only abs, coalesce, count, length, max, min, nullif and sum.
+
+        Returns:
+            The model's rows, or a tuple for each record if it selects columns.
+        """
+        if self._run.is_dry:
+            self._run.interrupt()
+        query = self._workspace.prepare(statement)
+        changes = self._changes()
+        found = self._guarded(lambda: self._query(query, changes))
+        if query.table is None:
+            return [tuple(map(queries.in_utc, record)) for record in found]
+        return [self.get(query.table.model, key) for key in found]
+
+    # --- the workspace ------------------------------------------------------------------------------------------------
+
+    def _load(self, rows: Rows, key: Any, *, is_new: bool = False) -> Stored | None:
+        """Return a row that is not known yet. A dry run ends instead, unless it has added that row."""
+        self._run.note_miss(rows, key)
+        if not self._run.is_dry:
+            self._guarded(lambda: self._workspace.load(rows, [key]))
+            return rows.known[key]
+        if not is_new:
+            self._run.interrupt()
+        return None
+
+    def _guarded(self, work: Callable[[], T]) -> T:
+        """Keep the database's errors from the handler. If it caught one, its result would depend on an outage."""
+        try:
+            return work()
+        except Exception as error:
+            self._run.interrupt(error)
+
+    def _query(self, query: queries.Query, changes: list[Change]) -> Any:
+        workspace = self._workspace
+        if changes:
+            self._savepoint = self._savepoint or workspace.savepoint()
+            workspace.apply(changes)
+            for rows, key, _, after in changes:
+                opened = self._open[rows, key]
+                opened[1] = after
+                if after is not None:
+                    _refresh(rows.table, after, opened[0])
+        workspace.flush()
+        return workspace.query(query)
+
+    def _changes(self) -> list[Change]:
+        """Return what the handler has changed since the workspace's versions. Raises EventRejected."""
+        changes: list[Change] = []
+        for (rows, key), (row, before) in self._open.items():
+            table = rows.table
+            if row is None:
+                after = None
+            elif before is None:
+                after = table.stored(row.__dict__)
+            else:
+                after = table.changed(before, row.__dict__)
+
+            if after is not before:
+                if after is not None and (table.relationships or table.key_of(after) != key):
+                    _check_row(table, key, after, row)
+                changes.append((rows, key, before, after))
+        return changes
+
+    def _end(self, changes: list[Change] | None) -> None:
+        """Keep the event's changes, or drop them all if there are none to keep. Then the next event may start."""
+        savepoint = self._savepoint
+        if savepoint is not None:
+            self._savepoint = None
+            if changes is None:
+                self._workspace.undo(savepoint)
+            else:
+                savepoint.commit()
+        if changes:
+            self._workspace.apply(changes)
+
+        for (rows, _), (row, _) in self._open.items():
+            if type(row) is rows.table.row_class:
+                row.__dict__.clear()
+        self._open.clear()
+
+
+class Run(ABC):
+    """What a State needs of the loop that calls the handlers."""
+
+    is_dry = False
+    """Whether the call only serves to find the rows that the handler needs."""
+
+    @abstractmethod
+    def event(self) -> Event:
+        """Return the current event."""
+
+    @abstractmethod
+    def next_id(self, state: State) -> int:
+        """See State."""
+
+    @abstractmethod
+    def note_miss(self, rows: Rows, key: Any) -> None:
+        """Note that the handler needs a row that is not loaded."""
+
+    @abstractmethod
+    def interrupt(self, error: Exception | None = None) -> NoReturn:
+        """End the call, because it is dry or because the database has failed."""
+
+
+def _show(table: Table, stored: Stored, row: object) -> None:
+    for name, show in table.shows:
+        if stored[name] is not None:
+            row.__dict__[name] = show(stored[name])
+
+
+def _refresh(table: Table, stored: Stored, row: object) -> None:
+    """Give a row its stored values. A JSON value stays, because the handler may still change it through an alias."""
+    shown = {name for name, _ in table.shows}
+    row.__dict__.update({name: value for name, value in stored.items() if name not in shown})
+
+
+def _check_row(table: Table, key: Any, stored: Stored, row: object) -> None:
+    if table.key_of(stored) != key:
+        raise Error(f"A handler has changed a primary key of {table.name}", remedy="Delete the row, and add a new one")
+    for name in table.relationships:
+        if row.__dict__.get(name):
+            what, remedy = unavailable(table.model, name)
+            raise Error(what, remedy=remedy)

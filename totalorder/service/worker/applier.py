@@ -1,0 +1,247 @@
+"""Runs the transactions of the active process, and decides what follows one that fails.
+
+- If a handler or a deserializer raises, the events before it commit. The replica is then *held* at that event.
+- If the database refuses a statement, the batch is halved until one event is left. A violation rejects that event, and
+  anything else holds the replica.
+- If the database is unavailable or lacks a migration, the replica is held.
+- If a commit is not confirmed or the process is fenced, the subscriber ends. The next one reads the stored position.
+
+A held replica retries without a limit, and never skips the event.
+"""
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from totalorder.errors import EventRejected, StoreUnavailable
+from totalorder.service.batch import Batch, EventFailed, Program
+from totalorder.service.rows.catalog import Rules, SchemaBehind
+from totalorder.service.rows.tables import Stored, Table
+from totalorder.service.rows.workspace import Workspace
+from totalorder.service.worker.database import Database, is_violation
+from totalorder.subscriber import Subscriber
+from totalorder.subscriber.api.event_stream import ITERATE_S
+from totalorder.subscriber.api.handler_host import BlockingHost
+from totalorder.subscriber.batch import EventBatch, bytes_of, sequences_of
+from totalorder.subscriber.event import Event, describe_error, event_label
+from totalorder.subscriber.handlers.batching.attempts import MAX_BYTES
+from totalorder.subscriber.handlers.host import run_blocking
+from totalorder.subscriber.handlers.policy import Retry
+from totalorder.subscriber.handlers.watch import HandlerWatch
+from totalorder.subscriber.positions.failures import Cause, cause_of
+
+LOG = logging.getLogger("totalorder.service")
+_BACKOFF = Retry(first_s=0.05, most_s=5.0)
+_RULES_S = 10.0
+"""How often a busy replica reads the schema again. It also does so after each failure."""
+YIELD_S = 60.0
+"""After this long at one event, the process lets a standby try. A rolling deploy of the fix would otherwise wait."""
+_OUTAGES = (Cause.CONFLICT, Cause.LOCKED, Cause.UNAVAILABLE)
+
+
+class Hold:
+    """For how long a worker has been at an event that fails. It outlasts the worker's subscribers."""
+
+    def __init__(self) -> None:
+        self.where = ""
+        self.why = ""
+        self._since = 0.0
+
+    def note(self, where: str, why: str) -> None:
+        """Note a failure at an event."""
+        if where != self.where:
+            self._since = time.monotonic()
+        self.where = where
+        self.why = why
+
+    def end(self) -> None:
+        """Note a commit."""
+        self.where = ""
+
+    def age_s(self) -> float:
+        """Return 0 unless the worker is held. Safe in any thread."""
+        return time.monotonic() - self._since if self.where else 0.0
+
+
+class Applier:
+    """Applies the events of one subscriber. `answer` gets the rows of the requests after each commit."""
+
+    def __init__(
+        self,
+        subscriber: Subscriber[Event],
+        program: Program,
+        database: Database,
+        hold: Hold,
+        answer: Callable[[Sequence[Stored]], None],
+        batch_size: int,
+    ) -> None:
+        self._subscriber = subscriber
+        self._host = BlockingHost(subscriber)
+        assert self._host.store is not None, "a service has a store"
+        self._store = self._host.store
+        self._program = program
+        self._database = database
+        self._hold = hold
+        self._answer = answer
+
+        self._batch_size = batch_size
+        self._limit = batch_size
+        """The size of the next batch. A failure reduces it, and each commit doubles it."""
+        self._rules: dict[Table, Rules] = {}
+        self._rules_due_at = 0.0
+        self._current: Event | None = None
+        """The oldest unfinished event. Other threads read it."""
+
+    def run(self) -> None:
+        """Return when the subscriber has stopped, or when it should let a standby try."""
+        host, subscriber = self._host, self._subscriber
+        with host.running(), HandlerWatch(host, lambda: self._current, lambda: True).running():
+            watched_s = host.source.unfinished_s
+            host.source.unfinished_s = lambda: max(watched_s(), self._hold.age_s())
+
+            while not subscriber.stopped and not subscriber.finished:
+                if (events := subscriber.poll_batch(self._batch_size, ITERATE_S)) and not self._finish(events):
+                    return
+                if not events:
+                    self._hold.end()  # another worker has passed that event
+
+    def _finish(self, waiting: EventBatch[Event]) -> bool:
+        """Commit all these events. Returns False if the process must stop before that."""
+        failures, yield_at = 0, time.monotonic() + YIELD_S
+        rejection: EventRejected | None = None
+        while waiting and not self._host.is_stopped:
+            events = self._next_batch(waiting)
+            self._current = events.split(1)[0][0]
+            try:
+                count = self._transact(events, rejection)
+            except (EventFailed, SchemaBehind, SQLAlchemyError, StoreUnavailable, OSError) as error:
+                self._rules_due_at = self._rules_due_at if is_violation(error) else 0.0
+                if self._narrow(error, len(events)):
+                    continue
+                if rejection is None and (rejection := self._rejection_for(error)) is not None:
+                    continue
+                failures += 1
+                if not self._wait(error, failures) or time.monotonic() > yield_at:
+                    return False
+                continue
+
+            failures, yield_at = 0, time.monotonic() + YIELD_S
+            rejection = None
+            self._limit = min(2 * self._limit, self._batch_size)
+            waiting = waiting.split(count)[1]
+            if waiting:
+                run_blocking(self._host.keep_alive(0.0))
+
+        self._current = None
+        return not waiting
+
+    def _next_batch(self, waiting: EventBatch[Event]) -> EventBatch[Event]:
+        events = waiting if len(waiting) <= self._limit else waiting.split(self._limit)[0]
+        while len(events) > 1 and bytes_of(events) > MAX_BYTES:
+            events = events.split(len(events) // 2)[0]
+        return events
+
+    # --- a transaction ------------------------------------------------------------------------------------------------
+
+    def _transact(self, events: EventBatch[Event], rejection: EventRejected | None) -> int:
+        """Commit a prefix of the events with their position, and return its length."""
+        opened: Any = self._store.transaction(is_async=False)
+        connection, is_kept = opened.connection, False
+        try:
+            if time.monotonic() >= self._rules_due_at:
+                self._rules = self._database.read_rules(connection)
+                self._rules_due_at = time.monotonic() + _RULES_S
+
+            batch = Batch(self._program, Workspace(connection, self._rules), events)
+            count = batch.apply(rejection)
+            applied = events if count == len(events) else events.split(count)[0]
+            self._subscriber.ack(applied, within=connection)
+            self._commit(connection)
+            is_kept = self._store.keep(connection)
+        finally:
+            for end in () if is_kept else (connection.rollback, connection.close):
+                with suppress(*self._store.failures):
+                    end()
+
+        self._note_committed(applied, batch)
+        return count
+
+    def _commit(self, connection: Any) -> None:
+        try:
+            connection.commit()
+        except self._store.failures as error:
+            if is_violation(error):
+                connection.invalidate()  # SQLite keeps the transaction open
+                raise
+            raise CommitUnknown(f"{self._store} has not confirmed a commit: {describe_error(error)}") from error
+
+    def _note_committed(self, applied: EventBatch[Event], batch: Batch) -> None:
+        source = self._host.source
+        self._hold.end()
+        if batch.answered:
+            self._answer(batch.answered)
+
+        if (journal := source.journal) is not None:
+            numbers = list(sequences_of(applied)) if batch.rejections else []
+            for index, rejection in batch.rejections.items():
+                journal.note_rejected(numbers[index], rejection.kind)
+            journal.handled = applied.sequence
+        source.note_finished(applied.sequence)
+
+        if batch.rejections and LOG.isEnabledFor(logging.INFO):
+            index, first = next(iter(batch.rejections.items()))
+            LOG.info(
+                "rejected %d of %d events. The first is %s: %s: %.200r",
+                *(len(batch.rejections), len(applied), event_label(applied[index]), first.kind, first.reason),
+            )
+
+    # --- failures -----------------------------------------------------------------------------------------------------
+
+    def _narrow(self, error: Exception, size: int) -> bool:
+        """Make the next batch smaller if the first event may be innocent. Returns whether it has."""
+        if isinstance(error, EventFailed):
+            self._limit = max(error.index, 1)
+            return error.index > 0
+        if size == 1 or isinstance(error, SchemaBehind) or cause_of(error) in _OUTAGES:
+            return False
+        self._limit = size // 2
+        return True
+
+    def _rejection_for(self, error: Exception) -> EventRejected | None:
+        """The reason omits the database's message, which differs between replicas."""
+        if not is_violation(error):
+            return None
+        assert self._current is not None, "an event is being applied"
+        LOG.info("the database has refused %s: %.500r", event_label(self._current), str(getattr(error, "orig", "")))
+        return EventRejected("A constraint or a trigger has refused the event's changes", kind="ConstraintViolated")
+
+    def _wait(self, error: Exception, failures: int) -> bool:
+        """Report a failure, and wait until the next attempt. Returns False if the subscriber has stopped."""
+        event, source = self._current, self._host.source
+        assert event is not None, "an event is being applied"
+        is_handlers = isinstance(error, EventFailed)
+        cause = error.__cause__ if is_handlers and error.__cause__ is not None else getattr(error, "orig", error)
+        if not is_handlers:
+            self._store.reconnect()
+        if source.journal is not None:
+            source.journal.note_failure(event.sequence, failures, cause)
+            source.journal.note_retry(event.sequence, failures + 1)
+
+        wait_s = _BACKOFF.wait_s(failures) or 0.0
+        why = f"{type(cause).__name__}: {cause!s:.1000}"
+        self._hold.note(event_label(event), why)
+        LOG.warning(
+            "replica %r is held at %s, and retries in %g s: %s",
+            *(self._program.id, event_label(event), wait_s, why),
+            exc_info=cause if is_handlers and failures == 1 else None,
+        )
+        run_blocking(self._host.rest(wait_s))
+        return not self._subscriber.stopped
+
+
+class CommitUnknown(Exception):
+    """A commit may or may not have taken effect."""

@@ -1,0 +1,169 @@
+"""The calls of `submit` that wait for their results.
+
+The active process answers them after each commit. A result is also a row of the database, so a thread polls for the
+others: in a standby, after a takeover, and after a commit that was not confirmed.
+"""
+
+import asyncio
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from totalorder.errors import Error, LimitExceeded
+from totalorder.service.rows import statements
+from totalorder.service.rows.tables import Stored
+from totalorder.service.worker.database import Database
+from totalorder.subscriber.positions.sqlalchemy_pools import Connections
+
+MAX_BYTES = 32 << 20
+"""Of the events whose callers wait, or that Kafka has yet to acknowledge."""
+_FIRST_POLL_S, _LAST_POLL_S = 0.004, 0.1
+"""A standby polls more and more rarely while no result appears."""
+_ACTIVE_POLL_S = 0.5
+
+
+class Caller:
+    """One call. Only its event loop uses `outcome`."""
+
+    __slots__ = ("id", "outcome", "published_at", "size", "uses")
+
+    def __init__(self, request_id: str, size: int) -> None:
+        self.id = request_id
+        self.size = size
+        self.outcome: asyncio.Future[Stored | Error] = asyncio.get_running_loop().create_future()
+        self.published_at: float | None = None
+        self.uses = 2
+        """The call and the publisher. It counts against the limits until both are done."""
+
+
+class Callers:
+    """Any thread may use it. `is_active` returns whether this process applies the events."""
+
+    def __init__(self, database: Database, max_waiting: int, is_active: Callable[[], bool]) -> None:
+        self._table = database.own.requests
+        self._max_waiting = max_waiting
+        self._is_active = is_active
+        self._connections = Connections(database.engine)
+        """A pool of its own, because requests that wait may hold all of the application's connections."""
+
+        self._changed = threading.Condition(threading.Lock())
+        """It protects the fields below."""
+        self._waiting: dict[str, list[Caller]] = {}
+        self._count = 0
+        self._bytes = 0
+        self._end: Error | None = None
+
+        self._thread = threading.Thread(target=self._poll, name="totalorder-results", daemon=True)
+        self._thread.start()
+
+    @contextmanager
+    def waiting(self, request_id: str, size: int) -> Iterator[Caller]:
+        """Register a call. The block must see to it that `note_published` is called. Raises LimitExceeded."""
+        caller = Caller(request_id, size)
+        with self._changed:
+            if self._end is not None:
+                raise Error(self._end.what, remedy=self._end.remedy)
+            if self._count >= self._max_waiting or (self._count and self._bytes + size > MAX_BYTES):
+                raise LimitExceeded(
+                    f"The event was not published: {self._count:,} requests with {self._bytes:,} bytes are waiting",
+                    remedy=f"Try again later. The limits are max_waiting and {MAX_BYTES >> 20} MiB",
+                )
+            self._count += 1
+            self._bytes += size
+            self._waiting.setdefault(request_id, []).append(caller)
+            if len(self._waiting) == 1:
+                self._changed.notify()
+
+        try:
+            yield caller
+        finally:
+            with self._changed:
+                (others := self._waiting[request_id]).remove(caller)
+                if not others:
+                    del self._waiting[request_id]
+                self._release(caller)
+
+    def _release(self, caller: Caller) -> None:
+        caller.uses -= 1
+        if not caller.uses:
+            self._count -= 1
+            self._bytes -= caller.size
+
+    def note_published(self, caller: Caller, failure: Error | None) -> None:
+        """Note that Kafka has acknowledged a call's event, or that the publisher has given up."""
+        with self._changed:
+            self._release(caller)
+        if failure is None:
+            caller.published_at = time.monotonic()
+        else:
+            _resolve([(caller, failure)])
+
+    def answer(self, rows: Sequence[Stored]) -> None:
+        """Give these committed requests to those who wait for them."""
+        with self._changed:
+            found = [(caller, row) for row in rows for caller in self._waiting.get(row["id"], ())]
+        _resolve(found)
+
+    def close(self, reason: Error) -> None:
+        """End every call with this reason."""
+        with self._changed:
+            self._end = self._end or reason
+            found = [(caller, reason) for callers in self._waiting.values() for caller in callers]
+            self._changed.notify()
+        _resolve(found)
+
+    # --- the polling thread -------------------------------------------------------------------------------------------
+
+    def _poll(self) -> None:
+        self._connections.reserve()
+        try:
+            pause_s = _FIRST_POLL_S
+            while self._await_callers():
+                is_active = self._is_active()
+                time.sleep(_LAST_POLL_S if is_active else pause_s)
+                rows = self._read(self._due(_ACTIVE_POLL_S if is_active else 0.0))
+                self.answer(rows)
+                pause_s = _FIRST_POLL_S if rows or not self._waiting else min(1.2 * pause_s, _LAST_POLL_S)
+        finally:
+            self._connections.release()
+
+    def _await_callers(self) -> bool:
+        with self._changed:
+            self._changed.wait_for(lambda: self._waiting or self._end)
+            return self._end is None
+
+    def _due(self, age_s: float) -> list[str]:
+        before = time.monotonic() - age_s
+        with self._changed:
+            published = [(it.id, it.published_at) for callers in self._waiting.values() for it in callers]
+        return list({request_id for request_id, at in published if at is not None and at <= before})
+
+    def _read(self, ids: Sequence[str]) -> list[Stored]:
+        if not ids:
+            return []
+        try:
+            with closing(self._connections.connect()) as connection:
+                return statements.load(connection, self._table, ids)
+        except (SQLAlchemyError, OSError):  # the active process reports the outage, and the callers time out
+            self._connections.renew()
+            return []
+
+
+def _resolve(found: Iterable[tuple[Caller, Stored | Error]]) -> None:
+    """Wake each event loop once."""
+    by_loop = defaultdict(list)
+    for caller, outcome in found:
+        by_loop[caller.outcome.get_loop()].append((caller.outcome, outcome))
+    for loop, outcomes in by_loop.items():
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(_set_all, outcomes)
+
+
+def _set_all(outcomes: Iterable[tuple["asyncio.Future[Stored | Error]", Stored | Error]]) -> None:
+    for future, outcome in outcomes:
+        if not future.done():
+            future.set_result(outcome)

@@ -1,0 +1,98 @@
+"""Publishes the events of `submit`. Its thread keeps connecting and waiting for metadata from the event loop."""
+
+import queue
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from totalorder.errors import BrokerUnavailable, Error, LimitExceeded, OutcomeUnknown, SubscriptionEnded
+from totalorder.kafka.errors import refusal_of
+from totalorder.kafka.kafka_python import clients
+from totalorder.subscriber.in_memory import PUBLISHERS, SCHEME
+
+_BLOCK_S = 5
+_CLOSE_S = 2.0
+
+
+class Record(NamedTuple):
+    """An event to publish. `settle` is called once, in any thread, with None or with the reason of a failure."""
+
+    topic: str
+    key: bytes | None
+    value: bytes
+    headers: list[tuple[str, bytes]]
+    settle: Callable[[Error | None], None]
+    is_wanted: Callable[[], bool]
+
+
+class Publisher:
+    """An idempotent producer with acks=all, which connects for its first record. Its callers bound the queue."""
+
+    def __init__(self, servers: str, kafka: Mapping[str, Any] | None) -> None:
+        self._servers = servers
+        self._kafka = kafka
+        self._queue: queue.SimpleQueue[Record | None] = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="totalorder-publisher", daemon=True)
+        self._thread.start()
+
+        self._producer: Any = None
+        self._has_failed = threading.Event()
+        """A producer fails every write after one that Kafka has rejected, so it is then replaced."""
+
+    def publish(self, record: Record) -> None:
+        """Queue a record after the earlier ones. Safe in any thread."""
+        self._queue.put(record)
+
+    def close(self) -> None:
+        """Disconnect. Records that are not acknowledged may or may not be written."""
+        self._queue.put(None)
+        self._thread.join(_CLOSE_S)
+
+    def _run(self) -> None:
+        while (record := self._queue.get()) is not None:
+            try:
+                if not record.is_wanted():
+                    raise SubscriptionEnded("The caller has stopped waiting")
+                (self._send_in_memory if self._servers.startswith(SCHEME) else self._send)(record)
+            except Exception as error:
+                record.settle(self._unsent(record, error))
+        self._disconnect()
+
+    def _send_in_memory(self, record: Record) -> None:
+        PUBLISHERS[self._servers](record.topic, record.value, key=record.key, headers=record.headers)
+        record.settle(None)
+
+    def _send(self, record: Record) -> None:
+        if self._has_failed.is_set():
+            self._disconnect()
+        if self._producer is None:
+            self._has_failed = threading.Event()
+            self._producer = clients.producer(self._servers, self._kafka, max_block_ms=_BLOCK_S * 1_000)
+        has_failed = self._has_failed
+
+        def settle(outcome: object) -> None:
+            if not isinstance(outcome, Exception):
+                record.settle(None)
+                return
+            has_failed.set()
+            unknown = OutcomeUnknown(f"Kafka has not confirmed the event: {type(outcome).__name__}")
+            record.settle(self._unsent(record, outcome) if refusal_of(outcome) == "too_large" else unknown)
+
+        self._producer.send(record.topic, record.value, record.key, record.headers).add_both(settle)
+
+    def _unsent(self, record: Record, error: Exception) -> Error:
+        """Return the error for a record that is certainly not in Kafka."""
+        if isinstance(error, Error):
+            return error
+        if refusal_of(error) == "too_large":
+            what = f"Kafka does not accept an event of {len(record.value):,} bytes in {record.topic}"
+            return LimitExceeded(what, remedy="Send less, or raise max.message.bytes and max.request.size")
+        return BrokerUnavailable(
+            f"The event was not published to {record.topic} at {self._servers}: {type(error).__name__}",
+            remedy="Check that the brokers run, and that the topic exists and may be written",
+        )
+
+    def _disconnect(self) -> None:
+        producer, self._producer = self._producer, None
+        if producer is not None:
+            producer.close(timeout=_CLOSE_S)

@@ -1,0 +1,245 @@
+"""Opens one subscriber after another, until the service stops or an error is permanent."""
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from typing import Any
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from totalorder.errors import (
+    AlreadyDone,
+    BrokerUnavailable,
+    Error,
+    Fenced,
+    NotCommitted,
+    SequencerUnavailable,
+    SettingsError,
+    StoreUnavailable,
+    SubscriptionEnded,
+    SyncTimeout,
+)
+from totalorder.service.batch import Program
+from totalorder.service.rows.catalog import SchemaBehind
+from totalorder.service.settings import Settings
+from totalorder.service.worker.applier import LOG, Applier, CommitUnknown, Hold
+from totalorder.service.worker.callers import Callers
+from totalorder.service.worker.database import Database
+from totalorder.service.worker.publisher import Publisher
+from totalorder.subscriber import Subscriber
+from totalorder.subscriber.api.event_stream import StreamInternals
+from totalorder.subscriber.cancellation import cancelled_when
+from totalorder.subscriber.event import Event, describe_error
+from totalorder.subscriber.handlers.policy import Retry
+from totalorder.subscriber.standby.forwarder import ForwardedCall, Forwarder
+from totalorder.subscriber.sync.call import SyncCall
+
+_TRANSIENT = (
+    *(BrokerUnavailable, SequencerUnavailable),
+    *(StoreUnavailable, SQLAlchemyError, OSError, CommitUnknown, AlreadyDone, NotCommitted),
+    Fenced,
+)
+_BACKOFF = Retry(first_s=0.1, most_s=5.0)
+_HEALTHY_S = 30.0
+"""A subscriber that has lasted this long resets the backoff."""
+_YIELD_PAUSE_S = 2.0
+_RETRY_SYNC_S = 0.05
+
+
+class Turn:
+    """The life of one subscriber, from before it waits as a standby."""
+
+    def __init__(self) -> None:
+        self.forwarder = Forwarder()
+        self.subscriber: Subscriber[Event] | None = None
+        self.is_over = False
+
+    @property
+    def has_caught_up(self) -> bool:
+        """See `Subscriber.caught_up`."""
+        if self.subscriber is None:
+            return self.forwarder.has_caught_up
+        return self.forwarder.has_succeeded or self.subscriber.caught_up
+
+    def sync_call(self, timeout_s: float, wake: Callable[[], object]) -> ForwardedCall | SyncCall:
+        """Start a `sync`, which works whether this process is active or not."""
+
+        def own() -> SyncCall | None:
+            if self.subscriber is None:
+                return None
+            inner: Any = StreamInternals(self.subscriber)
+            return SyncCall(inner.source, inner.guard, inner.check, timeout_s, wake, needs_acks=True)
+
+        return own() or ForwardedCall(self.forwarder, timeout_s, wake, own)
+
+
+class Worker:
+    """One run of a service in this process. One thread calls `run`, and any thread the other methods.
+
+    Attributes:
+        prepared: Set once the database was checked, or could not be reached.
+        failure: The permanent error that has ended `run`.
+    """
+
+    def __init__(self, settings: Settings, program: Program, database: Database, options: Mapping[str, Any]) -> None:
+        self._settings = settings
+        self._program = program
+        self._database = database
+        self._options = options
+
+        self.prepared = threading.Event()
+        self.failure: BaseException | None = None
+        self.turn = Turn()
+        self._stopping = threading.Event()
+        self._hold = Hold()
+        self._last_error = ""
+        self._has_caught_up = False
+
+        self.callers = Callers(database, settings.max_waiting, lambda: self.turn.subscriber is not None)
+        self.publisher = Publisher(*settings.brokers())
+
+    def stop(self) -> None:
+        """End `run` after the current transaction. Safe in a signal handler."""
+        self._stopping.set()
+        if (subscriber := self.turn.subscriber) is not None:
+            subscriber.stop()
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether `run` has ended, or is about to."""
+        return self._stopping.is_set()
+
+    def ended(self) -> Error:
+        """Return the error for a call that comes too late."""
+        if self.failure is None:
+            return SubscriptionEnded(f"The service {self._program.id!r} has stopped")
+        return SubscriptionEnded(f"The service {self._program.id!r} has ended: {describe_error(self.failure)}")
+
+    def obstacle(self) -> str:
+        """Return a sentence on what keeps this worker from applying events, if it knows."""
+        if self._hold.where:
+            return f"The replica is held at {self._hold.where}: {self._hold.why}"
+        return self._last_error and f"The worker's last error was {self._last_error}"
+
+    # --- the thread of `run` ------------------------------------------------------------------------------------------
+
+    def run(self) -> None:
+        """Apply events whenever this worker is the active one. Raises a permanent error."""
+        try:
+            self._supervise()
+        except BaseException as error:
+            self.failure = error
+            raise
+        finally:
+            self._stopping.set()
+            self.prepared.set()
+            self.callers.close(self.ended())
+            self.publisher.close()
+            if self._database.owns_engine:
+                self._database.engine.dispose()
+
+    def _supervise(self) -> None:
+        failures = 0
+        while not self.is_stopping:
+            began = time.monotonic()
+            try:
+                self._take_turn()
+                wait_s = _YIELD_PAUSE_S
+            except SubscriptionEnded:
+                if self.is_stopping:
+                    return
+                raise
+            except _TRANSIENT as error:
+                failures = 1 if time.monotonic() - began > _HEALTHY_S else failures + 1
+                wait_s = _BACKOFF.wait_s(failures) or 0.0
+                cause = getattr(error, "orig", error)
+                self._last_error = describe_error(cause)
+                LOG.warning("replica %r starts again in %g s: %s", self._program.id, wait_s, cause)
+            finally:
+                self.prepared.set()
+                over, self.turn = self.turn, Turn()
+                over.is_over = True
+            self._stopping.wait(wait_s)
+
+    def _take_turn(self) -> None:
+        turn = self.turn
+        self._prepare()
+        self.prepared.set()
+        with turn.forwarder.waiting(), cancelled_when(self._stopping.is_set):
+            subscriber: Subscriber[Event] = Subscriber(**self._options)
+
+        with subscriber:
+            turn.subscriber = subscriber
+            self._last_error = ""
+            if self.is_stopping:
+                return
+            if self._settings.collector is not None:
+                self._settings.collector.add(subscriber)
+
+            answer, size = self.callers.answer, self._settings.batch_size
+            Applier(subscriber, self._program, self._database, self._hold, answer, size).run()
+            if subscriber.stopped or subscriber.finished:
+                self._stopping.set()
+
+    def _prepare(self) -> None:
+        """Refuse a database that would make this replica differ. A missing migration holds it at its next event."""
+        with self._database.engine.begin() as connection:
+            replicas = self._database.replicas(connection)
+            self._check_identity(replicas)
+            self._database.create_tables(connection, is_new=not replicas)
+        with self._database.engine.connect() as connection:
+            try:
+                self._database.read_rules(connection)
+            except SchemaBehind as behind:
+                LOG.warning("replica %r cannot apply events yet: %s", self._program.id, behind)
+
+    def _check_identity(self, replicas: list[tuple[str, str]]) -> None:
+        if replicas and (self._settings.order(), self._program.id) not in replicas and self._settings.is_from_start:
+            domain, other = replicas[0]
+            raise SettingsError(
+                f"The database belongs to {other!r} of {domain!r}, so {self._program.id!r} would repeat its events",
+                remedy=f'Correct `replica` or `domain`. For a new replica on a copy, pass initial="stored:{other}"',
+            )
+
+    # --- catching up --------------------------------------------------------------------------------------------------
+
+    @property
+    def is_ready(self) -> bool:
+        """See `Service.ready`."""
+        self._has_caught_up = self._has_caught_up or self.turn.has_caught_up
+        return self._has_caught_up and not self.is_stopping
+
+    async def sync(self, timeout_s: float) -> None:
+        """See `Service.sync`. A call whose subscriber ends continues with the next one."""
+        deadline = time.monotonic() + timeout_s
+        left_s = timeout_s
+        while left_s > 0:
+            if self.is_stopping:
+                raise self.ended()
+            try:
+                await self._sync_with(self.turn, left_s)
+            except SyncTimeout as timeout:
+                raise SyncTimeout(timeout.what, remedy=self.obstacle() or timeout.remedy) from None
+            except (*_TRANSIENT, SubscriptionEnded):
+                await asyncio.sleep(_RETRY_SYNC_S)
+                left_s = deadline - time.monotonic()
+            else:
+                self._has_caught_up = True
+                return
+        raise SyncTimeout(f"sync() has not finished within {timeout_s:g} s", remedy=self.obstacle())
+
+    async def _sync_with(self, turn: Turn, timeout_s: float) -> None:
+        loop, woken = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(woken.set)
+
+        with closing(turn.sync_call(timeout_s, wake)) as call:
+            while not call.is_done(is_stopped=turn.is_over or self.is_stopping):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(call.pause_s()):
+                        await woken.wait()
+                woken.clear()
