@@ -14,8 +14,14 @@ FOUND = {
     "parked before a reset": 2,
     "skip after a kill": 33,
     "asyncio with lag": 16,
+    "caught rollback": 7,
+    "missing table": 31,
+    "shortened history": 15,
+    "marks in a dump": 51,
+    "second replay": 27,
+    "lost receipts": 35,
 }
-"""Seeds that have found a fault. The mutants in tests/mutants/service_life.toml put most of them back."""
+"""Seeds that find a former fault. The mutants in tests/mutants/service_life.toml put most of them back."""
 
 
 def check(seed):

@@ -186,7 +186,8 @@ class StoreSync:
                 raise StateError(
                     f"{MISSING}: {store} has no position for {who}, which may have received events up to g "
                     f"{delivered_g}",
-                    remedy=f"Check whether the database was replaced or restored from a backup. {_START_NOW}. If the "
+                    remedy="Check whether the database was replaced or restored from a backup. To rebuild it, restore "
+                    f'a dump of another replica, and use a new id with initial="stored:ITS_ID". {_START_NOW}. If the '
                     f"id had no store before, adopt=True resumes after its acknowledged position, {kafka}",
                 )
             return None

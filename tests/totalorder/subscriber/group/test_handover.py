@@ -61,6 +61,17 @@ def test_earliest_is_the_oldest_record_that_a_partition_still_has(sim):
     assert received(sim, initial="earliest") == ["a0@7", "a0@8", "a0@9", "b1@9"]
 
 
+def test_complete_needs_the_first_record_only_of_a_partition_without_an_offset(sim):
+    sim.kafka.trim(Partition("a", 0), 5)
+    sim.commit("x", a0=10, a1=10, b0=10)
+    assert len(received(sim, id="x", group_id="x", initial="complete")) == 10
+
+    sim.kafka.trim(Partition("b", 1), 9)
+    sim.commit(a0=10, a1=10, b0=10)
+    with pytest.raises(EventsLost, match=r"would lack the first events of b\[1\]"):
+        received(sim, initial="complete")
+
+
 def test_it_waits_for_the_members_and_uses_their_last_commits(sim, caplog):
     def members():
         yield True
