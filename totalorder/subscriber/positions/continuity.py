@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
+from itertools import count
 from typing import Any
 
 from totalorder.subscriber.positions.failures import Cause, cause_of, follows_caught_error
@@ -18,6 +19,8 @@ from totalorder.subscriber.positions.failures import Cause, cause_of, follows_ca
 Query = Callable[[str], Sequence[Sequence[Any]]]
 """Runs a statement on the driver's connection, and returns its rows."""
 _MAX_ERRORS = 100
+_BATCH_NUMBERS = count()
+_MAX_NUMBER = 1 << 30
 _STATEMENT_START = r"(?:\A|[;\n]|\*/)[ \t\r]*+"
 _MAY_END_MYSQL = re.compile(rf"{_STATEMENT_START}(?:commit|rollback|begin|start|call|execute)\b", re.IGNORECASE)
 _MAY_END_POSTGRESQL = re.compile(rf"{_STATEMENT_START}(?:commit|rollback|end|abort|prepare|savepoint)\b", re.IGNORECASE)
@@ -115,10 +118,15 @@ class SavepointContinuity(Continuity):
 
 
 class SqliteContinuity(SavepointContinuity):
-    """SQLite has no round trips, so it is always asked. `driver` has the interface of sqlite3."""
+    """SQLite has no round trips, so it is always asked. `driver` has the interface of sqlite3.
+
+    A savepoint copies each changed page, which would slow a batch down. So a batch replaces it with a number in the
+    temporary database. That outlasts a commit but not a rollback, so it also shows how the transaction has ended.
+    """
 
     needs_proof = True
     _has_ended = False
+    _number = 0
 
     def __init__(self, is_held: Callable[[], bool], query: Query, driver: Any) -> None:
         super().__init__(is_held, query)
@@ -134,6 +142,26 @@ class SqliteContinuity(SavepointContinuity):
             self._has_ended = True
             if not statement.lstrip().upper().startswith("BEGIN"):
                 self._query("BEGIN")
+
+    def share(self) -> None:
+        """See Continuity."""
+        super().share()
+        self._has_ended |= super()._ask() is Fate.ENDED
+        self._number = next(_BATCH_NUMBERS) % _MAX_NUMBER + 1
+        self._query(f"PRAGMA temp.user_version = {self._number}")
+
+    def _ask(self) -> Fate:
+        if not self.is_shared:
+            return super()._ask()
+        if self._driver.in_transaction and not self._has_ended:
+            return Fate.INTACT if self._has_number() else Fate.ENDED
+
+        if self._driver.in_transaction:
+            self._query("ROLLBACK")  # the number may have been written in this later transaction
+        return Fate.COMMITTED if self._has_number() else Fate.ENDED
+
+    def _has_number(self) -> bool:
+        return bool(self._query("PRAGMA temp.user_version")[0][0] == self._number)
 
 
 class PostgresqlContinuity(Continuity):

@@ -5,7 +5,6 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import cache, lru_cache, partial
-from itertools import count
 from typing import Any
 
 from django import db
@@ -20,7 +19,6 @@ _LOCK_SQLITE = "UPDATE totalorder_positions SET nonce = nonce WHERE 0"
 """Waits for the write lock. A transaction that has read first would fail at once if another one has that lock."""
 _IN_TRANSACTION, _IN_ERROR = 2, 3
 """Two values of libpq's transaction status."""
-_BATCH_NUMBERS = count()
 UNKNOWN_STATEMENT = "unknown"
 
 
@@ -149,21 +147,7 @@ class _Marked(Continuity):
 
 
 class _OnSqlite(_Marked, SqliteContinuity):
-    """A batch writes a number to the temporary database, where it outlasts a commit but not a rollback."""
-
-    _number: int | None = None
-
-    def share(self) -> None:
-        super().share()
-        self._number = next(_BATCH_NUMBERS) % (1 << 30) + 1
-        self._query(f"PRAGMA temp.user_version = {self._number}")
-
-    def _ask(self) -> Fate:
-        fate = super()._ask()
-        if fate is not Fate.ENDED or not self.is_shared:
-            return fate
-        self._driver.rollback()  # the number may have been written in a later transaction
-        return Fate.COMMITTED if self._query("PRAGMA temp.user_version")[0][0] == self._number else fate
+    pass
 
 
 class _OnPostgresql(_Marked, PostgresqlContinuity):

@@ -82,7 +82,7 @@ class ReusableConnection(HandlerConnection):
         transaction = self.begin()
         self.is_checked = True
         self.continuity = PostgresqlContinuity(
-            lambda: transaction.is_active, self._query, self._pooled.driver_connection
+            lambda: transaction.is_valid, self._query, self._pooled.driver_connection
         )
         return self.continuity
 

@@ -120,11 +120,11 @@ class HandlerConnection(Connection):
         elif self.dialect.name == "postgresql":
             self.is_checked = True
             driver = super().connection.driver_connection
-            self.continuity = PostgresqlContinuity(lambda: transaction.is_active, self._query, driver)
+            self.continuity = PostgresqlContinuity(lambda: transaction.is_valid, self._query, driver)
         elif self.dialect.name in MYSQL_DIALECTS:
-            self.continuity = SavepointContinuity(lambda: transaction.is_active, self._query)
+            self.continuity = SavepointContinuity(lambda: transaction.is_valid, self._query)
         else:
-            self.continuity = Continuity(lambda: transaction.is_active)
+            self.continuity = Continuity(lambda: transaction.is_valid)
         return self.continuity
 
     def _query(self, statement: str) -> Sequence[Sequence[Any]]:

@@ -69,8 +69,13 @@ class _Connection(sqlite3.Connection):
         return self._usage.is_lent
 
     def query(self, statement: str) -> list[Any]:
-        """Return the rows of a statement."""
-        return self.execute(statement).fetchall()
+        """Return the rows of one of the store's statements, which does not count as altering the connection."""
+        was_altered = self._usage.is_altered
+        cursor = self.cursor()
+        cursor.row_factory = None
+        rows = cursor.execute(statement).fetchall()
+        self._usage.is_altered = was_altered
+        return rows
 
     def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> None:
         """See sqlite3."""

@@ -15,7 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from waiting import BOUND_S
 
 import totalorder as to
-from totalorder.subscriber.handlers.batching import attempts
+from totalorder.subscriber.handlers.batching import attempts, catalog
 
 pytestmark = pytest.mark.slow
 SCHEMA = """
@@ -168,6 +168,16 @@ def test_a_setting_in_the_schema_lasts_for_one_event(shop, schema, statement):
     service.apply_statements({4: [statement]})
     assert (service.column("tenant"), service.parked) == ([""] * 8, 0)
     assert service.largest_batch >= 3
+
+
+def test_the_catalog_of_a_large_schema_is_read_without_compiling_the_query(shop):
+    tables = (
+        f"CREATE TABLE t{n} (id SERIAL, a INTEGER DEFAULT 0 CHECK (a >= 0), b DATE DEFAULT now());" for n in range(300)
+    )
+    service = shop("sequential", "psycopg", 0, schema="".join(tables))
+    with service.admin.connect() as connection:
+        [[[explained]]] = connection.connection.cursor().execute(f"EXPLAIN (FORMAT JSON) {catalog._STATEFUL}")
+    assert explained["Plan"]["Total Cost"] < int(service.query("SHOW jit_above_cost")[0]) / 5
 
 
 def test_a_setting_is_noticed_although_a_listener_of_the_application_executes_it(shop):

@@ -216,6 +216,21 @@ def test_a_caught_conflict_does_not_park_its_event_when_the_next_statement_fails
     shop.check_applied(COUNT)
 
 
+@stores(*POSTGRESQL)
+@pytest.mark.parametrize("how", ["caught", "raised", "invalidated"])
+def test_a_connection_that_is_lost_within_a_batch_is_an_outage(shop, how):
+    async def disconnect(connection):
+        if shop.calls[BAD] > 1:
+            return
+        if how == "invalidated" and hasattr(connection, "invalidate"):
+            await result_of(connection.invalidate())
+        with suppress(*[Exception] * (how == "caught")):
+            await shop.execute(connection, "SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(60)")
+
+    shop.apply(disconnect, batch_size=10)
+    shop.check_applied(COUNT)
+
+
 @stores(*SQLITE, "mariadb")
 @sizes
 def test_a_caught_error_that_leaves_the_transaction_intact_repeats_nothing(shop, batch_size):

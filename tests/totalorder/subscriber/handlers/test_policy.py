@@ -27,6 +27,12 @@ def test_each_kind_is_retried_so_often_and_only_a_bad_event_is_parked(kind, retr
         assert decide(kind, count + 1, retry, can_park=False, jitter=0) is End.RAISE
 
 
+def test_a_mismatch_of_the_schema_waits_where_a_bad_event_would_be_parked():
+    assert decide(Kind.SCHEMA, 1000, Retry(times=3), can_park=True, jitter=0) == 5
+    assert decide(Kind.SCHEMA, 4, Retry(times=3), can_park=False, jitter=0) is End.RAISE
+    assert decide(Kind.SCHEMA, 1, None, can_park=False, jitter=0) is End.RAISE
+
+
 def test_an_outage_does_not_use_up_the_retries_of_an_event():
     retries, kinds = Retries(None, can_park=True), (Kind.UNAVAILABLE, Kind.EVENT, Kind.EVENT)
     assert [retries.after(kind, ValueError(), Retry(times=1), "") for kind in kinds] == [0.1, 0.1, End.PARK]
@@ -80,8 +86,8 @@ def test_exclude_takes_only_classes_of_errors(exclude):
         Retry(exclude=exclude)
 
 
-def mysql(code):
-    return type("OperationalError", (Exception,), {"__module__": "pymysql.err"})(code, "")
+def mysql(code, message=""):
+    return type("OperationalError", (Exception,), {"__module__": "pymysql.err"})(code, message)
 
 
 @pytest.mark.parametrize(
@@ -96,6 +102,12 @@ def mysql(code):
         (mysql(1213), Kind.CONFLICT, Kind.CONFLICT),
         (mysql(2013), Kind.UNAVAILABLE, Kind.UNKNOWN_COMMIT),
         (mysql(1062), Kind.EVENT, Kind.EVENT),
+        (mysql(1305, "FUNCTION shop.fee does not exist"), Kind.SCHEMA, Kind.SCHEMA),
+        (mysql(1305, "SAVEPOINT own does not exist"), Kind.EVENT, Kind.UNKNOWN_COMMIT),
+        (wrapped(psycopg.errors.UndefinedFunction("function fee() does not exist")), Kind.SCHEMA, Kind.SCHEMA),
+        (psycopg.errors.UndefinedFunction("operator does not exist: integer = text"), Kind.EVENT, Kind.EVENT),
+        (psycopg.errors.InsufficientPrivilege("permission denied for table orders"), Kind.SCHEMA, Kind.SCHEMA),
+        (psycopg.errors.InsufficientPrivilege("new row violates row-level security policy"), Kind.EVENT, Kind.EVENT),
     ],
 )
 def test_an_error_is_judged_by_what_it_is(error, kind, at_commit):

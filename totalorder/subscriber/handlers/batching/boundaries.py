@@ -60,7 +60,7 @@ def kafka_boundary(transaction: Any) -> Iterator[Boundary]:
     """Watch a KafkaTransaction."""
     boundary = Boundary()
     boundary.has_state = False
-    transaction._speculate()
+    transaction._speculate()  # noqa: SLF001
     transaction.commit = boundary.refuse_commit
     try:
         yield boundary

@@ -31,17 +31,19 @@ WITH RECURSIVE own AS MATERIALIZED (
     UNION ALL SELECT adrelid, adbin::text FROM pg_catalog.pg_attrdef
     UNION ALL SELECT conrelid, conbin::text FROM pg_catalog.pg_constraint WHERE contype = 'c'
     UNION ALL SELECT polrelid, concat(polqual, polwithcheck) FROM pg_catalog.pg_policy
-), named (owner, target) AS MATERIALIZED (
+), named (owner, target) AS (
     SELECT owner, split_part(rest, ' ', 1)::oid
     FROM trees, unnest((string_to_array(replace(tree, ':relid ', ':funcid '), ':funcid '))[2:]) AS rest
-    UNION SELECT tgrelid, tgfoid FROM pg_catalog.pg_trigger WHERE NOT tgisinternal
+    UNION ALL SELECT tgrelid, tgfoid FROM pg_catalog.pg_trigger WHERE NOT tgisinternal
+), packed AS MATERIALIZED (
+    SELECT array_agg(owner) AS owners, array_agg(target) AS targets FROM named
+    WHERE target <> owner AND (target >= {_FIRST_USER_OID} OR target = {_SET_CONFIG})
 ), uses AS MATERIALIZED (
     SELECT name, source FROM own
-    UNION ALL
-    SELECT lower(c.relname), coalesce(own.name, lower(used.relname), 'set_config') FROM named
-    JOIN pg_catalog.pg_class c ON c.oid = named.owner
-    LEFT JOIN own ON own.oid = named.target LEFT JOIN pg_catalog.pg_class used ON used.oid = named.target
-    WHERE own.oid IS NOT NULL OR used.oid IS NOT NULL OR named.target = {_SET_CONFIG}
+    UNION
+    SELECT lower(c.relname), lower(coalesce(p.proname, used.relname))
+    FROM packed, unnest(owners, targets) AS pair (owner, target) JOIN pg_catalog.pg_class c ON c.oid = owner
+    LEFT JOIN pg_catalog.pg_proc p ON p.oid = target LEFT JOIN pg_catalog.pg_class used ON used.oid = target
 ), stateful AS (
     SELECT lower(relname) AS name FROM pg_catalog.pg_class WHERE relpersistence = 't' AND relkind IN ('r', 'p')
     UNION
@@ -54,6 +56,7 @@ SELECT name FROM stateful
 """Temporary tables, functions that make settings, and the functions, views and tables that use any of these.
 
 A table uses its triggers, rules, defaults, checks and policies. Their stored trees name functions and tables by OID.
+`packed` hides the planner's high estimate of those, for which it would spend a second on compiling the query.
 """
 _WITHOUT_DEFERRAL = ("mysql", "mariadb", "mssql")
 
