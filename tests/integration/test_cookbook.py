@@ -27,6 +27,7 @@ from totalorder.local.broker import LocalBroker
 
 pytestmark = pytest.mark.broker
 SHOP = ("customers", "orders", "prices", "discounts", "invoices")
+WAREHOUSE = ("deliveries", "holds", "confirmations", "releases", "delistings")
 COOKBOOK = Path(__file__).parents[2] / "docs/cookbook"
 NewTopic = Callable[..., str]
 
@@ -35,7 +36,7 @@ NewTopic = Callable[..., str]
 def new_broker() -> Iterator[LocalBroker]:
     with LocalBroker() as running:
         with kafka_clients.admin(running.bootstrap_servers) as admin:
-            topics = ("payments", "tickets", *SHOP)
+            topics = ("payments", "tickets", *SHOP, *WAREHOUSE)
             admin.create_topics({name: {"num_partitions": 2} for name in topics})
             admin.wait_for_topics(list(topics))
         yield running
@@ -246,3 +247,21 @@ def test_invoices_of_two_schemas_are_read_by_one(shop_servers: str) -> None:
             with process.stdout as said:
                 told = [json.loads(said.readline()) for _ in range(3)]
     assert told == [{"id": 1, "currency": "EUR"}, {"id": 2, "currency": "SEK"}, {"id": 3, "currency": "EUR"}]
+
+
+def test_reservations_run_as_a_plain_worker(own: LocalBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path, servers = tmp_path / "stock.db", own.bootstrap_servers
+    monkeypatch.setenv("KAFKA_SERVERS", servers)
+    monkeypatch.setenv("DATABASE_URL", f"sqlite:///{path}")
+
+    with (
+        ThreadSequencer(servers, "warehouse", WAREHOUSE),
+        kafka_clients.producer(servers) as producer,
+        running("reservations.py"),
+    ):
+        send(producer, "deliveries", "lamp", sku="lamp", quantity=5)
+        wait_until(lambda: asked(path, "SELECT stock FROM products") == [(5,)], "the lamps arrive", bound_s=60)
+        for order, quantity in (("first", 3), ("too-many", 3), ("last", 2)):
+            send(producer, "holds", "lamp", order=order, sku="lamp", quantity=quantity)
+        wait_until(lambda: len(asked(path, "SELECT 1 FROM holds")) >= 2, "two holds are placed")
+    assert asked(path, 'SELECT "order" FROM holds ORDER BY 1') == [("first",), ("last",)]

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 COOKBOOK = Path(__file__).parents[2] / "docs/cookbook"
-SCRIPTS = sorted({path.name for path in COOKBOOK.glob("*.py")} - {"bank.py", "test_bank.py"})  # for uvicorn and pytest
+WITHOUT_ARGUMENTS = {"bank.py", "test_bank.py", "reservations.py", "test_reservations.py"}
+SCRIPTS = sorted({path.name for path in COOKBOOK.glob("*.py")} - WITHOUT_ARGUMENTS)
 
 
 @pytest.mark.parametrize("script", SCRIPTS)

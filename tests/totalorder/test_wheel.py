@@ -100,15 +100,15 @@ def test_base_commands_need_no_extra(base: FreshPython, words: list[str]) -> Non
     assert "Unknown Kafka client setting: kafka.akcs" in base.run("totalorder", *words, "--kafka", "akcs=1", code=2)
 
 
-def test_the_banks_tests_need_only_the_wheel_and_its_own_libraries(
+def test_the_cookbooks_tests_need_only_the_wheel_and_their_own_libraries(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    libraries = ("pytest", "httpx2", "fastapi", "aiokafka", "sqlalchemy[asyncio]", "aiosqlite")
+    libraries = ("pytest", "httpx2", "fastapi", "sqlalchemy")
     python = FreshPython(tmp_path, "totalorder", also=libraries)
     python.install_shared_wheel(tmp_path_factory)
     python.environment |= {"PATH": str(python.bin), "JAVA_HOME": ""}
-    for name in ("bank.py", "test_bank.py"):
+    for name in ("bank.py", "test_bank.py", "reservations.py", "test_reservations.py"):
         shutil.copy(ROOT / "docs/cookbook" / name, tmp_path)
 
     assert "No module named 'numba'" in python.run("python", "-c", "import numba", code=1)
-    assert "4 passed" in python.run("python", "-m", "pytest", "-q", "test_bank.py")
+    assert "9 passed" in python.run("python", "-m", "pytest", "-q", "test_bank.py", "test_reservations.py")
