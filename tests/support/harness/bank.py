@@ -1,4 +1,4 @@
-"""Runs bench/services/handler_bank.py under uvicorn."""
+"""Runs a bank under uvicorn: that of the benchmarks, which calls `run`, or the cookbook's."""
 
 import json
 import math
@@ -19,6 +19,7 @@ from totalorder.kafka.log.reader import LogReader
 from totalorder.local.broker import free_port
 
 BANK = Path(__file__).parents[3] / "bench/services/handler_bank.py"
+COOKBOOK_BANK = Path(__file__).parents[3] / "docs/cookbook/bank.py"
 BOUND_S = 120
 BAD_EVENT = b"no payment"
 
@@ -78,12 +79,12 @@ class Uvicorn:
 class Bank:
     """A domain, and a copy of the application that uses its names, because the broker is shared."""
 
-    def __init__(self, job, producer, names, folder):
+    def __init__(self, job, producer, names, folder, program=BANK):
         self.job = job
         self.producer = producer
         self.names = names
         self.folder = folder
-        script = BANK.read_text(encoding="utf-8")
+        script = program.read_text(encoding="utf-8")
         for old, new in names.items():
             script = script.replace(f'"{old}"', f'"{new}"')
         (folder / "bank.py").write_text(script, encoding="utf-8")

@@ -1,0 +1,142 @@
+"""A Service in two regions, each with a real broker. The jobs and the exports are threads."""
+
+import asyncio
+import runpy
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from fastapi.testclient import TestClient
+from harness.bank import BOUND_S, COOKBOOK_BANK
+from harness.thread_sequencer import ThreadSequencer
+from ordered_topics.shop import Running
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
+
+import totalorder as to
+from totalorder.cli.app import main
+from totalorder.demo.sequencer import create_topics
+from totalorder.export.loop import Export
+from totalorder.export.settings import ExportSettings
+from totalorder.local.broker import LocalBroker
+
+pytestmark = pytest.mark.broker
+REGIONS = ("eu", "us")
+TOPICS = ("deposits", "transfers", "bank.ordered", "bookings")
+
+
+@pytest.fixture(scope="module")
+def federation(tmp_path_factory):
+    """The file of a federation. It has two brokers, because a service's topics have the same names everywhere."""
+    lines = ['name = "bank"']
+    with ExitStack() as stack:
+        for rank, region in enumerate(REGIONS):
+            servers = stack.enter_context(LocalBroker(heap_mb=256)).bootstrap_servers
+            create_topics(servers, dict.fromkeys(TOPICS, 1))
+            job = ThreadSequencer(servers, f"bank-{region}", TOPICS, partitions=1)
+            job.publishes_cuts = True
+            stack.enter_context(job).wait_for_slice_log()
+            lines += [f"[sites.{region}]", f"{rank = }", f'domain = "{job.domain}"', f'bootstrap_servers = "{servers}"']
+
+        path = tmp_path_factory.mktemp("federation") / "sites.toml"
+        path.write_text("\n".join(lines))
+        with pytest.raises(SystemExit) as end:
+            main(["sites", "join", f"--federation={path}", f"--timeout={BOUND_S}"])
+        assert end.value.code == 0
+        yield str(path)
+
+
+@contextmanager
+def bank_in(region, federation, folder):
+    """Run a region's export and the cookbook's bank, and yield an HTTP client."""
+    site = to.Federation.load(federation).site(region)
+    settings = ExportSettings(
+        id=f"bank-{region}",
+        topics=("deposits", "transfers"),
+        to="bank.ordered",
+        federation=federation,
+        home=region,
+        bootstrap_servers=site.bootstrap_servers,
+        start_timeout_s=BOUND_S,
+    )
+    environment = {
+        "DOMAIN": site.domain,
+        "KAFKA_SERVERS": site.bootstrap_servers,
+        "DATABASE_URL": f"sqlite:///{folder}/{region}.db",
+        "REPLICA": region,
+        "EXPORT": settings.id,
+        "TOPICS": settings.to,
+    }
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in environment.items():
+            patch.setenv(name, value)
+        app = runpy.run_path(str(COOKBOOK_BANK))["app"]
+
+    running = Running(Export(settings, "earliest"))
+    try:
+        with TestClient(app) as client:
+            yield client
+    finally:
+        running.export.stop()
+        running.join()
+
+
+def test_the_bank_runs_in_two_regions_with_only_other_settings(federation, tmp_path):
+    def transfer(client, name, amount):
+        return client.post("/transfers", json={"id": name, "source": "ann", "target": "bob", "amount": amount})
+
+    with bank_in("eu", federation, tmp_path) as eu, bank_in("us", federation, tmp_path) as us:
+        assert transfer(eu, "early", 7).json() == {"id": "early", "status": "rejected"}
+        for client in (us, eu):
+            response = client.post("/deposits", json={"id": "salary", "target": "ann", "amount": 10})
+            assert response.json() == {"id": "salary", "status": "accepted"}
+
+        # Ann could pay now, so only the stored result explains this response.
+        assert transfer(us, "early", 7).json() == {"id": "early", "status": "rejected"}
+        assert transfer(us, "early", 8).status_code == 409
+
+        with ThreadPoolExecutor() as pool:
+            results = [response.json() for response in pool.map(transfer, (eu, us), REGIONS, (7, 7))]
+        assert sorted(result["status"] for result in results) == ["accepted", "rejected"]
+        for client in (eu, us):
+            assert [client.get(f"/payments/{name}").json() for name in REGIONS] == results
+            assert [client.get(f"/accounts/{name}").json()["balance"] for name in ("ann", "bob")] == [3, 7]
+
+
+class Base(MappedAsDataclass, DeclarativeBase):
+    pass
+
+
+class Seat(Base):
+    __tablename__ = "seats"
+    number: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    guest: Mapped[str]
+    site: Mapped[str]
+
+
+def book(guest: str, state: to.State) -> int:
+    return state.add(Seat(state.next_id(), guest, state.event.site)).number
+
+
+def test_a_service_reads_a_federation_and_publishes_to_its_home(federation, tmp_path):
+    def replica_in(region):
+        where = {"federation": federation, "home": region, "database": f"sqlite:///{tmp_path}/{region}.db"}
+        service = to.Service("seats", models=Base, create_tables=True, replica=region, **where)
+        service.on("bookings")(book)
+        return service
+
+    def submit(service, guest):
+        return service.submit("bookings", guest, id=guest, timeout_s=BOUND_S)
+
+    async def serve(eu, us):
+        async with eu.lifespan(), us.lifespan():
+            assert await submit(us, "ann") == 1
+            assert await submit(eu, "ann") == 1
+            bob, cy = await asyncio.gather(submit(eu, "bob"), submit(us, "cy"))
+            assert {bob, cy} == {2, 3}
+
+            seats = [Seat(1, "ann", "us"), Seat(bob, "bob", "eu"), Seat(cy, "cy", "us")]
+            for service in (eu, us):
+                assert [await service.get(Seat, seat.number) for seat in seats] == seats
+                assert await service.get(Seat, 4) is None
+
+    asyncio.run(serve(*map(replica_in, REGIONS)))
