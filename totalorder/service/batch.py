@@ -1,9 +1,10 @@
 """Applies the events of one transaction, in their order.
 
 1. Parse the payloads, and load the rows that `prefetch` expects.
-2. Call each handler. A row that is not loaded costs a query.
-3. After such a miss, *dry runs* of the remaining events find their rows, which are then loaded together. A dry run gets
-   its own payload, ends at the first unknown row, and leaves nothing behind. So dry runs affect only speed.
+2. Call each handler. A row that is not loaded is a *miss*, which costs a query.
+3. If misses are frequent and teach `prefetch` nothing, *dry runs* of the remaining events find their rows, which are
+   then loaded together. A dry run gets its own payload, ends at the first unknown row, and leaves nothing behind. So
+   dry runs affect only speed.
 4. Write the changes.
 
 A rejection drops the event's changes. Any other error raises EventFailed, and the caller rolls back.
@@ -34,7 +35,8 @@ _CLOCK_EVERY = 32
 _MAX_ROUNDS = 8
 """Rounds of dry runs in one batch."""
 _MIN_DRY_EVENTS = 2
-_LESSONS_PER_ROUND = 8
+_DRY_RUNS_PER_QUERY = 30
+"""They cost about the same."""
 _NO_HANDLER: Any = object()
 """The payload of an event that an export has copied for other services."""
 
@@ -86,8 +88,11 @@ class Batch(Run):
         self._is_interrupted = False
         self._failure: Exception | None = None
         """The database's error that has interrupted the handler."""
-        self._misses: list[tuple[int, Rows, Any]] = []
+        self._misses: list[tuple[Rows, Any]] = []
         self._rounds = 0
+        self._queries = 0
+        self._queries_from = 0
+        """The number of misses since the last round, and the event of that round."""
         self._dry_ids = 0
         """How many ids the dry runs of this round have taken."""
 
@@ -148,7 +153,9 @@ class Batch(Run):
     def _prefetch(self, payloads: Sequence[Any]) -> None:
         if ids := [request.id for request in self._requests.values() if isinstance(request, Request)]:
             self._log = RequestLog(self._workspace, self._program.own, ids)
+        self._load_guesses(payloads)
 
+    def _load_guesses(self, payloads: Sequence[Any]) -> None:
         by_topic: defaultdict[str, list[Any]] = defaultdict(list)
         for topic, payload in zip(self._topics, payloads, strict=False):
             by_topic[topic].append(payload)
@@ -177,7 +184,7 @@ class Batch(Run):
                 return index + 1
             if misses:
                 began = time.monotonic()
-                self._find_rows(range(index + 1, len(payloads)))
+                self._after_misses(payloads)
                 deadline += time.monotonic() - began
         return len(payloads)
 
@@ -240,20 +247,32 @@ class Batch(Run):
 
     # --- dry runs -----------------------------------------------------------------------------------------------------
 
+    def _after_misses(self, payloads: Sequence[Any]) -> None:
+        """Load what the remaining events need, if that is cheaper than their misses would be."""
+        learn, topic = self._program.prefetcher.learn, self._topics[self.index]
+        has_learned = [learn(topic, payloads[self.index], rows.table, key) for rows, key in self._misses]
+        self._queries += len(self._misses)
+        self._misses.clear()
+
+        if any(has_learned):
+            self._load_guesses(payloads)
+        elif self._queries * _DRY_RUNS_PER_QUERY > self.index - self._queries_from:
+            self._find_rows(range(self.index + 1, len(payloads)))
+        else:
+            return
+        self._queries, self._queries_from = 0, self.index
+
     def _find_rows(self, remaining: Sequence[int]) -> None:
         """Load the rows that the remaining events need, as far as dry runs find them."""
-        self._learn()
-        self._misses.clear()
         while len(remaining) >= _MIN_DRY_EVENTS and self._rounds < _MAX_ROUNDS:
             self._rounds += 1
             remaining = self._run_dry(remaining)
 
             keys: defaultdict[Rows, list[Any]] = defaultdict(list)
-            for _, rows, key in self._misses:
+            for rows, key in self._misses:
                 keys[rows].append(key)
             for rows, own in keys.items():
                 self._workspace.load(rows, own)
-            self._learn()
             self._misses.clear()
 
     def _run_dry(self, indexes: Sequence[int]) -> list[int]:
@@ -281,10 +300,6 @@ class Batch(Run):
         self.index, self.is_dry = real_index, False
         return unfinished
 
-    def _learn(self) -> None:
-        for index, rows, key in self._misses[:_LESSONS_PER_ROUND]:
-            self._program.prefetcher.learn(self._topics[index], self._parse(index), rows.table, key)
-
     # --- Run ----------------------------------------------------------------------------------------------------------
 
     def event(self) -> Event:
@@ -303,7 +318,7 @@ class Batch(Run):
 
     def note_miss(self, rows: Rows, key: Any) -> None:
         """See Run."""
-        self._misses.append((self.index, rows, key))
+        self._misses.append((rows, key))
 
     def interrupt(self, error: Exception | None = None) -> NoReturn:
         """See Run."""

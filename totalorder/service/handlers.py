@@ -31,7 +31,7 @@ class Handler:
         deserializer: Callable[[Event], Any] | None = None,
     ) -> None:
         self.function = function
-        self.rejects = (EventRejected, *rejects)
+        self.rejects: tuple[type[Exception], ...] = (EventRejected, *rejects)
         self.deserializer = deserializer
         self._name = getattr(function, "__name__", repr(function))
 

@@ -26,20 +26,23 @@ class Prefetcher:
     def __init__(self) -> None:
         self._guesses: defaultdict[str, list[Guess]] = defaultdict(list)
 
-    def learn(self, topic: str, payload: object, table: Table, key: Any) -> None:
-        """Note that the handler of this payload needed a key."""
+    def learn(self, topic: str, payload: object, table: Table, key: Any) -> bool:
+        """Note that the handler of this payload needed a key. Returns whether that has given a new guess."""
         guesses, fields = self._guesses[topic], _fields_of(payload)
         if len(guesses) >= _MAX_GUESSES or len(fields) > _MAX_FIELDS:
-            return
+            return False
 
         parts = (key,) if table.key_name is not None else key
         matches = [
             [name for name, value in fields.items() if type(value) is type(part) and value == part] for part in parts
         ]
-        if all(len(names) == 1 for names in matches):
-            guess = table.model, tuple(names[0] for names in matches)
-            if guess not in guesses:
-                guesses.append(guess)
+        if any(len(names) != 1 for names in matches):
+            return False
+
+        guess = table.model, tuple(names[0] for names in matches)
+        if is_new := guess not in guesses:
+            guesses.append(guess)
+        return is_new
 
     def load(self, workspace: Workspace, payloads: Mapping[str, Sequence[object]]) -> None:
         """Load the rows that the payloads of each topic probably need."""

@@ -222,7 +222,7 @@ def _enum(column_type: types.Enum) -> Codec:
     if len(members) != len(column_type.enums):
         raise Unsupported("has an enum with aliases", "Give each member one name")
     by_name = dict(zip(column_type.enums, members, strict=True))
-    names = {name: name for name in by_name} | {member: name for name, member in by_name.items()}
+    names: dict[object, str] = {name: name for name in by_name} | {member: name for name, member in by_name.items()}
 
     def store(value: object) -> str:
         try:
@@ -277,6 +277,8 @@ def _datetime(*, is_aware: bool) -> Codec:
 
 def _json(max_bytes: float) -> Codec:
     def store(value: object) -> str:
+        if value is None:
+            raise WrongType(value)
         if isinstance(value, int | float) and not isinstance(value, bool):
             raise Unfit("a number outside a list or an object")  # SQLite would convert its text
         text = _json_text(_plain(value, MAX_JSON_DEPTH))

@@ -1,7 +1,7 @@
 """The statements that read and write many rows of one table."""
 
 from collections.abc import Sequence
-from functools import cache
+from functools import lru_cache
 from operator import itemgetter
 from typing import Any
 
@@ -10,6 +10,7 @@ from sqlalchemy.sql.expression import Executable, TableValuedAlias
 
 from totalorder.service.rows.tables import Field, Stored, Table
 
+_MAX_STATEMENTS = 1_024
 _MAX_PARAMETERS = 10_000
 """For one IN clause. SQLite allows 32,766."""
 _ARRAYS_FROM = 4
@@ -47,7 +48,7 @@ def write(
         connection.execute(statement, [{parameter: row[name] for parameter, name in parameters} for row in rows])
 
 
-@cache
+@lru_cache(_MAX_STATEMENTS)
 def _select_by_arrays(table: Table) -> Executable:
     """A join makes PostgreSQL look up each key in the index, however small the table was when it chose the plan."""
     given = _unnested(table.key_fields)
@@ -56,14 +57,14 @@ def _select_by_arrays(table: Table) -> Executable:
     return select(found).select_from(given).join(found, true())
 
 
-@cache
+@lru_cache(_MAX_STATEMENTS)
 def _select_by_list(table: Table) -> Executable:
     columns = [field.column for field in table.key_fields]
     key = columns[0] if table.key_name is not None else tuple_(*columns)
     return select(table.sql).where(key.in_(bindparam("keys", expanding=True)))
 
 
-@cache
+@lru_cache(_MAX_STATEMENTS)
 def _writing(
     table: Table, action: str, names: tuple[str, ...], dialect: str, *, as_arrays: bool
 ) -> tuple[Executable, Sequence[Field]]:

@@ -163,7 +163,7 @@ def refusal(column: Column[Any], why: str, remedy: str) -> SettingsError:
 
 
 def _mapper_of(model: type) -> Mapper[Any]:
-    mapper = sqlalchemy.inspect(model, raiseerr=False)
+    mapper: object = sqlalchemy.inspect(model, raiseerr=False)
     if not isinstance(mapper, Mapper):
         raise SettingsError(f"Not a SQLAlchemy model: {model!r:.100}", remedy="Pass a mapped class")
     mapper.registry.configure()

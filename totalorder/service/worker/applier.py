@@ -15,9 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from sqlalchemy.exc import SQLAlchemyError
-
-from totalorder.errors import EventRejected, StoreUnavailable
+from totalorder.errors import Error, EventRejected, StoreUnavailable
 from totalorder.service.batch import Batch, EventFailed, Program
 from totalorder.service.rows.catalog import Rules, SchemaBehind
 from totalorder.service.rows.tables import Stored, Table
@@ -36,7 +34,8 @@ from totalorder.subscriber.positions.failures import Cause, cause_of
 
 LOG = logging.getLogger("totalorder.service")
 _BACKOFF = Retry(first_s=0.05, most_s=5.0)
-_RULES_S = 10.0
+_HOLD_S = 15.0
+_RULES_S = 30.0
 """How often a busy replica reads the schema again. It also does so after each failure."""
 YIELD_S = 60.0
 """After this long at one event, the process lets a standby try. A rolling deploy of the fix would otherwise wait."""
@@ -47,24 +46,30 @@ class Hold:
     """For how long a worker has been at an event that fails. It outlasts the worker's subscribers."""
 
     def __init__(self) -> None:
-        self.where = ""
-        self.why = ""
+        self.description = ""
+        self._location: object = None
         self._since = 0.0
+        self._until = 0.0
+        """When the hold counts as over without a further failure, because another worker may have passed the event."""
 
-    def note(self, where: str, why: str) -> None:
+    def note(self, event: Event, why: str) -> None:
         """Note a failure at an event."""
-        if where != self.where:
+        location = event.kafka_topic, event.partition, event.offset
+        if location != self._location:
             self._since = time.monotonic()
-        self.where = where
-        self.why = why
+        self._location = location
+        self._until = time.monotonic() + _HOLD_S
+        self.description = f"{event_label(event)}: {why}"
 
     def end(self) -> None:
         """Note a commit."""
-        self.where = ""
+        self._location = None
+        self._until = 0.0
 
     def age_s(self) -> float:
         """Return 0 unless the worker is held. Safe in any thread."""
-        return time.monotonic() - self._since if self.where else 0.0
+        now = time.monotonic()
+        return now - self._since if now < self._until else 0.0
 
 
 class Applier:
@@ -106,8 +111,6 @@ class Applier:
             while not subscriber.stopped and not subscriber.finished:
                 if (events := subscriber.poll_batch(self._batch_size, ITERATE_S)) and not self._finish(events):
                     return
-                if not events:
-                    self._hold.end()  # another worker has passed that event
 
     def _finish(self, waiting: EventBatch[Event]) -> bool:
         """Commit all these events. Returns False if the process must stop before that."""
@@ -118,8 +121,11 @@ class Applier:
             self._current = events.split(1)[0][0]
             try:
                 count = self._transact(events, rejection)
-            except (EventFailed, SchemaBehind, SQLAlchemyError, StoreUnavailable, OSError) as error:
-                self._rules_due_at = self._rules_due_at if is_violation(error) else 0.0
+            except Exception as error:
+                if isinstance(error, CommitUnknown | Error) and not isinstance(error, SchemaBehind | StoreUnavailable):
+                    raise
+                if not is_violation(error):
+                    self._rules_due_at = 0.0
                 if self._narrow(error, len(events)):
                     continue
                 if rejection is None and (rejection := self._rejection_for(error)) is not None:
@@ -233,13 +239,14 @@ class Applier:
 
         wait_s = _BACKOFF.wait_s(failures) or 0.0
         why = f"{type(cause).__name__}: {cause!s:.1000}"
-        self._hold.note(event_label(event), why)
+        self._hold.note(event, why)
         LOG.warning(
             "replica %r is held at %s, and retries in %g s: %s",
             *(self._program.id, event_label(event), wait_s, why),
             exc_info=cause if is_handlers and failures == 1 else None,
         )
-        run_blocking(self._host.rest(wait_s))
+        resting: Any = self._host.rest(wait_s)
+        run_blocking(resting)
         return not self._subscriber.stopped
 
 

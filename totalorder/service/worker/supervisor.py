@@ -119,8 +119,8 @@ class Worker:
 
     def obstacle(self) -> str:
         """Return a sentence on what keeps this worker from applying events, if it knows."""
-        if self._hold.where:
-            return f"The replica is held at {self._hold.where}: {self._hold.why}"
+        if self._hold.age_s():
+            return f"The replica is held at {self._hold.description}"
         return self._last_error and f"The worker's last error was {self._last_error}"
 
     # --- the thread of `run` ------------------------------------------------------------------------------------------

@@ -1,0 +1,54 @@
+"""Runs services in a MemoryDomain."""
+
+import threading
+from contextlib import contextmanager
+
+import sqlalchemy as sa
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, declarative_base, mapped_column
+from waiting import BOUND_S
+
+import totalorder as to
+
+
+class Base(MappedAsDataclass, DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "accounts"
+    name: Mapped[str] = mapped_column(sa.String(20), primary_key=True)
+    balance: Mapped[int] = mapped_column(sa.BigInteger)
+
+
+def deposit(payment: dict, state) -> int:
+    account = state.get(Account, payment["to"]) or state.add(Account(payment["to"], 0))
+    account.balance += payment["amount"]
+    return account.balance
+
+
+def service_of(domain, url, handler=deposit, *, models=Base, rejects=(), **options):
+    """Return a service whose handler reads the topic `events`."""
+    options = {"domain": domain.domain, "bootstrap_servers": domain.bootstrap_servers, "create_tables": True} | options
+    service = to.Service("ledger", models=models, database=url, **options)
+    service.on("events", rejects=rejects)(handler)
+    return service
+
+
+def model_with(*arguments, **members):
+    """Return the model of a table `things`, which has the integer key `id` unless `members` has another."""
+    key = sa.Column(sa.Integer, primary_key=True, autoincrement=False)
+    members = {"__tablename__": "things", "__table_args__": arguments, "id": key} | members
+    return type("Thing", (declarative_base(),), members)
+
+
+@contextmanager
+def running(service):
+    """Run a service in a thread."""
+    thread = threading.Thread(target=service.run, daemon=True)
+    thread.start()
+    try:
+        yield service
+    finally:
+        while thread.is_alive():
+            service.stop()
+            thread.join(BOUND_S / 1_000)

@@ -1,0 +1,171 @@
+"""Whatever would let replicas differ is refused at the start, with the name of its column."""
+
+import uuid
+from datetime import datetime
+
+import pytest
+import sqlalchemy as sa
+from services.databases import on, sql
+from services.running import Account, Base, deposit, model_with, service_of
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
+
+import totalorder as to
+
+
+class Shifted(sa.TypeDecorator):
+    impl = sa.Integer
+
+
+COLUMNS = {
+    "single precision": lambda: sa.Column(sa.REAL),
+    "rounds": lambda: sa.Column(sa.Float(24)),
+    "pads": lambda: sa.Column(sa.CHAR(3)),
+    "no fixed digits": lambda: sa.Column(sa.Numeric),
+    "custom type Shifted": lambda: sa.Column(Shifted),
+    "type Time": lambda: sa.Column(sa.Time),
+    "not a constant": lambda: sa.Column(sa.Uuid, default=uuid.uuid4),
+    "is not a constant": lambda: sa.Column(sa.DateTime, default=sa.func.now()),
+    "that is not a constant": lambda: sa.Column(sa.Integer, sa.Sequence("numbers")),
+    "only the database knows": lambda: sa.Column(sa.DateTime, server_default=sa.func.now()),
+    "every write": lambda: sa.Column(sa.DateTime, onupdate=datetime.now),
+    "at every write": lambda: sa.Column(sa.Integer, sa.Computed("id + 1")),
+    "exact equality": lambda: sa.Column(sa.Double, primary_key=True),
+}
+
+
+@pytest.mark.parametrize("why", COLUMNS)
+def test_a_column_of_the_model(why, domain, url):
+    with pytest.raises(to.SettingsError, match=f"the column things.value .*{why}"):
+        service_of(domain, url, models=[model_with(value=COLUMNS[why]())])
+
+
+def test_a_key_that_the_database_numbers(domain, url):
+    with pytest.raises(to.SettingsError, match=r"things.id is numbered by the database. Add autoincrement=False"):
+        service_of(domain, url, models=[model_with(id=sa.Column(sa.Integer, primary_key=True))])
+
+
+def test_a_default_factory(domain, url):
+    class Own(MappedAsDataclass, DeclarativeBase):
+        pass
+
+    class Order(Own):
+        __tablename__ = "orders"
+        id: Mapped[uuid.UUID] = mapped_column(primary_key=True, default_factory=uuid.uuid4)
+
+    with pytest.raises(to.SettingsError, match=r"orders.id has a default_factory"):
+        service_of(domain, url, models=Own)
+
+
+def test_a_listener_that_would_never_run(domain, url):
+    thing = model_with()
+    sa.event.listen(thing, "before_update", lambda *_: None)
+    with pytest.raises(to.SettingsError, match="Thing: it has a listener of flushes"):
+        service_of(domain, url, models=[thing])
+
+
+INEXACT_KEYS = {
+    "sqlite": ["CREATE TABLE accounts (name VARCHAR(20) COLLATE NOCASE PRIMARY KEY, balance BIGINT)"],
+    "mariadb": ["CREATE TABLE accounts (name VARCHAR(20) PRIMARY KEY, balance BIGINT)"],
+    "postgresql": ["CREATE EXTENSION citext", "CREATE TABLE accounts (name CITEXT PRIMARY KEY, balance BIGINT)"],
+}
+
+
+@on("sqlite", "postgresql", "mariadb")
+def test_a_key_that_ignores_case(domain, url):
+    service = service_of(domain, url)
+    sql(url, *INEXACT_KEYS[service.engine.dialect.name])
+    with pytest.raises(to.SettingsError, match=r"the column accounts.name .* different texts for equal") as raised:
+        domain.run_until_idle(service.run)
+
+    if service.engine.dialect.name == "mariadb":
+        sql(url, raised.value.remedy.removeprefix("Run "))
+        domain.run_until_idle(service.run)
+
+
+@on("sqlite", "postgresql", "mariadb")
+def test_a_column_that_only_the_database_has_may_have_only_a_constant_default(domain, url):
+    service = service_of(domain, url)
+    domain.run_until_idle(service.run)
+    sql(url, "ALTER TABLE accounts ADD note VARCHAR(9) DEFAULT 'a (b)'", "ALTER TABLE accounts ADD n INT DEFAULT -1")
+    domain.publish("events", {"to": "ann", "amount": 1})
+    domain.run_until_idle(service.run)
+    assert sql(url, "SELECT * FROM accounts") == [("ann", 1, "a (b)", -1)]
+
+    sql(url, "DELETE FROM accounts", "ALTER TABLE accounts ADD opened TIMESTAMP DEFAULT CURRENT_TIMESTAMP")
+    with pytest.raises(to.SettingsError, match=r"accounts.opened has a default that is not a constant"):
+        domain.run_until_idle(service.run)
+
+
+@pytest.mark.parametrize(
+    ("url", "kind", "why"),
+    [
+        ("sqlite", sa.Numeric(18, 2), "15 digits"),
+        pytest.param("mariadb", sa.DateTime, "microseconds", marks=pytest.mark.slow),
+        pytest.param("mariadb", sa.Float, "single precision", marks=pytest.mark.slow),
+    ],
+    indirect=["url"],
+)
+def test_a_type_that_this_database_rounds(kind, why, domain, url):
+    service = service_of(domain, url, models=[model_with(value=sa.Column(kind))])
+    with pytest.raises(to.SettingsError, match=f"things.value .*{why}"):
+        domain.run_until_idle(service.run)
+
+
+def test_an_engine_that_ignores_foreign_keys(domain, url):
+    thing = model_with(parent=sa.Column(sa.ForeignKey("things.id")))
+    with pytest.raises(to.SettingsError, match="ignores the foreign keys of things"):
+        domain.run_until_idle(service_of(domain, sa.create_engine(url), models=[thing]).run)
+    domain.run_until_idle(service_of(domain, url, models=[thing]).run)
+
+
+def test_another_replicas_database_needs_its_position(domain, url):
+    domain.publish("events", {"to": "ann", "amount": 1})
+    domain.run_until_idle(service_of(domain, url, replica="eu").run)
+    domain.publish("events", {"to": "ann", "amount": 10})
+
+    with pytest.raises(to.SettingsError, match=r'would repeat its events.*initial="stored:ledger.eu"'):
+        domain.run_until_idle(service_of(domain, url, replica="us").run)
+    domain.run_until_idle(service_of(domain, url, replica="us", initial="stored:ledger.eu").run)
+    assert sql(url, "SELECT balance FROM accounts") == [(11,)]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"name": "Ledger!"}, "Invalid service name"),
+        ({"replica": "a b"}, "Invalid subscriber id"),
+        ({"models": Account}, "Invalid models"),
+        ({"models": [int]}, "Not a SQLAlchemy model"),
+        ({"database": "bank.db"}, "not a SQLAlchemy URL"),
+        ({"database": "sqlite://"}, "in-memory database"),
+        ({"database": "postgresql+asyncpg://host/bank"}, "needs a blocking driver"),
+        ({"domain": ""}, "Missing argument: domain"),
+        ({"export": "bank-eu"}, "topics= and export= only together"),
+        ({"batch_size": 10_001}, "at most 10000"),
+        ({"keep_requests_s": 0}, "keep_requests_s"),
+        ({"dommain": "bank"}, "does not take the argument dommain"),
+    ],
+)
+def test_a_wrong_argument(arguments, message):
+    with pytest.raises(to.SettingsError, match=message):
+        to.Service(
+            **{"name": "ledger", "models": Base, "database": "sqlite:///unused.db", "domain": "bank"} | arguments
+        )
+
+
+def test_a_wrong_handler(domain, url):
+    async def waiting(payload, state):
+        pass
+
+    def untyped(payload: sa.Engine, state):
+        pass
+
+    service = service_of(domain, url)
+    for topic, handler, message in (
+        ("other", waiting, "not a plain function"),
+        ("other", lambda event: None, "does not take two arguments"),
+        ("other", untyped, "cannot be read from JSON"),
+        ("events", deposit, "Give each topic one handler"),
+    ):
+        with pytest.raises(to.SettingsError, match=message):
+            service.on(topic)(handler)

@@ -1,0 +1,164 @@
+"""`submit`, and the ids that make a request take effect once."""
+
+import asyncio
+import threading
+import time
+from dataclasses import dataclass
+from decimal import Decimal
+
+import pytest
+from services.databases import ALL, on, sql
+from services.running import Account, deposit, service_of
+from waiting import BOUND_S, async_wait_until
+
+import totalorder as to
+
+PAYMENT = {"to": "ann", "amount": 1}
+HOUR_MS = 3_600_000
+
+
+@on(*ALL)
+def test_a_request_takes_effect_once_through_any_worker_and_replica(domain, url, databases):
+    first, second = service_of(domain, url), service_of(domain, url)
+    other = service_of(domain, databases.new("sqlite"), replica="other")
+
+    async def main():
+        async with first.lifespan(), second.lifespan(), other.lifespan():
+            calls = [each.submit("events", PAYMENT, id=f"p{n}") for n in range(5) for each in (first, second, other)]
+            results = await asyncio.gather(*calls)
+            assert results[::3] == results[1::3] == results[2::3]
+            assert sorted(results[::3]) == [1, 2, 3, 4, 5]
+
+            for service in (first, second, other):
+                with pytest.raises(to.RequestConflict, match="'p0' was used before"):
+                    await service.submit("events", {"to": "ann", "amount": 2}, id="p0")
+                assert await service.get(Account, "ann") == Account("ann", 5)
+                assert (await service.result("p0"), await service.result("P0")) == (results[0], None)
+
+    asyncio.run(main())
+
+
+@dataclass
+class Receipt:
+    total: Decimal
+
+
+class Overdrawn(Exception):
+    pass
+
+
+def test_a_caller_gets_a_typed_result_or_the_reason(domain, url):
+    def handle(amount: int, state) -> Receipt:
+        if deposit({"to": "ann", "amount": amount}, state) < 0:
+            raise Overdrawn("not enough \0 money")
+        return Receipt(Decimal("1.10") if amount < 100 else Decimal("1" * 70_000))
+
+    service = service_of(domain, url, handle, rejects=Overdrawn)
+
+    async def main():
+        async with service.lifespan():
+            for _ in range(2):
+                with pytest.raises(to.EventRejected) as raised:
+                    await service.submit("events", -5, id="early")
+                assert (raised.value.kind, raised.value.reason) == ("Overdrawn", "not enough \0 money")
+                assert await service.submit("events", 10) == Receipt(Decimal("1.10"))
+            with pytest.raises(to.EventRejected, match="The result has more than 65,535 bytes"):
+                await service.submit("events", 100)
+            assert (await service.get(Account, "ann")).balance == 20
+
+    asyncio.run(main())
+
+
+def test_a_timeout_says_that_the_outcome_is_unknown_and_waiting_calls_are_bounded(domain, url):
+    is_fixed = threading.Event()
+
+    def handle(payment: dict, state):
+        assert is_fixed.is_set(), "a bug"
+        return deposit(payment, state)
+
+    service = service_of(domain, url, handle, max_waiting=2)
+
+    async def is_reported():
+        with pytest.raises(to.OutcomeUnknown, match="Repeat it with the same id") as raised:
+            await service.submit("events", PAYMENT, id="p", timeout_s=0.2)
+        return raised.value.id == "p" and "held at events (events[0]@0): AssertionError: a bug" in str(raised.value)
+
+    async def main():
+        async with service.lifespan():
+            await async_wait_until(is_reported, "the timeout names the held event")
+            waiting = [asyncio.create_task(service.submit("events", PAYMENT, id="p")) for _ in range(2)]
+            await asyncio.sleep(0)
+            with pytest.raises(to.LimitExceeded, match="not published: 2 requests"):
+                await service.submit("events", PAYMENT)
+
+            is_fixed.set()
+            assert await asyncio.gather(*waiting) == [1, 1]
+            assert await service.submit("events", PAYMENT) == 2
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"topic": "other"}, "no handler"),
+        ({"payload": object()}, "cannot be written as JSON"),
+        ({"payload": b"x" * 5_000_000}, "bytes"),
+        *(({"id": bad}, "Invalid request id") for bad in ("", 5, "a" * 201, "a\n", "\ud800")),
+        ({"key": 5}, "Invalid key"),
+    ],
+)
+def test_a_wrong_request_is_not_published(arguments, message, domain, url):
+    service = service_of(domain, url)
+
+    async def main():
+        async with service.lifespan():
+            with pytest.raises(to.Error, match=message):
+                await service.submit(**{"topic": "events", "payload": PAYMENT} | arguments)
+            assert await service.submit("events", PAYMENT) == 1
+
+    asyncio.run(main())
+
+
+def request(domain, name, time_ms, keep_s=3_600):
+    domain.publish("events", PAYMENT, headers={"totalorder.request": f"{keep_s}:{name}"}, timestamp_ms=time_ms)
+
+
+@pytest.mark.parametrize("batch_size", [1, 13, 1_000])
+def test_ids_expire_by_the_requests_times_and_one_wrong_clock_expires_none(batch_size, domain, url):
+    start_ms = 1_000 * HOUR_MS  # long before the replica's clock
+    request(domain, "first", start_ms)
+    request(domain, "ahead", start_ms + 9_000 * HOUR_MS)
+    request(domain, "first", start_ms + HOUR_MS - 1)
+    for number in range(1, 111):
+        request(domain, f"later{number}", start_ms + number * 36_000)
+        if number in (90, 110):
+            request(domain, "first", start_ms)
+    domain.publish("events", PAYMENT, headers={"totalorder.request": "no id"})
+    domain.run_until_idle(service_of(domain, url, batch_size=batch_size).run)
+
+    assert sql(url, "SELECT balance FROM accounts") == [(2 + 110 + 1,)]
+    known = {name for (name,) in sql(url, "SELECT id FROM totalorder_ledger_requests")}
+    assert known == {"first", "ahead", *(f"later{number}" for number in range(11, 111))}
+
+
+def test_a_caller_does_not_get_the_result_of_an_id_that_expires_before_its_event(domain, url):
+    now_ms = time.time_ns() // 1_000_000
+    request(domain, "old", now_ms - 2 * HOUR_MS)
+    request(domain, "other", now_ms, keep_s=10**8)
+    may_start = threading.Event()
+
+    def handle(payment: dict, state):
+        assert may_start.wait(BOUND_S)
+        return deposit(payment, state)
+
+    service = service_of(domain, url, handle, keep_requests_s=3_600, batch_size=1)
+
+    async def main():
+        async with service.lifespan():
+            call = asyncio.create_task(service.submit("events", PAYMENT, id="old"))
+            await asyncio.sleep(0)
+            may_start.set()
+            assert await call == 3
+
+    asyncio.run(main())
