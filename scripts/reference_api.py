@@ -18,6 +18,7 @@ import totalorder
 import totalorder.subscriber
 
 SECTIONS = {
+    "Services": ("Service", "State"),
     "Receiving events": ("Subscriber", "AsyncSubscriber", "Reader", "AsyncReader"),
     "Events and positions": (
         "Event",
@@ -48,6 +49,7 @@ SECTIONS = {
     "Edge groups": ("EdgeGroup", "EdgeEvent", "Missed", "Place", "Uplink"),
     "Testing a service": (
         "testing.make_event",
+        "testing.make_state",
         "testing.MemoryDomain",
         "testing.check_handler",
         "testing.ReplicasDiffer",

@@ -76,6 +76,4 @@ def test_the_readme_has_the_quick_starts_program_and_an_exactly_once_excerpt() -
     program, excerpt = blocks(FILES["README.md"], "python")
     assert program in blocks(FILES["docs/quickstart.md"], "python")
     assert EXCERPT.findall(FILES["README.md"].read_text(encoding="utf-8")) == [("docs/cookbook/bank.py", excerpt)]
-    ((_, given),) = constructions(excerpt)
-    assert given["live"] == "True"
-    assert "positions" in given
+    assert "to.Service(" in excerpt  # it is live and has a store by default
