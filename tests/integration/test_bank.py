@@ -111,15 +111,17 @@ class Clients(ExitStack):
         return workers()
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(4, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
-def test_three_workers_stay_exact_through_kills_and_a_database_restart(bank, database, rounds):
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_three_workers_stay_exact_through_kills_and_a_database_restart(bank, database):
+    """CI runs these faults with the cookbook's bank, in test_service_bank.py."""
     url = f"postgresql+psycopg://test@/postgres?host={database.folder}"
     for name in ACCOUNTS:
         bank.deposit(id=name, target=name, amount=100)
 
     with bank.serving(3, DATABASE_URL=url) as server, Clients(bank, server, 6) as load:
         workers = load.await_reads_at_three_workers()
-        for number in range(rounds):
+        for number in range(4):
             active = server.active_worker()
             for worker in (active, min(workers - {active})):
                 os.kill(worker, signal.SIGKILL)
