@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
 from statistics import median
-from typing import Any
+from typing import Any, Protocol
 
 from totalorder.bench.harness.deployment import SHORT_JOB, Deployment, deployed
 from totalorder.bench.harness.outcome import Outcome, Request, Table, cell, progress
@@ -19,6 +19,17 @@ from totalorder.errors import Error
 _PARTITIONS = 4
 _JOB = ("--trigger-ms", "auto", *SHORT_JOB)
 """The job's JVM compiles little, so that it does not take the cores from the first trials."""
+
+
+class Target(Protocol):
+    """A row of this benchmark or another. It also has a name, a part, a title and a goal."""
+
+    @property
+    def figure(self) -> str: ...
+    @property
+    def is_cost(self) -> bool: ...
+    @property
+    def must(self) -> float | None: ...
 
 
 def run(request: Request) -> Outcome:
@@ -55,10 +66,10 @@ def run(request: Request) -> Outcome:
                 progress(broken[-1])
 
     data = {"seconds": plan.seconds, "events": plan.events, "batch_size": plan.batch_size, "rows": results}
-    return Outcome(data=data, tables=[_table(results)] if results else [], broken=broken)
+    return Outcome(data=data, tables=[table_of("Services", results)] if results else [], broken=broken)
 
 
-def result_of(row: Row, trials: Mapping[str, Sequence[Figures]]) -> dict[str, Any]:
+def result_of(row: Target, trials: Mapping[str, Sequence[Figures]]) -> dict[str, Any]:
     """Returns a row's medians. A ratio is the median of the trials' own ratios."""
     values = {role: [trial[row.figure] for trial in own] for role, own in trials.items()}
 
@@ -95,8 +106,9 @@ def _cells(result: Mapping[str, Any]) -> list[str]:
     return cells
 
 
-def _table(results: Sequence[Mapping[str, Any]]) -> Table:
+def table_of(title: str, results: Sequence[Mapping[str, Any]]) -> Table:
+    """Returns the table of what `result_of` has returned."""
     rows = [_cells(result) for result in results]
     columns = ("figure", "totalorder", "baseline", "ratio", "must", "goal", "", "other release", "ratio to it")
     width = max(map(len, rows))
-    return Table(title="Services", columns=columns[:width], rows=[row + [""] * (width - len(row)) for row in rows])
+    return Table(title=title, columns=columns[:width], rows=[row + [""] * (width - len(row)) for row in rows])

@@ -8,7 +8,7 @@ import pytest
 
 from totalorder.cli.bench import _BENCHMARKS, _WRITING
 
-ELSEWHERE = ("kernel", "bytes", "growth", "rates", "edge", "epto", "replication")
+ELSEWHERE = ("kernel", "bytes", "growth", "rates", "edge", "epto", "replication", "replicas")
 """`make bench-smoke` runs the first three. Each of the others has such a run in its own test file."""
 
 pytestmark = [pytest.mark.long, pytest.mark.spark, pytest.mark.timeout(1500)]

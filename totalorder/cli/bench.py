@@ -26,6 +26,7 @@ _BENCHMARKS = {
     "latency": "Live delivery, compared with a plain consumer; restarts of the job and of services; the job's pace.",
     "rates": "The highest rate, CPU time and memory of each way of reading, compared with a plain consumer.",
     "services": "Exactly-once throughput, cost and restarts of services, compared with hand-written consumers.",
+    "replicas": "A bank on Service, compared with handlers, a bulk consumer and plain services without Kafka.",
     "bytes": "Broker storage that stamps use per event.",
     "growth": "Cost of an event and of a subscription as topics and subscriptions grow.",
     "shards": "The sequencer job with 1, 2 and 4 shards on separate executors.",
@@ -74,6 +75,7 @@ def register(app: typer.Typer) -> None:
         "job": _job,
         "rates": _rates,
         "services": _services,
+        "replicas": _replicas,
         "latency": _latency,
         "lineage": _lineage,
         "federation": _federation,
@@ -273,6 +275,31 @@ def _services(
     _measure("services", Path(), quick=quick, smoke=smoke, as_json=as_json, flags=flags)
 
 
+def _replicas(
+    quick: Quick = False,
+    smoke: Smoke = False,
+    as_json: Json = False,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--only",
+            metavar="PART",
+            help="Run only this part: backlog, bulk, hot, http, latency, memory or quix. Repeatable. "
+            "The part memory runs only if you name it.",
+        ),
+    ] = None,
+    trials: Annotated[
+        int | None, typer.Option("--trials", min=1, max=100, metavar="N", help="Trials for each median.")
+    ] = None,
+    beside: Annotated[
+        Path | None,
+        typer.Option("--beside", metavar="PYTHON", help="A Python that has Quix Streams, for the part quix."),
+    ] = None,
+) -> None:
+    flags = {"only": only, "trials": trials}
+    _measure("replicas", Path(), quick=quick, smoke=smoke, as_json=as_json, beside=beside, flags=flags)
+
+
 def _measure(
     name: str,
     out: Path,
@@ -291,7 +318,8 @@ def _measure(
     from totalorder.bench.harness.outcome import Request, Size, progress
 
     size = Size.QUICK if quick else Size.SMOKE if smoke else Size.FULL
-    module = import_module(f"totalorder.bench.{'job.beside' if beside is not None else f'{name}.command'}")
+    program = "beside" if name == "job" and beside is not None else "command"
+    module = import_module(f"totalorder.bench.{name}.{program}")
     with _ended_by_signals():
         outcome: Outcome = module.run(Request(size=size, out=out, beside=beside, flags=flags))
     if as_json:

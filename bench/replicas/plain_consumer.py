@@ -1,0 +1,90 @@
+"""A hand-written exactly-once consumer that loads and writes in bulk. It has no replicas and no total order.
+
+It reads the deposits to their end before the transfers, which gives a backlog's order without any merging.
+"""
+
+import signal
+from collections.abc import Sequence
+from os import environ
+from typing import Any
+
+import psycopg
+from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
+
+from totalorder.bench.replicas.models import SCHEMA, Deposit, Transfer
+
+_POLL_S, _TIMEOUT_S = 0.05, 60.0
+_OFFSETS = "CREATE TABLE offsets (topic text PRIMARY KEY, next_offset bigint NOT NULL)"
+_LOAD_IDS = "SELECT id FROM payments WHERE id = ANY(%b::text[])"
+_LOAD_BALANCES = "SELECT name, balance FROM accounts WHERE name = ANY(%b::text[])"
+_SAVE_BALANCES = """
+INSERT INTO accounts SELECT * FROM unnest(%b::text[], %b::bigint[])
+ON CONFLICT (name) DO UPDATE SET balance = excluded.balance
+"""
+_SAVE_OFFSET = """
+INSERT INTO offsets VALUES (%s, %s) ON CONFLICT (topic) DO UPDATE SET next_offset = excluded.next_offset
+"""
+
+
+def main() -> None:
+    """Applies both topics to a new database. The settings come from the environment."""
+    prefix = environ["TOPIC_PREFIX"]
+    batch_size = int(environ["BATCH_LIMIT"])
+    settings = {
+        "bootstrap.servers": environ["KAFKA_SERVERS"],
+        "group.id": environ["REPLICA"],
+        "enable.auto.commit": False,
+        "fetch.queue.backoff.ms": 10,  # By default, a full queue stops fetching for a second.
+        "fetch.wait.max.ms": 10,  # Otherwise the last fetch of deposits delays the first one of transfers.
+    }
+    consumer = Consumer(settings)
+    # A plan that was prepared while the tables were small would scan them.
+    connection = psycopg.connect(environ["DATABASE_URL"].replace("+psycopg", ""), prepare_threshold=None)
+    connection.execute(SCHEMA + _OFFSETS)
+    connection.execute("SET enable_seqscan = off")  # The statistics lag while the tables grow.
+    connection.commit()
+
+    for topic, kind in ((f"{prefix}deposits", Deposit), (f"{prefix}transfers", Transfer)):
+        partition = TopicPartition(topic, 0, OFFSET_BEGINNING)
+        offset, end = consumer.get_watermark_offsets(partition, _TIMEOUT_S)
+        consumer.assign([partition])
+        while offset < end:
+            records: list[Any] = consumer.consume(min(batch_size, end - offset), _POLL_S)
+            if records:
+                offset = records[-1].offset() + 1
+                _apply(connection, [kind.model_validate_json(record.value()) for record in records])
+                connection.execute(_SAVE_OFFSET, [topic, offset])
+                connection.commit()
+    consumer.close()
+    connection.close()
+    signal.pause()  # The benchmark ends it, like a service.
+
+
+def _apply(connection: psycopg.Connection[Any], payments: Sequence[Deposit]) -> None:
+    names = {payment.target for payment in payments}
+    names.update(payment.source for payment in payments if isinstance(payment, Transfer))
+    known = {row[0] for row in connection.execute(_LOAD_IDS, [[payment.id for payment in payments]])}
+    balances: dict[str, int] = dict(connection.execute(_LOAD_BALANCES, [list(names)]).fetchall())
+
+    statuses: dict[str, str] = {}
+    for payment in payments:
+        if payment.id not in known and payment.id not in statuses:
+            statuses[payment.id] = "accepted" if _book(payment, balances) else "rejected"
+
+    connection.execute(_SAVE_BALANCES, [list(balances), list(balances.values())])
+    with connection.cursor().copy("COPY payments FROM STDIN") as copy:
+        for row in statuses.items():
+            copy.write_row(row)
+
+
+def _book(payment: Deposit, balances: dict[str, int]) -> bool:
+    if isinstance(payment, Transfer):
+        if balances.get(payment.source, 0) < payment.amount:
+            return False
+        balances[payment.source] -= payment.amount
+    balances[payment.target] = balances.get(payment.target, 0) + payment.amount
+    return True
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,138 @@
+"""What `bench replicas` measures. A new ratio needs only a new Row."""
+
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from totalorder.bench.harness.outcome import Size
+from totalorder.bench.replicas.backlogs import Backlog
+
+PARTS = ("backlog", "bulk", "hot", "http", "latency", "memory", "quix")
+DEFAULT_PARTS = PARTS[:5]
+
+
+class Program(StrEnum):
+    """The implementations of the bank."""
+
+    SERVICE = "service"
+    HANDLER = "handler"
+    CONSUMER = "consumer"
+    ORM = "orm"
+    SQL = "sql"
+    QUIX = "quix"
+
+
+@dataclass(frozen=True)
+class Contender:
+    """A program on a backlog. With `clients`, the backlog only funds the accounts, and HTTP requests are timed."""
+
+    program: Program
+    backlog: Backlog
+    clients: int = 0
+
+    def __str__(self) -> str:
+        load = f"clients: {self.clients}" if self.clients else self.backlog.prefix.rstrip(".") or "short"
+        return f"{self.program} ({load})"
+
+
+@dataclass(frozen=True)
+class Row:
+    """The ratio of one figure of two contenders. Rows share the trials of equal contenders."""
+
+    name: str
+    part: str
+    title: str
+    this: Contender
+    baseline: Contender
+    must: float | None = None
+    goal: float | None = None
+    figure: str = "events_per_s"
+
+    @property
+    def is_cost(self) -> bool:
+        """Whether less is better."""
+        return self.figure != "events_per_s"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The sizes of a run.
+
+    Attributes:
+        trials: The trials for each median.
+        seconds: The duration of a trial over HTTP.
+        events: The payments in a backlog.
+        handler_events: The same for the bank on `run`, which is slow.
+        memory_events: The same for the smaller backlog of the part memory. The other has ten times as many.
+        few: The usual number of accounts.
+        many: The large number of accounts.
+    """
+
+    trials: int
+    seconds: int
+    events: int
+    handler_events: int
+    memory_events: int
+    few: int = 1_000
+    many: int = 100_000
+
+    def rows(self) -> list[Row]:
+        """Returns the rows of all parts."""
+        return [*self._backlog_rows(), *self._http_rows()]
+
+    @property
+    def _uniform(self) -> Backlog:
+        return Backlog(prefix="uniform.", accounts=self.few, events=self.events)
+
+    @property
+    def _short(self) -> Backlog:
+        """The topics of the bank on `run`, whose names are fixed."""
+        return replace(self._uniform, prefix="", events=self.handler_events)
+
+    def _backlog_rows(self) -> list[Row]:
+        uniform = self._uniform
+        wide = replace(uniform, prefix="wide.", accounts=self.many)
+        hot = replace(uniform, prefix="hot.", is_hot=True)
+        small = replace(uniform, prefix="small.", events=self.memory_events)
+        large = replace(uniform, prefix="large.", events=10 * self.memory_events)
+        deposits = replace(uniform, prefix="quix.", has_transfers=False)
+
+        def service(backlog: Backlog) -> Contender:
+            return Contender(Program.SERVICE, backlog)
+
+        def bulk(name: str, backlog: Backlog) -> Row:
+            title = f"Backlog, payments/s : a bulk consumer, {backlog.accounts:,} accounts"
+            return Row(name, "bulk", title, service(backlog), Contender(Program.CONSUMER, backlog), must=0.5, goal=1)
+
+        handler = Contender(Program.HANDLER, self._short)
+        quix = Contender(Program.QUIX, deposits)
+        memory = f"Peak memory, MB: {large.events:,} events : {small.events:,}"
+        return [
+            Row("backlog", "backlog", "Backlog, payments/s : the bank on run", service(uniform), handler, 25, 100),
+            bulk("bulk-few", uniform),
+            bulk("bulk-many", wide),
+            Row("hot", "hot", "Backlog, payments/s: one hot account : uniform", service(hot), service(uniform), 0.9, 1),
+            Row("memory", "memory", memory, service(large), service(small), 1.2, 1, figure="peak_mb"),
+            Row("quix", "quix", "Backlog, deposits/s : Quix Streams", service(deposits), quix),
+        ]
+
+    def _http_rows(self) -> list[Row]:
+        funds = Backlog(prefix="http.", accounts=self.few, events=self.few)
+        service = Contender(Program.SERVICE, funds, clients=64)
+        orm = replace(service, program=Program.ORM)
+        sql = replace(service, program=Program.SQL)
+        single = Contender(Program.SERVICE, replace(funds, prefix="latency."), clients=1)
+        handler = Contender(Program.HANDLER, self._short, clients=1)
+        return [
+            Row("http-orm", "http", "64 clients, payments/s : a plain service with an ORM", service, orm, 2.5, 6),
+            Row("http-sql", "http", "64 clients, payments/s : a plain service with one statement", service, sql),
+            Row("latency", "latency", "One client, median ms : the bank on run", single, handler, 1, 0.5, "p50_ms"),
+        ]
+
+
+_FULL = Plan(trials=3, seconds=5, events=200_000, handler_events=2_000, memory_events=1_000_000)
+PLANS = {
+    Size.SMOKE: Plan(trials=1, seconds=2, events=12_000, handler_events=250, memory_events=11_000, few=100, many=6_000),
+    Size.QUICK: replace(_FULL, trials=1, memory_events=200_000),
+    Size.FULL: _FULL,
+}
+"""A backlog of `Service` must exceed one batch, or it may have only one commit and no rate."""
