@@ -111,7 +111,8 @@ class Trials:
                     # Counting is expensive, so it starts when the last payment is there.
                     last = connection.execute("SELECT 1 FROM payments WHERE id = %s", [backlog.last_id], prepare=False)
                     if last.fetchone():
-                        return connection.execute("SELECT count(*) FROM payments").fetchall()[0][0] >= payments
+                        stored: int = connection.execute("SELECT count(*) FROM payments").fetchall()[0][0]
+                        return stored >= payments
                 return False
 
             wait_until(is_applied, "Applying a backlog", _BACKLOG_S, check=self._processes.check)
