@@ -22,6 +22,7 @@ from totalorder.sites.reader import FederationReader
 from totalorder.sites.subscriber import FederationSubscriber
 from totalorder.subscriber import Metrics
 from totalorder.subscriber.api.dead_letter import ParkedEvent
+from totalorder.subscriber.positions.continuity import Continuity
 
 WAIT_S = 60
 PARKED = Partition("parked", 0)
@@ -432,7 +433,7 @@ def test_run_unparks_an_event_that_it_applies_after_a_failed_commit(system, tmp_
             raise sqlite3.OperationalError("connection lost")
 
     def transaction(*, is_async):
-        return sqlite3.connect(tmp_path / "shop.db", factory=Disconnected), lambda: True
+        return sqlite3.connect(tmp_path / "shop.db", factory=Disconnected), Continuity(lambda: True)
 
     store = to.SqlitePositions(tmp_path / "shop.db")
     for kafka in {id(kafka): kafka for kafka in map(system.kafka_of, "ab")}.values():
