@@ -4,7 +4,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sysconfig
 from contextlib import ExitStack, closing, suppress
@@ -24,10 +23,15 @@ from totalorder.local.broker import LocalBroker
 
 ROOT = Path(__file__).parents[2]
 TOPICS = ["deposits", "transfers"]
+FROM_EARLIEST = """
+import functools, totalorder
+totalorder.Service = functools.partial(totalorder.Service, initial="earliest")
+"""
+"""The page tells the reader to add this argument."""
 
 
 def commands_in(text):
-    return re.findall(r"^ {4,}(?:\$ )?((?:totalorder|pg_dump|EXPORT|SERVICE|DOMAIN=).*)", text, re.MULTILINE)
+    return re.findall(r"^ {4,}(?:\$ )?((?:totalorder|pg_dump|psql|EXPORT|SERVICE|DOMAIN=).*)", text, re.MULTILINE)
 
 
 class Page:
@@ -208,7 +212,7 @@ def add_a_region(operator):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("bank", [ROOT / "docs/cookbook/bank.py", BANK], ids=["cookbook", "parking"])
 def test_a_bank_grows_to_three_regions_by_the_pages_commands(tmp_path, bank):
-    shutil.copy(bank, tmp_path / "bank.py")
+    (tmp_path / "bank.py").write_text(FROM_EARLIEST + bank.read_text(encoding="utf-8"), encoding="utf-8")
     with Operator(tmp_path) as operator:
         operator.rent("eu")
         servers = "-b kafka.eu.example:9092"
