@@ -98,6 +98,19 @@ def test_an_id_that_has_started_resumes_after_retention(sim, retention):
         assert values(drain(subscriber)) == ["3"]
 
 
+def test_a_complete_start_is_refused_if_even_events_after_its_grant_are_deleted(sim):
+    def tick(timeout_s):
+        Domain.tick(sim, timeout_s)
+        sim.write("a", "new")
+        Domain.tick(sim, timeout_s)
+        sim.delete_events()
+
+    sim.publish("1", "2")
+    sim.tick = tick
+    with pytest.raises(to.EventsLost, match="would lack the first events"):
+        sim.start(initial="complete")
+
+
 def test_records_that_were_deleted_before_their_stamps_make_a_history_incomplete(sim):
     sim.tick(1)
     sim.running = False
