@@ -10,18 +10,21 @@
 A rejection drops the event's changes. Any other error raises EventFailed, and the caller rolls back.
 """
 
+import gc
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from itertools import compress
 from typing import Any, NoReturn
 
 from totalorder.errors import EventRejected
 from totalorder.service.handlers import Handler, encode_result, rejection_of
 from totalorder.service.prefetch import Prefetcher
 from totalorder.service.requests import LAST_ID, OwnTables, Request, RequestLog, digest_of, outcome_of, request_in
+from totalorder.service.rows.plain import constructing
 from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.workspace import Change, Rows, Workspace
 from totalorder.service.state import Interrupt, Run, State
@@ -32,6 +35,7 @@ from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_spa
 MAX_S = 0.25
 """A batch ends when its handlers have taken this long."""
 _CLOCK_EVERY = 32
+_MANY = 1_000
 _MAX_ROUNDS = 8
 """Rounds of dry runs in one batch."""
 _MIN_DRY_EVENTS = 2
@@ -65,6 +69,7 @@ class Batch(Run):
     Attributes:
         index: The event whose handler runs.
         rejections: The rejected events, by index.
+        is_quick: Whether twice as many events would have fitted into the time.
     """
 
     def __init__(self, program: Program, workspace: Workspace, events: EventBatch[Event]) -> None:
@@ -74,6 +79,7 @@ class Batch(Run):
         self._state = State(workspace, self)
         self.index = 0
         self.rejections: dict[int, EventRejected] = {}
+        self.is_quick = False
 
         self._topics = events.topic
         self._values = events.value
@@ -106,12 +112,15 @@ class Batch(Run):
 
         `first_rejection` rejects the first event, whose changes the database has refused.
         """
-        payloads = self._parse_all()
+        is_pure = not any(handler.deserializer for handler in self._program.handlers.values())
+        with _without_collections() if is_pure and len(self._topics) > _MANY else nullcontext():
+            payloads = self._parse_all()
         if first_rejection is not None:
             payloads[0] = first_rejection
         self._prefetch(payloads)
 
-        count = self._call_handlers(payloads)
+        with constructing({model: table.row_class for model, table in self._workspace.tables.items()}):
+            count = self._call_handlers(payloads)
         if self._log is None:
             self._workspace.flush()
         else:
@@ -156,14 +165,13 @@ class Batch(Run):
         self._load_guesses(payloads)
 
     def _load_guesses(self, payloads: Sequence[Any]) -> None:
-        by_topic: defaultdict[str, list[Any]] = defaultdict(list)
-        for topic, payload in zip(self._topics, payloads, strict=False):
-            by_topic[topic].append(payload)
+        topics = self._topics
+        by_topic = {topic: list(compress(payloads, map(topic.__eq__, topics))) for topic in set(topics)}
         self._program.prefetcher.load(self._workspace, by_topic)
 
     # --- the real run -------------------------------------------------------------------------------------------------
 
-    def _call_handlers(self, payloads: Sequence[Any]) -> int:
+    def _call_handlers(self, payloads: list[Any]) -> int:
         handlers, topics, requests = self._program.handlers, self._topics, self._requests
         workspace, misses = self._workspace, self._misses
         call = self._call_traced if _is_tracing() else self._call
@@ -186,6 +194,9 @@ class Batch(Run):
                 began = time.monotonic()
                 self._after_misses(payloads)
                 deadline += time.monotonic() - began
+            payloads[index] = None  # see _without_collections
+
+        self.is_quick = deadline - time.monotonic() > MAX_S / 2
         return len(payloads)
 
     def _apply_request(
@@ -325,6 +336,21 @@ class Batch(Run):
         self._is_interrupted = True
         self._failure = self._failure or error
         raise Interrupt
+
+
+@contextmanager
+def _without_collections() -> Iterator[None]:
+    """Pause the garbage collector while many payloads are parsed, which takes milliseconds and never waits.
+
+    They would otherwise reach its oldest generation, and make it scan the whole application after every other batch.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def _is_tracing() -> bool:

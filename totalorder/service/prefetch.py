@@ -7,6 +7,7 @@ load that field's values at once, and then need no dry runs.
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from totalorder.errors import Error
@@ -32,7 +33,7 @@ class Prefetcher:
         if len(guesses) >= _MAX_GUESSES or len(fields) > _MAX_FIELDS:
             return False
 
-        parts = (key,) if table.key_name is not None else key
+        parts = (key,) if table.key_name else key
         matches = [
             [name for name, value in fields.items() if type(value) is type(part) and value == part] for part in parts
         ]
@@ -48,7 +49,7 @@ class Prefetcher:
         """Load the rows that the payloads of each topic probably need."""
         keys: defaultdict[type, list[Any]] = defaultdict(list)
         for topic, own in payloads.items():
-            for model, names in self._guesses[topic]:
+            for model, names in self._guesses[topic] if own else ():
                 keys[model] += _keys(workspace.tables[model], names, own)
 
         for model, wanted in keys.items():
@@ -63,14 +64,17 @@ def _fields_of(payload: object) -> Mapping[str, Any]:
 
 
 def _column(payloads: Sequence[Any], name: str) -> list[Any]:
-    return [payload.get(name) if type(payload) is dict else getattr(payload, name, None) for payload in payloads]
+    try:
+        return list(map(itemgetter(name) if type(payloads[0]) is dict else attrgetter(name), payloads))
+    except (AttributeError, LookupError, TypeError):  # a payload is malformed, or lacks an optional field
+        return [payload.get(name) if type(payload) is dict else getattr(payload, name, None) for payload in payloads]
 
 
 def _keys(table: Table, names: Sequence[str], payloads: Sequence[object]) -> list[Any]:
     columns = [_column(payloads, name) for name in names]
     if (key_type := table.key_type) is not None:
         return [key for key in columns[0] if type(key) is key_type]
-    return list(_converted(table, columns[0] if table.key_name is not None else list(zip(*columns, strict=True))))
+    return list(_converted(table, columns[0] if table.key_name else list(zip(*columns, strict=True))))
 
 
 def _converted(table: Table, given: Sequence[object]) -> Iterator[Any]:

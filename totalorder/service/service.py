@@ -168,7 +168,7 @@ class Service:
         return self._worker
 
     def run(self, *, signals: bool = True) -> None:
-        """Run as a plain worker until `stop` is called.
+        """Run as a plain worker until `stop` is called. The logger "totalorder" reports rejections at the level INFO.
 
         Args:
             signals: Whether SIGTERM and SIGINT call `stop`. This works only in the main thread.

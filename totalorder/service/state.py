@@ -9,7 +9,8 @@ from sqlalchemy import NestedTransaction, Select
 
 from totalorder.errors import Error, EventRejected
 from totalorder.service.rows import queries
-from totalorder.service.rows.tables import Stored, Table, unavailable
+from totalorder.service.rows.plain import Plain, unavailable
+from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import Change, Rows, Workspace
 from totalorder.subscriber.event import Event
 
@@ -30,7 +31,8 @@ class State:
     """The service's tables after all earlier events. A handler gets it as its second argument.
 
     Rows are instances of your models. Change one by assigning to its attributes. The changes take effect when the
-    handler returns, and are dropped if it raises. A row is valid only until then, and has no relationships.
+    handler returns, and are dropped if it raises. A row is valid only until then, and has no relationships. If the
+    changes violate a constraint, such as a foreign key, the event is rejected after the handler has returned.
 
     For a test of a handler, `totalorder.testing.make_state` creates one without a database.
     """
@@ -57,7 +59,10 @@ class State:
         return _EPOCH + timedelta(milliseconds=min(max(self.event.timestamp_ms, 0), _MAX_TIME_MS))
 
     def next_id(self) -> int:
-        """Return the service's next number, from 1. It replaces a sequence, and is the same on every replica."""
+        """Return the service's next number, from 1. It is the same on every replica.
+
+        It replaces a sequence, so declare an integer primary key with `autoincrement=False`.
+        """
         return self._run.next_id(self)
 
     def get(self, model: type[Row], key: object) -> Row | None:
@@ -83,7 +88,7 @@ class State:
             return None
 
         row: Row = _new(table.row_class)
-        row.__dict__.update(stored)
+        row.__dict__ = stored.copy()
         if table.shows:
             _show(table, stored, row)
         self._open[rows, key] = [row, stored]
@@ -100,7 +105,8 @@ class State:
         for name, default in table.defaults:
             if values.get(name) is None:
                 values[name] = default()
-        key = table.new_key(row)
+        if type(key := values.get(table.key_name)) is not table.key_type:
+            key = table.new_key(row)
 
         if (opened := self._open.get((rows, key))) is not None:
             if opened[0] is None or opened[0] is row:
@@ -187,7 +193,7 @@ class State:
                 after = table.changed(before, row.__dict__)
 
             if after is not before:
-                if after is not None and (table.relationships or table.key_of(after) != key):
+                if after is not None and (after.get(table.key_name) != key or table.relationships):
                     _check_row(table, key, after, row)
                 changes.append((rows, key, before, after))
         return changes
@@ -204,8 +210,8 @@ class State:
         if changes:
             self._workspace.apply(changes)
 
-        for (rows, _), (row, _) in self._open.items():
-            if type(row) is rows.table.row_class:
+        for row, _ in self._open.values():
+            if isinstance(row, Plain):
                 row.__dict__.clear()
         self._open.clear()
 

@@ -28,7 +28,7 @@ TYPES = {
     "price": (sa.Numeric(6, 2), [Decimal("1.005"), 1.005, 3, Decimal("-0.001"), Decimal("9999.995"), Decimal("2.5")]),
     "ratio": (sa.Double, [0.1 + 0.2, 3, 1e300, -2.5e-7]),
     "label": (sa.String(4), ["", "ab ", "Ab", "abcde", "a\0", "é😀ßü", "\ud800"]),
-    "notes": (sa.Text, ["x" * 300, "'); --\\%", None]),
+    "notes": (sa.Text, ["x" * 300, "'); --\\%", '{"a,\n"}', "NULL", None]),
     "flag": (sa.Boolean, [True, False, None]),
     "day": (sa.Date, [date(2027, 2, 28), date(1900, 1, 1)]),
     "naive": (sa.DateTime().with_variant(*MICROSECONDS), [NOON, NOON.replace(tzinfo=EAST)]),

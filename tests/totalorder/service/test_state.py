@@ -1,5 +1,6 @@
 """What a handler can do with `state`, and what becomes of its event."""
 
+import inspect
 import json
 import logging
 import sqlite3
@@ -12,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 from services.databases import ALL, on, sql
 from services.running import Account, deposit, model_with, running, service_of
-from sqlalchemy.orm import relationship, validates
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column, relationship, validates
 from waiting import wait_until
 
 import totalorder as to
@@ -172,6 +173,24 @@ def test_a_batch_needs_few_statements_and_a_key_in_the_payload_needs_no_dry_run(
     assert len(calls) > 500 if suffix else len(calls) == 300
 
 
+def test_batches_that_end_early_do_not_prepare_the_whole_backlog_again(domain, url):
+    deferred = sa.ForeignKey("things.id", deferrable=True, initially="DEFERRED")
+    thing = model_with(parent=sa.Column(deferred))
+    parsed = []
+
+    def decode(event):
+        parsed.append(event)
+        return int(event.value)
+
+    service = service_of(domain, url, models=[thing])
+    service.on("numbers", deserializer=decode)(lambda number, state: state.add(thing(id=number)))
+    for number in range(60):
+        domain.publish("numbers", number)
+    domain.run_until_idle(service.run)
+    assert sql(url, "SELECT count(*) FROM things") == [(60,)]
+    assert len(parsed) < 4 * 60
+
+
 @on(*ALL)
 def test_a_query_sees_the_events_own_changes_which_a_rejection_undoes(domain, url):
     def handle(payload: dict, state):
@@ -261,6 +280,38 @@ def test_a_row_has_its_models_methods_and_validators(domain, url):
         return [isinstance(row, thing), row.loud]
 
     assert outcomes(domain, url, handle, [b'"a"', b'"b"'], models=[thing]) == [[True, "A!"], [True, "B!"]]
+
+
+def test_a_model_constructs_the_same_values_in_a_handler_and_stays_mapped_elsewhere(domain, url):
+    class Base(MappedAsDataclass, DeclarativeBase):
+        pass
+
+    class Derived(Base):
+        __tablename__ = "derived"
+        id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+        double: Mapped[int | None] = mapped_column(init=False)
+        unset: Mapped[int | None] = mapped_column(init=False)
+
+        def __post_init__(self):
+            self.double = 2 * self.id
+
+    class Defaulted(Base):
+        __tablename__ = "defaulted"
+        id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+        count: Mapped[int] = mapped_column(default=5)
+        items: Mapped[list] = mapped_column(sa.JSON, default_factory=list)
+
+    def handle(number: int, state):
+        rows = [Derived(number), Defaulted(number)]
+        return [repr(rows), state.add(rows[0]), state.add(rows[1])]
+
+    assert outcomes(domain, url, handle, [4], models=Base) == [
+        [repr([Derived(4), Defaulted(4)]), {"id": 4, "double": 8, "unset": None}, {"id": 4, "count": 5, "items": []}]
+    ]
+    assert list(inspect.signature(Derived).parameters) == ["id"]
+    with Session(sa.create_engine(url)) as session:
+        session.add(Derived(1))
+        assert [row.double for row in session.scalars(sa.select(Derived).order_by(Derived.id))] == [2, 8]
 
 
 @dataclass

@@ -6,6 +6,7 @@ from operator import itemgetter
 from typing import Any
 
 from sqlalchemy import ARRAY, ColumnElement, Connection, Text, and_, bindparam, cast, func, select, true, tuple_
+from sqlalchemy.dialects import postgresql
 from sqlalchemy.sql.expression import Executable, TableValuedAlias
 
 from totalorder.service.rows.tables import Field, Stored, Table
@@ -20,8 +21,8 @@ _ARRAYS_FROM = 4
 def load(connection: Connection, table: Table, keys: Sequence[Any]) -> list[Stored]:
     """Return the rows that have these keys."""
     if connection.dialect.name == "postgresql":
-        columns = [keys] if table.key_name is not None else zip(*keys, strict=True)
-        arrays = {_parameter(field): list(column) for field, column in zip(table.key_fields, columns, strict=True)}
+        columns = [keys] if table.key_name else zip(*keys, strict=True)
+        arrays = {_parameter(field): _array(field, it) for field, it in zip(table.key_fields, columns, strict=True)}
         return table.loaded(connection.execute(_select_by_arrays(table), arrays).all())
 
     rows = []
@@ -41,7 +42,7 @@ def write(
     as_arrays = not in_order and len(rows) >= _ARRAYS_FROM and connection.dialect.name == "postgresql"
     statement, fields = _writing(table, action, names, connection.dialect.name, as_arrays=as_arrays)
     if as_arrays:
-        arrays = {_parameter(field): list(map(itemgetter(field.name), rows)) for field in fields}
+        arrays = {_parameter(field): _array(field, list(map(itemgetter(field.name), rows))) for field in fields}
         connection.execute(statement, arrays)
     else:
         parameters = [(_parameter(field), field.name) for field in fields]
@@ -60,7 +61,7 @@ def _select_by_arrays(table: Table) -> Executable:
 @lru_cache(_MAX_STATEMENTS)
 def _select_by_list(table: Table) -> Executable:
     columns = [field.column for field in table.key_fields]
-    key = columns[0] if table.key_name is not None else tuple_(*columns)
+    key = columns[0] if table.key_name else tuple_(*columns)
     return select(table.sql).where(key.in_(bindparam("keys", expanding=True)))
 
 
@@ -69,35 +70,61 @@ def _writing(
     table: Table, action: str, names: tuple[str, ...], dialect: str, *, as_arrays: bool
 ) -> tuple[Executable, Sequence[Field]]:
     """Return a statement, and the fields that it has parameters for."""
+    if as_arrays and action != "delete":
+        return _insert_from_arrays(table, replaces=action == "update"), table.fields
+
     changed = table.fields if action == "insert" else [field for field in table.fields if field.name in names]
-    fields = changed if action == "insert" else [*table.key_fields, *changed]
-    given = _unnested(fields) if as_arrays else None
-
-    def value(field: Field) -> ColumnElement[Any]:
-        name = _parameter(field)
-        sent = bindparam(name, type_=_sent_type(field)) if given is None else given.c[name]
-        return cast(sent, field.column.type) if field.codec.kind == "json" and dialect == "postgresql" else sent
-
-    values = {field.column: value(field) for field in changed}
-    if action == "insert" and as_arrays:
-        return table.sql.insert().from_select(list(values), select(*values.values())), fields
+    values = {field.column: _bound(field, dialect) for field in changed}
     if action == "insert":
-        return table.sql.insert().values(values).inline(), fields
+        return table.sql.insert().values(values).inline(), changed
 
-    matching = and_(*(field.column == value(field) for field in table.key_fields))
-    if action == "update":
-        return table.sql.update().where(matching).values(values), fields
-    return table.sql.delete().where(matching), fields
+    keys = table.key_fields
+    given = _unnested(keys).c if as_arrays else {_parameter(field): _bound(field, dialect) for field in keys}
+    matching = and_(*(field.column == given[_parameter(field)] for field in keys))
+    statement = table.sql.update().values(values) if action == "update" else table.sql.delete()
+    return statement.where(matching), [*keys, *changed]
 
 
-def _unnested(fields: Sequence[Field]) -> TableValuedAlias:
-    arrays = [bindparam(_parameter(field), type_=ARRAY(_sent_type(field), dimensions=1)) for field in fields]
-    return func.unnest(*arrays).table_valued(*map(_parameter, fields)).render_derived("given")
+def _insert_from_arrays(table: Table, *, replaces: bool) -> Executable:
+    """An update is an insert that conflicts, because that uses the index whatever the table's statistics are."""
+    columns = [field.column for field in table.fields]
+    statement = postgresql.insert(table.sql).from_select(columns, select(_unnested(table.fields)))
+    if not replaces:
+        return statement
+    values = {column: statement.excluded[column.key] for column in columns if not column.primary_key}
+    return statement.on_conflict_do_update(index_elements=list(table.sql.primary_key), set_=values)
+
+
+def _bound(field: Field, dialect: str) -> ColumnElement[Any]:
+    if field.codec.kind != "json":
+        return bindparam(_parameter(field), type_=field.column.type)
+    sent = bindparam(_parameter(field), type_=Text)
+    return cast(sent, field.column.type) if dialect == "postgresql" else sent
 
 
 def _parameter(field: Field) -> str:
     return f"totalorder_{field.name}"
 
 
-def _sent_type(field: Field) -> Any:
-    return Text() if field.codec.kind == "json" else field.column.type
+# --- PostgreSQL's arrays ----------------------------------------------------------------------------------------------
+
+
+def _unnested(fields: Sequence[Field]) -> TableValuedAlias:
+    arrays = [cast(bindparam(_parameter(field), type_=Text), ARRAY(field.column.type)) for field in fields]
+    return func.unnest(*arrays).table_valued(*map(_parameter, fields)).render_derived("given")
+
+
+def _array(field: Field, values: Sequence[Any]) -> str:
+    """Return the text of an array. A driver would take longer for each value than a handler does for its event.
+
+    No stored text has a NUL, so that can separate the values while they are escaped together.
+    """
+    texts = values
+    if field.codec.kind == "binary":
+        texts = [value is not None and f"\\x{value.hex()}" for value in values]
+    escaped = "\0".join(map(str, texts)).replace("\\", "\\\\").replace('"', '\\"')
+    if None not in values:
+        return '{"' + escaped.replace("\0", '","') + '"}'
+
+    pairs = zip(values, escaped.split("\0"), strict=True)
+    return "{" + ",".join("NULL" if value is None else f'"{text}"' for value, text in pairs) + "}"

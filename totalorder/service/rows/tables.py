@@ -3,7 +3,7 @@
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 import sqlalchemy
 from sqlalchemy import Column, ColumnDefault, PrimaryKeyConstraint, UniqueConstraint, types
@@ -11,6 +11,7 @@ from sqlalchemy.orm import Mapper
 
 from totalorder.errors import Error, EventRejected, SettingsError
 from totalorder.service.rows.columns import Codec, Convert, Unfit, Unsupported, WrongType, codec_of, nullable
+from totalorder.service.rows.plain import plain_class
 
 MAX_INDEX_BYTES = 2_000
 """The columns of an index share this many bytes. PostgreSQL fails at about 2,700, depending on compression."""
@@ -51,7 +52,7 @@ class Table:
         self.value_names = tuple(field.name for field in self.fields if not field.column.primary_key)
         self.order = self.sql.metadata.sorted_tables.index(self.sql)
         """A table comes after those that its foreign keys refer to."""
-        self.row_class = _row_class(mapper, self.fields)
+        self.row_class = plain_class(mapper, [field.name for field in self.fields])
 
         self._names = [field.name for field in self.fields]
         self._stores = [(field.name, field.codec.store) for field in self.fields]
@@ -60,17 +61,17 @@ class Table:
         self.defaults = [(field.name, make) for field in self.fields if (make := _default_of(field.column))]
         self.relationships = list(mapper.relationships.keys())
 
-        self.key_name = self.key_fields[0].name if len(self.key_fields) == 1 else None
-        """The attribute of a key with one column."""
-        kind = None if self.key_name is None else self.key_fields[0].codec.kind
-        self.key_type = {"text": str, "integer": int}.get(kind or "")
+        self.key_name = self.key_fields[0].name if len(self.key_fields) == 1 else ""
+        """The attribute of a key with one column, and otherwise empty."""
+        kind = self.key_fields[0].codec.kind if self.key_name else ""
+        self.key_type = {"text": str, "integer": int}.get(kind)
         """A key of exactly this type is its own stored form."""
 
     # --- keys ---------------------------------------------------------------------------------------------------------
 
     def key_from(self, given: object) -> Any:
         """Return the key that a handler means, or None if no row can have it. Raises EventRejected for a wrong type."""
-        parts = (given,) if self.key_name is not None else given
+        parts = (given,) if self.key_name else given
         if not isinstance(parts, tuple) or len(parts) != len(self.key_fields):
             names = ", ".join(field.name for field in self.key_fields)
             raise Error(f"Invalid key for {self.model.__name__}", remedy=f"Pass the tuple ({names})")
@@ -83,7 +84,7 @@ class Table:
                 if part is None or not isinstance(unfit, WrongType):
                     return None
                 raise self._rejection(field.name, unfit) from None
-        return stored[0] if self.key_name is not None else tuple(stored)
+        return stored[0] if self.key_name else tuple(stored)
 
     def new_key(self, row: object) -> Any:
         """Return the key in a handler's row. Raises EventRejected."""
@@ -93,11 +94,11 @@ class Table:
                 stored.append(codec.store(getattr(row, name)))
             except Unfit as unfit:
                 raise self._rejection(name, unfit) from None
-        return stored[0] if self.key_name is not None else tuple(stored)
+        return stored[0] if self.key_name else tuple(stored)
 
     def key_of(self, row: Stored) -> Any:
         """Return the key of a stored row."""
-        if self.key_name is not None:
+        if self.key_name:
             return row[self.key_name]
         return tuple(row[field.name] for field in self.key_fields)
 
@@ -236,66 +237,3 @@ def _max_bytes(column: Column[Any], column_type: types.TypeEngine[Any], dialect:
     is_small = type(column_type) in (types.Text, types.TEXT, types.UnicodeText, types.LargeBinary, types.BLOB)
     has_length = getattr(column_type, "length", None) is not None
     return _MYSQL_MAX_BYTES if dialect in ("mysql", "mariadb") and is_small and not has_length else math.inf
-
-
-# --- the class of loaded rows -----------------------------------------------------------------------------------------
-
-
-class _Plain:
-    """The first base of a row class. It keeps SQLAlchemy from mapping that class."""
-
-    def __init_subclass__(cls) -> None:
-        pass
-
-
-class _Absent:
-    """Replaces a mapped attribute. Python consults it only if the row has no value of that name."""
-
-    def __init__(self, what: str, remedy: str) -> None:
-        self._what = what
-        self._remedy = remedy
-
-    def __get__(self, row: object, owner: type | None = None) -> Any:
-        if row is None:
-            return self
-        raise Error(self._what, remedy=self._remedy)
-
-
-class _Refused(_Absent):
-    def __set__(self, row: object, value: object) -> NoReturn:
-        raise Error(self._what, remedy=self._remedy)
-
-
-def unavailable(model: type, name: str) -> tuple[str, str]:
-    """Return the message and the remedy for an attribute that is not a column."""
-    return (
-        f"{model.__name__}.{name} is not a column, so a handler cannot use it",
-        "Use the row's own columns, and get related rows with state.get() or state.query()",
-    )
-
-
-def _row_class(mapper: Mapper[Any], fields: Sequence[Field]) -> type:
-    """Return a subclass with the model's methods and plain attributes. SQLAlchemy's would cost more than a handler."""
-    model = mapper.class_
-    expired = _Absent(
-        f"A row of {model.__name__} was used after its event",
-        "Do not keep rows. Call state.get() in each handler",
-    )
-    members: dict[str, Any] = {
-        name: _Refused(*unavailable(model, name)) for name in set(mapper.attrs.keys()) - set(mapper.synonyms.keys())
-    }
-    members |= {field.name: expired for field in fields}
-    members |= {"__abstract__": True, "__module__": model.__module__, "__class__": property(lambda _: model)}
-    members["__setattr__"] = _validating(mapper.validators) if mapper.validators else model.__setattr__
-    row_class: type = type.__new__(type(model), model.__name__, (_Plain, model), members)
-    return row_class
-
-
-def _validating(validators: Mapping[str, Any]) -> Callable[[Any, str, Any], None]:
-    def assign(row: Any, name: str, value: Any) -> None:
-        if name in validators:
-            validate, _ = validators[name]
-            value = validate(row, name, value)
-        object.__setattr__(row, name, value)
-
-    return assign

@@ -8,7 +8,7 @@ Nothing is kept between transactions.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import groupby
+from itertools import filterfalse, groupby
 from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, NestedTransaction
@@ -16,7 +16,6 @@ from sqlalchemy import Connection, NestedTransaction
 from totalorder.errors import Error
 from totalorder.service.rows import queries, statements
 from totalorder.service.rows.catalog import Rules
-from totalorder.service.rows.columns import Unfit
 from totalorder.service.rows.queries import Query
 from totalorder.service.rows.tables import Stored, Table
 
@@ -76,7 +75,7 @@ class Workspace:
     def load(self, rows: Rows, keys: Iterable[Any]) -> None:
         """Make the keys known."""
         table, known = rows.table, rows.known
-        missing = {key: None for key in keys if key not in known}
+        missing = dict.fromkeys(filterfalse(known.__contains__, keys))
         known.update(missing)
         try:
             if possible := _possible(table, list(missing)):
@@ -191,11 +190,17 @@ def _possible(table: Table, keys: list[Any]) -> list[Any]:
     """Return the keys that the table can hold. The database might fail on the others, or match another row."""
     if table.key_type is None:
         return keys  # they are the results of `key_from`
-    store = table.key_fields[0].codec.store
-    try:
-        return list(map(store, keys))
-    except Unfit:
-        return [key for key in keys if table.key_from(key) is not None]
+    if not keys:
+        return keys
+
+    if table.key_type is int:
+        extremes = [min(keys), max(keys)]
+    else:
+        joined = "".join(keys)
+        extremes = [max(keys, key=len)] if joined.isascii() and "\0" not in joined else keys
+    if all(table.key_from(key) is not None for key in extremes):
+        return keys
+    return [key for key in keys if table.key_from(key) is not None]
 
 
 def _write_order(change: Change) -> tuple[Any, ...]:

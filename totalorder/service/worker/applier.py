@@ -95,7 +95,7 @@ class Applier:
 
         self._batch_size = batch_size
         self._limit = batch_size
-        """The size of the next batch. A failure reduces it, and each commit doubles it."""
+        """The size of the next batch. It shrinks if one fails or ends early, so few events are prepared twice."""
         self._rules: dict[Table, Rules] = {}
         self._rules_due_at = 0.0
         self._current: Event | None = None
@@ -137,7 +137,6 @@ class Applier:
 
             failures, yield_at = 0, time.monotonic() + YIELD_S
             rejection = None
-            self._limit = min(2 * self._limit, self._batch_size)
             waiting = waiting.split(count)[1]
             if waiting:
                 run_blocking(self._host.keep_alive(0.0))
@@ -174,6 +173,10 @@ class Applier:
                     end()
 
         self._note_committed(applied, batch)
+        if count < len(events):
+            self._limit = count
+        elif batch.is_quick:
+            self._limit = min(2 * self._limit, self._batch_size)
         return count
 
     def _commit(self, connection: Any) -> None:

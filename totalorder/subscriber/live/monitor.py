@@ -18,8 +18,8 @@ _BEHIND_S = 1.0
 _WARN_S, _QUIET_S = 5.0, 60.0
 """How long it must be late for a warning. None follows another for `_QUIET_S`, which a first backlog may take too."""
 _SLOW = (
-    "more events are waiting than this process has been able to take. If that lasts, use poll_batch or "
-    "run(concurrency=), or give it more CPU time"
+    "more events are waiting than this process has been able to take. If no outage or failing event explains that, "
+    "give it more CPU time. A Subscriber can also use poll_batch or run(concurrency=)"
 )
 _UNFETCHED = "it waits for records from Kafka. Check the brokers and the network"
 
