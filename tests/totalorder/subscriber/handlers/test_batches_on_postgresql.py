@@ -333,6 +333,7 @@ def test_batches_that_deadlock_on_rows_without_a_key_both_commit(shop):
             barrier.wait()
 
     service = shop("threads", "psycopg", 8, schema="INSERT INTO parents VALUES (0), (1)")
-    service.apply(lock, keys=lambda event: [number(event) % 2] if number(event) else [0, 1], park=None)
+    service.apply(lock, keys=lambda event: [number(event) % 2] if number(event) else None, park=None)
     assert service.column() == list(range(8))
+    assert not barrier.broken
     assert max(service.calls.values()) > 1
