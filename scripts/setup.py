@@ -53,6 +53,7 @@ def main() -> None:
         if "--demo" not in sys.argv:
             ensure_pgbouncer()
             ensure_mariadb()
+            ensure_wrk()
         fetch_jars("connect", "debezium-3.7")
 
 
@@ -325,6 +326,12 @@ def ensure_pgbouncer() -> None:
     found = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
     if not found and not apt_install(("pgbouncer",)):
         fail("the tests of handlers need pgbouncer on PATH; install the package pgbouncer")
+
+
+def ensure_wrk() -> None:
+    """Installs the load generator of `bench replicas`."""
+    if shutil.which("wrk") is None and not apt_install(("wrk",)):
+        fail("the benchmark of services needs wrk on PATH; install the package wrk")
 
 
 def ensure_mariadb() -> None:

@@ -43,10 +43,10 @@ def guarantee_rows():
 
 
 def stated_guarantees():
-    """Return the guarantees of one domain, and those of several regions."""
+    """Return the guarantees of one domain, those of several regions, and those of services."""
     page = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8").partition("\n## What is not guaranteed\n")[0]
     without_links = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", page)
-    parts = without_links.split("\n## Several regions\n")
+    parts = re.split(r"\n## (?:Several regions|Services)\n", without_links)
     return [re.findall(r"^\*\*(.+?)\.?\*\*", part, re.MULTILINE) for part in parts]
 
 
@@ -54,9 +54,10 @@ def mutants_in(path):
     return tomllib.loads(path.read_text(encoding="utf-8"))["mutants"]
 
 
-def test_every_guarantee_of_several_regions_has_a_test_and_a_mutant():
-    _, guarantees = stated_guarantees()
-    rows = table_rows("docs/internals/testing.md", "Guarantees in several regions")
+@pytest.mark.parametrize(("part", "heading"), [(1, "Guarantees in several regions"), (2, "Guarantees of services")])
+def test_every_guarantee_of_regions_and_services_has_a_test_and_a_mutant(part, heading):
+    guarantees = stated_guarantees()[part]
+    rows = table_rows("docs/internals/testing.md", heading)
     names = {mutant["name"] for path in (ROOT / "tests/mutants").glob("*.toml") for mutant in mutants_in(path)}
     assert {guarantee for guarantee, _citation, _mutant in rows} == set(guarantees)
     for _guarantee, citation, mutant in rows:
@@ -65,7 +66,7 @@ def test_every_guarantee_of_several_regions_has_a_test_and_a_mutant():
 
 
 def test_every_guarantee_has_a_test_and_a_mutant():
-    guarantees, _ = stated_guarantees()
+    guarantees, *_ = stated_guarantees()
     mutants = mutants_in(ROOT / "tests/mutants/guarantees.toml")
     assert len(guarantees) > 15
     assert guarantee_rows() == [

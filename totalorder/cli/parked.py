@@ -72,7 +72,7 @@ def create(
     """Creates a compacted topic with one partition."""
     settings = kafka_settings(kafka)
 
-    from totalorder.kafka.kafka_python import clients as kafka_clients, topic_creation as creation
+    from totalorder.kafka.kafka_python import clients as kafka_clients, replication, topic_creation as creation
 
     with kafka_clients.kafka_errors(bootstrap_servers), kafka_clients.admin(bootstrap_servers, settings) as admin:
         if topic in admin.list_topics():
@@ -80,7 +80,8 @@ def create(
         # A subscriber whose clock is ahead must still be able to park an event.
         configs = {"cleanup.policy": "compact", creation.TIMESTAMP_TYPE: creation.APPEND_TIME}
         optional = ((creation.TIMESTAMP_TYPE,),)
-        creation.create(admin, [creation.NewTopic(name=topic, partitions=1, configs=configs, optional=optional)])
+        wanted = creation.NewTopic(name=topic, partitions=1, configs=configs, optional=optional)
+        creation.create(admin, [replication.durable(wanted, len(admin.describe_cluster()["brokers"]))])
     print(f"Created {topic}.")
 
 

@@ -156,7 +156,7 @@ class Program:
 
     def _move(self, event, state, key, thing, stock):
         stock = stock or state.add(self.Stock(id=event["stock"], quantity=2, visits=0))
-        stock.quantity += event["number"] // 2
+        stock.quantity += event["number"] - 1
         stock.visits += 1
 
     def _code(self, event, state, key, thing, stock):

@@ -162,3 +162,29 @@ def test_a_caller_does_not_get_the_result_of_an_id_that_expires_before_its_event
             assert await call == 3
 
     asyncio.run(main())
+
+
+_DIGEST = "9f9b38533771417904733d1bcd25d19a"
+TABLES_OF_0_10_0 = (
+    "CREATE TABLE totalorder_ledger_counters (name VARCHAR(100) PRIMARY KEY, value BIGINT NOT NULL)",
+    """CREATE TABLE totalorder_ledger_requests (id VARCHAR(200) PRIMARY KEY, digest VARCHAR(32) NOT NULL,
+    expires_ms BIGINT NOT NULL, rejection VARCHAR(100), result BLOB NOT NULL)""",
+    "INSERT INTO totalorder_ledger_counters VALUES ('last_id', 41), ('request_clock_ms', 1799056705526)",
+    f"INSERT INTO totalorder_ledger_requests VALUES ('done', '{_DIGEST}', 99999999960000, NULL, x'37')",
+    f"INSERT INTO totalorder_ledger_requests VALUES ('no', '{_DIGEST}', 99999999960000, 'Late', x'2277687922')",
+)
+"""Never change these: later releases must continue them."""
+
+
+def test_the_tables_of_the_first_release_are_continued(domain, url):
+    sql(url, *TABLES_OF_0_10_0)
+    service = service_of(domain, url, lambda payload, state: state.next_id())
+
+    async def main():
+        async with service.lifespan():
+            assert await service.submit("events", b"{}", id="done") == 7
+            with pytest.raises(to.EventRejected, match="why"):
+                await service.submit("events", b"{}", id="no")
+            assert await service.submit("events", b"{}") == 42
+
+    asyncio.run(main())

@@ -39,6 +39,10 @@ def test_a_cluster_with_unclean_elections_and_kafkas_send_buffer(broker, unique_
 
         sites("join")
         assert inspector.describe("us.sites").configs[UNCLEAN] == "false"
+
+        with pytest.raises(SystemExit):
+            main(["parked", "create", "bank.parked", "-b", far.bootstrap_servers])
+        assert inspector.describe("bank.parked").configs[UNCLEAN] == "false"
         assert f"Warning: Small send buffer: a broker of site 'us' has {SEND_BUFFER}=102400" in sites("status")
         assert [len(json.loads(line)["warnings"]) for line in sites("status", "--json").splitlines()] == [0, 1]
 

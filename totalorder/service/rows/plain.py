@@ -61,7 +61,7 @@ def unavailable(model: type, name: str) -> tuple[str, str]:
 
 def plain_class(mapper: Mapper[Any], names: Sequence[str]) -> type:
     """Return the plain class of a model whose columns have these attributes."""
-    model = mapper.class_
+    model: Any = mapper.class_
     expired = _Absent(
         f"A row of {model.__name__} was used after its event",
         "Do not keep rows. Call state.get() in each handler",

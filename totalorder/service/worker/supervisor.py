@@ -200,7 +200,8 @@ class Worker:
             domain, other = replicas[0]
             raise SettingsError(
                 f"The database belongs to {other!r} of {domain!r}, so {self._program.id!r} would repeat its events",
-                remedy=f'Correct `replica` or `domain`. For a new replica on a copy, pass initial="stored:{other}"',
+                remedy=f'Correct `replica` or `domain`. For a new replica on a copy, pass initial="stored:{other}". '
+                "For a copy in a new region, follow docs/operations/regions.md",
             )
 
     # --- catching up --------------------------------------------------------------------------------------------------

@@ -175,5 +175,6 @@ def position_unknown(site: str) -> StateError:
     """Return the error for an id whose position may be at a sealed site only."""
     return StateError(
         f"Position unknown: sealed site {site!r} may have one for this id, and no other site has a current copy",
-        remedy=f'Wait until {site!r} rejoins. If the id is new, or may skip its pending events, use start="now" once',
+        remedy=f'Wait until {site!r} rejoins. If the id is new, or may skip its pending events, use start="now" once. '
+        'For a new replica on a dump, use initial="stored:ID"',
     )

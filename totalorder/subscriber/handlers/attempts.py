@@ -42,7 +42,7 @@ _REMEDIES = {
     Kind.UNAVAILABLE: f"{_REDELIVERED}. Pass retry= with enough attempts to outlast an outage",
     Kind.UNKNOWN_COMMIT: "Create a new Subscriber when the database is available. It skips the event if it was "
     "committed",
-    Kind.SCHEMA: f"{_REDELIVERED}. Migrate this database or fix the handler. Pass retry= to wait for a migration",
+    Kind.SCHEMA: f"{_REDELIVERED}. Migrate this database or fix the handler. retry=Retry() waits for a migration",
     Kind.ABORTED: f"{_REDELIVERED}. {_USE_SAVEPOINT}",
 }
 _OF_HANDLER = (Kind.EVENT, Kind.SCHEMA)
