@@ -15,7 +15,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import compress
 from typing import Any, NoReturn
@@ -34,7 +34,7 @@ from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_spa
 
 MAX_S = 0.25
 """A batch ends when its handlers have taken this long."""
-_CLOCK_EVERY = 32
+_CLOCK_EVERY, _WRITE_EVERY = 32, 1_536
 _MANY = 1_000
 _MAX_ROUNDS = 8
 """Rounds of dry runs in one batch."""
@@ -119,12 +119,13 @@ class Batch(Run):
             payloads[0] = first_rejection
         self._prefetch(payloads)
 
-        with constructing({model: table.row_class for model, table in self._workspace.tables.items()}):
+        classes = {model: table.row_class for model, table in self._workspace.tables.items()}
+        with closing(self._workspace), constructing(classes):
             count = self._call_handlers(payloads)
-        if self._log is None:
-            self._workspace.flush()
-        else:
-            self._log.finish()
+            if self._log is None:
+                self._workspace.flush()
+            else:
+                self._log.finish()
         return count
 
     # --- payloads -----------------------------------------------------------------------------------------------------
@@ -188,8 +189,13 @@ class Batch(Run):
                 assert isinstance(rejection, EventRejected), "only a request has a result"
                 self.rejections[index] = rejection
 
-            if workspace.must_commit or ((misses or index % _CLOCK_EVERY == 0) and time.monotonic() > deadline):
+            if workspace.must_commit:
                 return index + 1
+            if misses or index % _CLOCK_EVERY == 0:
+                if time.monotonic() > deadline:
+                    return index + 1
+                if index and index % _WRITE_EVERY == 0:
+                    workspace.write_early()
             if misses:
                 began = time.monotonic()
                 self._after_misses(payloads)

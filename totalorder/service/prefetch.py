@@ -73,7 +73,8 @@ def _column(payloads: Sequence[Any], name: str) -> list[Any]:
 def _keys(table: Table, names: Sequence[str], payloads: Sequence[object]) -> list[Any]:
     columns = [_column(payloads, name) for name in names]
     if (key_type := table.key_type) is not None:
-        return [key for key in columns[0] if type(key) is key_type]
+        keys = columns[0]
+        return keys if set(map(type, keys)) == {key_type} else [key for key in keys if type(key) is key_type]
     return list(_converted(table, columns[0] if table.key_name else list(zip(*columns, strict=True))))
 
 

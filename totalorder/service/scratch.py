@@ -33,6 +33,7 @@ class _ScratchWorkspace(Workspace):
     def rows_of(self, model: Any) -> Rows:
         self.tables[model] = table = Table(model)
         self.by_model[model] = rows = Rows(table, Rules())
+        self.by_class[model] = self.by_class[table.row_class] = rows
         return rows
 
     def _select(self, table: Table, keys: Sequence[Any]) -> list[Stored]:  # noqa: ARG002

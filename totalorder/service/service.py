@@ -68,8 +68,8 @@ class Service:
         max_waiting: How many calls of `submit` may wait at once in this process.
         collector: Reports the metrics of this process while it is the active one.
         **options: Arguments of Subscriber (docs/reference/options.md), such as `domain`, `bootstrap_servers` and
-            `kafka`. The defaults are `live=True` and `initial="complete"`. In a region, pass `export`, and its ordered
-            topic as `topics`.
+            `kafka`. The defaults are `live=True`, `initial="complete"` and `max_buffered=10_000`. In a region, pass
+            `export`, and its ordered topic as `topics`.
 
     Raises:
         SettingsError: An argument is invalid, or a model would let replicas differ. The message names the column.

@@ -21,7 +21,8 @@ from totalorder.subscriber.validation import check_count, check_name, checked_to
 
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,23}")
 """It is part of the names of tables and indexes."""
-_DEFAULTS = {"live": True, "initial": "complete"}
+_DEFAULTS = {"live": True, "initial": "complete", "max_buffered": MAX_EVENTS}
+"""A smaller buffer would limit the size of a backlog's batches."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)  # a repr would show secrets

@@ -37,11 +37,11 @@ class State:
     For a test of a handler, `totalorder.testing.make_state` creates one without a database.
     """
 
-    __slots__ = ("_by_model", "_open", "_run", "_savepoint", "_workspace")
+    __slots__ = ("_by_class", "_open", "_run", "_savepoint", "_workspace")
 
     def __init__(self, workspace: Workspace, run: "Run") -> None:
         self._workspace = workspace
-        self._by_model = workspace.by_model
+        self._by_class = workspace.by_class
         self._run = run
         self._open: dict[tuple[Rows, Any], list[Any]] = {}
         """For each key that the handler has a row of: that row, or None after `delete`, and the workspace's version."""
@@ -75,7 +75,7 @@ class State:
         Raises:
             EventRejected: The key has the wrong type.
         """
-        rows = self._by_model.get(model) or self._workspace.rows_of(model)
+        rows = self._by_class.get(model) or self._workspace.rows_of(model)
         table = rows.table
         if type(key) is not table.key_type and (key := table.key_from(key)) is None:
             return None
@@ -100,7 +100,7 @@ class State:
         Raises:
             EventRejected: A row with its primary key exists, or the key is invalid.
         """
-        rows = self._by_model.get(row.__class__) or self._workspace.rows_of(row.__class__)
+        rows = self._by_class.get(type(row)) or self._workspace.rows_of(type(row))
         table, values = rows.table, row.__dict__
         for name, default in table.defaults:
             if values.get(name) is None:
@@ -121,7 +121,7 @@ class State:
 
     def delete(self, row: object) -> None:
         """Delete a row that `get`, `add` or `query` has returned."""
-        rows = self._by_model.get(row.__class__) or self._workspace.rows_of(row.__class__)
+        rows = self._by_class.get(type(row)) or self._workspace.rows_of(type(row))
         opened = self._open.get((rows, rows.table.new_key(row)))
         if opened is None or (opened[0] is not row and opened[0] is not None):
             raise Error("state.delete() needs a row of this event", remedy="Get it with state.get() or state.query()")
@@ -187,14 +187,14 @@ class State:
             table = rows.table
             if row is None:
                 after = None
-            elif before is None:
-                after = table.stored(row.__dict__)
-            else:
+            elif before is not None:
                 after = table.changed(before, row.__dict__)
+            elif (after := table.stored(row.__dict__)).get(table.key_name) != key and table.key_of(after) != key:
+                table.refuse_key()
 
             if after is not before:
-                if after is not None and (after.get(table.key_name) != key or table.relationships):
-                    _check_row(table, key, after, row)
+                if table.relationships and row is not None:
+                    _check_relationships(table, row)
                 changes.append((rows, key, before, after))
         return changes
 
@@ -251,9 +251,7 @@ def _refresh(table: Table, stored: Stored, row: object) -> None:
     row.__dict__.update({name: value for name, value in stored.items() if name not in shown})
 
 
-def _check_row(table: Table, key: Any, stored: Stored, row: object) -> None:
-    if table.key_of(stored) != key:
-        raise Error(f"A handler has changed a primary key of {table.name}", remedy="Delete the row, and add a new one")
+def _check_relationships(table: Table, row: object) -> None:
     for name in table.relationships:
         if row.__dict__.get(name):
             what, remedy = unavailable(table.model, name)

@@ -4,6 +4,7 @@ import asyncio
 import signal
 import subprocess
 import sys
+import threading
 from contextlib import AsyncExitStack
 
 import pytest
@@ -19,6 +20,8 @@ from waiting import BOUND_S, async_wait_until, wait_until
 
 import totalorder as to
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
+from totalorder.service import batch
+from totalorder.service.rows import workspace
 from totalorder.service.worker import applier, supervisor
 
 PAYMENT = {"to": "ann", "amount": 1}
@@ -92,6 +95,25 @@ def test_a_value_that_a_newer_version_has_written_holds_the_replica(domain, url,
     domain.publish("events", 1)
     with running(service):
         wait_until(lambda: is_held(caplog, "LookupError"), "the replica is held")
+
+
+@on("postgresql")
+def test_a_failure_of_an_early_write_loses_no_row(domain, url, monkeypatch):
+    monkeypatch.setattr(batch, "_WRITE_EVERY", 32)
+    monkeypatch.setattr(workspace, "_MIN_EARLY_ROWS", 1)
+    failed = []
+
+    def fail_once(*_):
+        if threading.current_thread().name.startswith("totalorder-writer") and not failed:
+            failed.append(True)
+            raise OSError("it has failed before the database got it")
+
+    for number in range(33):  # the last event starts the write
+        domain.publish("events", {"to": f"a{number}", "amount": 1})
+    service = service_of(domain, url)
+    sa.event.listen(service.engine, "before_cursor_execute", fail_once)
+    domain.run_until_idle(service.run)
+    assert (failed, sql(url, "SELECT count(*), sum(balance) FROM accounts")) == ([True], [(33, 33)])
 
 
 @on("postgresql")

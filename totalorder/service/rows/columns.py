@@ -9,6 +9,7 @@ A *stored* value is immutable and can be sorted. JSON is stored as text, and a m
 
 import json
 import math
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime
@@ -53,6 +54,8 @@ class Codec:
     """Names the family of types. A column of the database must have the same kind as in the model."""
     store: Convert
     """From a handler's value to the stored one. Raises Unfit."""
+    as_is: str = "False"
+    """A Python condition under which `store` would return `value` unchanged. It saves that call."""
     size: float = math.inf
     """The largest number of bits, characters or digits."""
     show: Convert | None = None
@@ -133,7 +136,7 @@ def _integer(bits: int) -> Codec:
             raise Unfit(f"an integer of more than {bits} bits")
         return value
 
-    return Codec(kind="integer", store=store, size=bits)
+    return Codec(kind="integer", store=store, as_is=f"type(value) is int and {start} <= value < {end}", size=bits)
 
 
 def _float(column_type: types.Float[Any]) -> Codec:
@@ -177,23 +180,21 @@ def _numeric(column_type: types.Numeric[Any]) -> Codec:
 
 
 def _text(max_chars: float, max_bytes: float) -> Codec:
-    max_ascii = min(max_chars, max_bytes)
+    max_ascii = min(max_chars, max_bytes, sys.maxsize)
+    as_is = rf"type(value) is str and value.isascii() and len(value) <= {max_ascii} and '\0' not in value"
 
     def store(value: Any) -> Any:
         if type(value) is not str:
             if not isinstance(value, str):
                 raise WrongType(value)
             value = str.__str__(value)[:]  # a member of a StrEnum becomes its text
-        if value.isascii() and len(value) <= max_ascii and "\0" not in value:
-            return value
-
         if len(value) > max_chars:
             raise Unfit(f"a text of more than {max_chars} characters")
         if len(_encoded(value)) > max_bytes:
             raise Unfit(f"a text of more than {max_bytes} bytes")
         return value
 
-    return Codec(kind="text", store=store, size=max_chars)
+    return Codec(kind="text", store=store, as_is=as_is, size=max_chars)
 
 
 def _encoded(text: str) -> bytes:

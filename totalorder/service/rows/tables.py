@@ -2,8 +2,8 @@
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple, NoReturn
 
 import sqlalchemy
 from sqlalchemy import Column, ColumnDefault, PrimaryKeyConstraint, UniqueConstraint, types
@@ -11,6 +11,7 @@ from sqlalchemy.orm import Mapper
 
 from totalorder.errors import Error, EventRejected, SettingsError
 from totalorder.service.rows.columns import Codec, Convert, Unfit, Unsupported, WrongType, codec_of, nullable
+from totalorder.service.rows.converters import ColumnRule, Stored as Stored, generate
 from totalorder.service.rows.plain import plain_class
 
 MAX_INDEX_BYTES = 2_000
@@ -19,8 +20,6 @@ _MYSQL_MAX_BYTES = 65_535
 _EMPTY_FACTORIES = (dict, list)
 _FLUSH_EVENTS = tuple(f"{when}_{what}" for when in ("before", "after") for what in ("insert", "update", "delete"))
 _SET_IT = "Set the value in the handler. `state.next_id()` and `state.time` are the same on every replica"
-Stored = dict[str, Any]
-"""The stored values of a row, by attribute. Nothing changes such a dictionary: a change makes a new one."""
 
 
 class Field(NamedTuple):
@@ -55,7 +54,8 @@ class Table:
         self.row_class = plain_class(mapper, [field.name for field in self.fields])
 
         self._names = [field.name for field in self.fields]
-        self._stores = [(field.name, field.codec.store) for field in self.fields]
+        self.stored, self.changed = generate([self._rule(field) for field in self.fields], self.refuse_key)
+        """See Converters. They raise EventRejected."""
         self._loads = [(field.name, field.codec.load) for field in self.fields if field.codec.load]
         self.shows: Sequence[tuple[str, Convert]] = [(it.name, it.codec.show) for it in self.fields if it.codec.show]
         self.defaults = [(field.name, make) for field in self.fields if (make := _default_of(field.column))]
@@ -114,29 +114,18 @@ class Table:
                     row[name] = load(row[name])
         return rows
 
-    def stored(self, values: Mapping[str, Any]) -> Stored:
-        """Return the stored form of a new row's attributes. Raises EventRejected."""
-        row = {}
-        try:
-            for name, store in self._stores:
-                row[name] = store(values.get(name))
-        except Unfit as unfit:
-            raise self._rejection(name, unfit) from None
-        return row
+    def refuse_key(self) -> NoReturn:
+        """Raise the error for a row whose key a handler has changed."""
+        raise Error(f"A handler has changed a primary key of {self.name}", remedy="Delete the row, and add a new one")
 
-    def changed(self, before: Stored, values: Mapping[str, Any]) -> Stored:
-        """Return the stored form of an existing row's attributes, or `before` if it is equal. Raises EventRejected."""
-        row = before
-        try:
-            for name, store in self._stores:
-                value, old = values.get(name), before[name]
-                if value is not old and (value := store(value)) != old:
-                    if row is before:
-                        row = before.copy()
-                    row[name] = value
-        except Unfit as unfit:
-            raise self._rejection(name, unfit) from None
-        return row
+    def _rule(self, field: Field) -> ColumnRule:
+        def store(value: object) -> Any:
+            try:
+                return field.codec.store(value)
+            except Unfit as unfit:
+                raise self._rejection(field.name, unfit) from None
+
+        return ColumnRule(field.name, bool(field.column.primary_key), store, field.codec.as_is)
 
     def _rejection(self, name: str, unfit: Unfit) -> EventRejected:
         column = next(field.column for field in self.fields if field.name == name)

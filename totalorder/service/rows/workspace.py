@@ -8,6 +8,7 @@ Nothing is kept between transactions.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from itertools import filterfalse, groupby
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ from totalorder.service.rows.catalog import Rules
 from totalorder.service.rows.queries import Query
 from totalorder.service.rows.tables import Stored, Table
 
+_MIN_EARLY_ROWS = 500
 _MAX_SAVEPOINTS = 48
 """PostgreSQL slows down when a transaction has more than 64."""
 
@@ -52,8 +54,12 @@ class Workspace:
     """Any method that uses the connection may raise the database's error. The transaction must then roll back."""
 
     def __init__(self, connection: Connection, rules: Mapping[Table, Rules]) -> None:
-        self.connection = connection
+        self._connection = connection
+        self._early: Future[None] | None = None
+        """A write in another thread, which has the connection until it ends."""
         self.by_model = {table.model: Rows(table, own) for table, own in rules.items()}
+        self.by_class = self.by_model | {rows.table.row_class: rows for rows in self.by_model.values()}
+        """The same by model, and by the class of its plain rows."""
         self.tables = {table.model: table for table in rules}
         self.has_rules = any(own.is_checked for own in rules.values())
         self.must_commit = False
@@ -61,10 +67,26 @@ class Workspace:
         self._steps: list[_Step] = []
         self._savepoints = 0
 
+    @property
+    def connection(self) -> Connection:
+        """The transaction's connection, once an early write has ended."""
+        self._await_early()
+        return self._connection
+
+    def _await_early(self) -> None:
+        if self._early is not None:
+            self._early.result()
+            self._early = None
+
+    def close(self) -> None:
+        """Wait until no other thread uses the connection."""
+        if self._early is not None:
+            wait([self._early])
+
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def rows_of(self, model: Any) -> Rows:
-        """Return the part of a model that `by_model` lacks. Only a test's workspace has one."""
+        """Return the part of a model that `by_class` lacks. Only a test's workspace has one."""
         name = getattr(model, "__name__", type(model).__name__)
         raise Error(f"{name} is not among the service's models", remedy="Add it to `models`")
 
@@ -154,6 +176,25 @@ class Workspace:
         for rows in self.by_model.values():
             if rows.merged:
                 self._write_merged(rows)
+        self._await_early()
+
+    def write_early(self) -> None:
+        """Start to insert the merged new rows, so that PostgreSQL works while the next handlers run."""
+        if self._connection.dialect.name != "postgresql" or (self._early is not None and not self._early.done()):
+            return
+        rows = max(self.by_model.values(), key=lambda rows: len(rows.merged))
+        new = {key: row for key, before in rows.merged.items() if before is None and (row := rows.known[key])}
+        if len(new) < _MIN_EARLY_ROWS:
+            return
+
+        connection = self.connection
+        for key in new:
+            del rows.merged[key]
+        thread = ThreadPoolExecutor(1, "totalorder-writer")
+        self._early = thread.submit(
+            statements.write, connection, rows.table, "insert", (), [*new.values()], in_order=False
+        )
+        thread.shutdown(wait=False)
 
     def _write_merged(self, rows: Rows) -> None:
         inserted, updated, deleted = [], [], []
