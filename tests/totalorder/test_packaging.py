@@ -54,7 +54,9 @@ def test_completion_offers_every_public_name() -> None:
         "DjangoPositions",
         "KafkaPositions",
         "KafkaTransaction",
+        "Service",
         "SqlAlchemyPositions",
+        "State",
         *relay,
         *edge,
     }

@@ -25,6 +25,7 @@ from totalorder.monitoring.observation import (
     Frontier,
     Heartbeat,
     Observation,
+    ParkedEvents,
     Subscription,
 )
 from totalorder.monitoring.server import registry_of
@@ -128,7 +129,8 @@ def all_metrics():
     late = subscription("late", replace(backlog(5, 5, 0), lost=1))
     progress = FederationProgress(generation=1, home="eu", topics=(), saved_ms=1, complete_ms=1, read_ms={"us": 1})
     sites = {"federation_ids": (FederationId(federation="bank", id="bank-eu", progress=progress),), "slice_ms": 1}
-    lost.status = assess(observation(subscriptions=(late,), heartbeat=Heartbeat(job=None), **sites))
+    parked = (ParkedEvents(topic="shop.parked", id="late", events=1),)
+    lost.status = assess(observation(subscriptions=(late,), heartbeat=Heartbeat(job=None), parked=parked, **sites))
     export = ExportMetrics(Export(ExportSettings(id="billing", to="out")), SubscriberCollector(), "shop")
     for component in (sequencer_metrics()[0], status_metrics(1), lost, lineage, sampler, edge, export):
         found |= _scraped(component)

@@ -2,6 +2,7 @@
 
 import uuid
 from datetime import datetime
+from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
@@ -126,6 +127,25 @@ def test_another_replicas_database_needs_its_position(domain, url):
     with pytest.raises(to.SettingsError, match=r'would repeat its events.*initial="stored:ledger.eu"'):
         domain.run_until_idle(service_of(domain, url, replica="us").run)
     domain.run_until_idle(service_of(domain, url, replica="us", initial="stored:ledger.eu").run)
+    assert sql(url, "SELECT balance FROM accounts") == [(11,)]
+
+
+@pytest.mark.parametrize(
+    ("is_restored", "remedy", "options"),
+    [(False, "use a new `replica` name$", {}), (True, 'initial="stored:ledger"', {"initial": "stored:ledger"})],
+)
+def test_a_deleted_or_restored_database_continues_as_a_new_replica(is_restored, remedy, options, domain, url):
+    file = Path(sa.make_url(url).database)
+    copies = []
+    for amount in (1, 10):
+        domain.publish("events", {"to": "ann", "amount": amount})
+        domain.run_until_idle(service_of(domain, url).run)
+        copies.append(file.read_bytes())
+    file.write_bytes(copies[0] if is_restored else b"")
+
+    with pytest.raises(to.StateError, match=remedy):
+        domain.run_until_idle(service_of(domain, url).run)
+    domain.run_until_idle(service_of(domain, url, replica="second", **options).run)
     assert sql(url, "SELECT balance FROM accounts") == [(11,)]
 
 

@@ -17,6 +17,7 @@ from totalorder.errors import (
     NotCommitted,
     SequencerUnavailable,
     SettingsError,
+    StateError,
     StoreUnavailable,
     SubscriptionEnded,
     SyncTimeout,
@@ -41,6 +42,12 @@ _TRANSIENT = (
     *(StoreUnavailable, SQLAlchemyError, OSError, CommitUnknown, AlreadyDone, NotCommitted),
     Fenced,
 )
+_REMEDIES = {
+    "Stored position is missing": "Check `database`. To rebuild an empty one from the first event, use a new `replica` "
+    "name",
+    "Stored position is out of date": "If the database was restored from a backup, use a new `replica` name and "
+    'initial="stored:{id}". It then applies the events since the backup',
+}
 _BACKOFF = Retry(first_s=0.1, most_s=5.0)
 _HEALTHY_S = 30.0
 """A subscriber that has lasted this long resets the backoff."""
@@ -167,10 +174,7 @@ class Worker:
         turn = self.turn
         self._prepare()
         self.prepared.set()
-        with turn.forwarder.waiting(), cancelled_when(self._stopping.is_set):
-            subscriber: Subscriber[Event] = Subscriber(**self._options)
-
-        with subscriber:
+        with self._subscribe(turn) as subscriber:
             turn.subscriber = subscriber
             self._last_error = ""
             if self.is_stopping:
@@ -182,6 +186,17 @@ class Worker:
             Applier(subscriber, self._program, self._database, self._hold, answer, size).run()
             if subscriber.stopped or subscriber.finished:
                 self._stopping.set()
+
+    def _subscribe(self, turn: Turn) -> Subscriber[Event]:
+        """Return when this worker is the active one. Some of a Subscriber's remedies would make a replica differ."""
+        try:
+            with turn.forwarder.waiting(), cancelled_when(self._stopping.is_set):
+                return Subscriber(**self._options)
+        except StateError as error:
+            remedy = next((text for start, text in _REMEDIES.items() if error.what.startswith(start)), None)
+            if remedy is None:
+                raise
+            raise StateError(error.what, remedy=remedy.format(id=self._program.id)) from None
 
     def _prepare(self) -> None:
         """Refuse a database that would make this replica differ. A missing migration holds it at its next event."""
