@@ -112,6 +112,11 @@ def test_balances_are_right_though_the_process_is_killed(own: LocalBroker, tmp_p
                 producer.flush(30)
                 wait_until(lambda before=before: seen() != before, "some events are handled")  # type: ignore[misc]
                 process.kill()
+
+        # The killed process may have finished. Without a new event, SIGTERM could come before `run` handles signals.
+        sums["ann"] += 1
+        send(producer, "payments", "ann", account="ann", amount=1)
+        producer.flush(30)
         with running("effects_once.py", path, servers):
             wait_until(lambda: sum(seen().values()) >= sum(sums.values()), "all events are handled")
     assert seen() == sums

@@ -186,7 +186,8 @@ class Outage:
             say(f"at {injected - start:.0f} s, {name}: all serve after {time.monotonic() - injected:.1f} s")
 
         status = self._await_status("status sees the outage", lambda status: status.delivery.state == "live_only")
-        assert ([problem.kind for problem in status.problems], status.delivery.waiting) == (["job_down"], ())
+        problems = sorted(problem.kind for problem in status.problems)
+        assert (problems, status.delivery.waiting) == (["events_parked", "job_down"], ()), problems
         self.figures |= {"outage_s": round(time.monotonic() - start), "unstamped_events": status.job.lag_events}
 
     def _suspend_sampler(self):
@@ -231,7 +232,8 @@ class Outage:
         """Start the job under load, wait until it has confirmed everything, and stop all services."""
 
         def is_confirmed(status):
-            return not status.problems and all(each.lag_events == 0 for each in (status.job, *status.subscriptions))
+            is_only_parked = [problem.kind for problem in status.problems] == ["events_parked"]  # the bad payment
+            return is_only_parked and all(each.lag_events == 0 for each in (status.job, *status.subscriptions))
 
         start = time.monotonic()
         self._start_job("job-again")
