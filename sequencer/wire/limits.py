@@ -48,6 +48,7 @@ MAX_STATE_UNITS = 60_000_000
 """The number of JSON values in a state's header: enough for 2,000,000 subscriptions with ten topics each."""
 MAX_COUNT = (1 << 62) - 1
 """The largest n, g or other counter. No domain reaches it, and the sum of two still fits in 64 bits."""
+MAX_CODE_VERSION_CHARS = 100
 MAX_RECEIPTS_PER_RECORD = 100_000
 MAX_RAW_RECEIPTS_BYTES = 24_000_000
 """The size of a receipts record after decompression. 100,000 receipts take 7 MB, and the rest is for names."""

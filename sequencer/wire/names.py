@@ -5,7 +5,7 @@ import re
 from dataclasses import dataclass
 
 from totalorder.errors import SettingsError
-from totalorder.sequencer.wire.limits import MAX_ID_CHARS, MAX_NONCE_CHARS, MAX_TOPIC_CHARS
+from totalorder.sequencer.wire.limits import MAX_CODE_VERSION_CHARS, MAX_ID_CHARS, MAX_NONCE_CHARS, MAX_TOPIC_CHARS
 
 _DOMAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,99}(\.[A-Za-z0-9_-]{1,60})*")
 _ID = re.compile(rf"[A-Za-z0-9._:@-]{{1,{MAX_ID_CHARS}}}")
@@ -87,6 +87,11 @@ def stamps_partition(topic: str, partitions: int) -> int:
 def is_split(partitions: int, others: int) -> bool:
     """Returns whether one partition count is a multiple of the other, as a split requires (docs/adr/0030)."""
     return not max(partitions, others) % min(partitions, others)
+
+
+def valid_code_version(value: object) -> bool:
+    """Returns whether a value can be a subscriber's `code_version`."""
+    return isinstance(value, str) and 0 < len(value) <= MAX_CODE_VERSION_CHARS and value.isprintable()
 
 
 def valid_id(value: object) -> bool:

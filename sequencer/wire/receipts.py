@@ -69,6 +69,7 @@ RUNS = ("outcome", "attempts", "error")
 """The directory's keys that have runs of equal values."""
 MAX_ATTEMPTS = 2**31 - 1
 MAX_ERROR_CHARS = 200
+NO_DIGEST = -1
 _FIELDS = {name: na.Schema(na.Type[kind.upper()], nullable=False) for name, kind in COLUMNS.items()}
 _SCHEMA = na.c_schema(na.struct(_FIELDS, nullable=False))
 _LEVEL = 1

@@ -174,6 +174,7 @@ _OPTIONS: Mapping[str, Row] = {
     ),
     "save_interval_s": Row(_SUBSCRIBERS | _TRANSACTIONS),
     "receipts": Row(_WITH_ID),
+    **dict.fromkeys(("replica_of", "code_version"), Row(_SUBSCRIBERS | _TRANSACTIONS, _NO_STATE)),
     "control_key": Row(
         _WITH_GRANT,
         _sites("An id of a federation sends no requests. Restrict writes to <domain>.positions with ACLs"),
@@ -219,7 +220,7 @@ _SERVICE_TAKES = (
     *("topics", "live", "initial", "group_id", "export", "lease_s", "save_interval_s", "receipts", "control_key"),
     *("domain", "bootstrap_servers", "kafka", "client", "federation", "home", "wait_for", "batch_size"),
     *("start_timeout_s", "outage_timeout_s", "stalled_after_s", "max_buffered", "max_unconfirmed", "kafka_topics"),
-    *("on_granted", "on_change", "on_stalled"),
+    *("on_granted", "on_change", "on_stalled", "code_version"),
 )
 _SERVICE_REFUSES = {
     **dict.fromkeys(("pattern", "where"), "It reads all events of its handlers' topics"),
@@ -229,6 +230,7 @@ _SERVICE_REFUSES = {
     **dict.fromkeys(("positions", "standby"), "It keeps its position in `database`, and every worker is a standby"),
     **dict.fromkeys(FOR_TESTS, "Test it with a MemoryDomain"),
     "id": "Its id is its name and `replica`",
+    "replica_of": "It is a replica of the service with its name",
     "start": "Use initial= for a new replica",
     "deserializer": "Pass it to on()",
     "signals": "Pass it to run()",

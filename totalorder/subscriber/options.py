@@ -24,6 +24,7 @@ from totalorder.subscriber.validation import (
     check_count,
     check_deserializer,
     check_positions,
+    check_replica,
     check_seconds,
     checked_topics,
 )
@@ -67,6 +68,8 @@ class Options:
     save_interval_s: float = 0.0
     positions: PositionStore | None = None
     receipts: bool = True
+    replica_of: str | None = None
+    code_version: str | None = None
     control_key: str | None = None
     home: str | None = None
     on_granted: Callable[[Any], object] | None = None
@@ -109,6 +112,7 @@ class Options:
         check_count("max_buffered", self.max_buffered)
         check_deserializer(self.deserializer)
         check_positions(self.positions)
+        check_replica(self.replica_of, self.code_version)
         check_seconds("save_interval_s", self.save_interval_s, zero=True)
         for name in ("start_timeout_s", "outage_timeout_s", "stalled_after_s"):
             check_seconds(name, getattr(self, name))

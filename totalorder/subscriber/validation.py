@@ -6,8 +6,13 @@ from collections.abc import Iterable
 from numbers import Real
 
 from totalorder.errors import SettingsError
-from totalorder.sequencer.wire.limits import MAX_LEASE_S, MAX_TOPICS_PER_SUBSCRIPTION
-from totalorder.sequencer.wire.names import DomainTopics, valid_id, valid_topic
+from totalorder.sequencer.wire.limits import (
+    MAX_CODE_VERSION_CHARS,
+    MAX_ID_CHARS,
+    MAX_LEASE_S,
+    MAX_TOPICS_PER_SUBSCRIPTION,
+)
+from totalorder.sequencer.wire.names import DomainTopics, valid_code_version, valid_id, valid_topic
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.reading.topic_filter import TopicFilter
 
@@ -88,6 +93,20 @@ def check_timeout(timeout_s: object) -> None:
     # float comes first because checking an abstract class costs as much as delivering an event.
     if not isinstance(timeout_s, (float, Real)) or timeout_s != timeout_s:
         raise SettingsError(f"timeout_s = {timeout_s!r} is not a number", remedy="Pass a number of seconds")
+
+
+def check_replica(replica_of: object, code_version: object) -> None:
+    """Raise SettingsError unless receipts can carry these two options. Each may be None."""
+    if replica_of is not None and not valid_id(replica_of):
+        raise SettingsError(
+            f"Invalid replica_of: {replica_of!r:.100}",
+            remedy=f"Name the service with 1 to {MAX_ID_CHARS} letters, digits and the characters . _ : @ -",
+        )
+    if code_version is not None and not valid_code_version(code_version):
+        raise SettingsError(
+            f"Invalid code_version: {code_version!r:.100}",
+            remedy=f"Pass a string of 1 to {MAX_CODE_VERSION_CHARS} printable characters, such as a commit's hash",
+        )
 
 
 def check_choice(name: str, value: object, *choices: str) -> None:

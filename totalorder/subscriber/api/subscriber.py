@@ -135,6 +135,10 @@ class Subscriber(Hostable[Handed]):
             events acknowledged since the last save are redelivered after a crash.
         receipts: Whether to report each delivery and its outcome to the domain, for the lineage tables. A receipt is
             sent within a few seconds of the event's acknowledgement and stamp while you poll, or else by `close`.
+        replica_of: The name of the service of which this id is a replica. `totalorder audit` compares the receipts of
+            all ids with the same name, and reports an event that one has acknowledged and another has parked.
+        code_version: The version of your code, in up to 100 printable characters. It goes into the receipts, and
+            `audit` and `trace` show it.
 
     Args for connecting:
         kafka: Kafka client settings, by their Java names. "sasl.oauthbearer.token.callback" may be a function.
@@ -220,6 +224,8 @@ class Subscriber(Hostable[Handed]):
         lease_s: int = 86_400,
         save_interval_s: float = 0.0,
         receipts: bool = True,
+        replica_of: str | None = None,
+        code_version: str | None = None,
         kafka: Mapping[str, Any] | None = None,
         client: Client = "kafka-python",
         control_key: str | None = None,

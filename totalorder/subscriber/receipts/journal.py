@@ -4,7 +4,8 @@ Everything here is by the application's delivery number, `Event.sequence`. Ordin
 a flag is stored only where it changes, and only an exception has an entry of its own.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from array import array
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.limits import MAX_COUNT
 from totalorder.sequencer.wire.receipts import MAX_ATTEMPTS, MAX_ERROR_CHARS, REJECTED, Outcome
 from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.receipts.digest_log import DigestLog
 from totalorder.subscriber.receipts.step_log import StepLog
 
 Flags = npt.NDArray[np.bool_]
@@ -73,6 +75,7 @@ class DeliveryJournal:
         """After `end`, the first event that is not finished."""
         self._finished_early: set[int] = set()
         """The later events that are finished nevertheless."""
+        self._digests = DigestLog()
         self._forgotten = 0
 
     # --- delivery -----------------------------------------------------------------------------------------------------
@@ -100,6 +103,16 @@ class DeliveryJournal:
     def note_inferred(self, number: int) -> None:
         """Note that this event is skipped, because a previous process has finished it."""
         self._entries[number] = _INFERRED
+
+    def note_digests(self, numbers: Iterable[int], digests: "array[int]", *, before: int) -> None:
+        """Note that a service has committed these events. Call it before they are finished.
+
+        Args:
+            numbers: Their delivery numbers, in ascending order.
+            digests: An `array("I")` with the replica's running sum of digests after each of them, modulo 2**32.
+            before: The sum before the first one.
+        """
+        self._digests.add(numbers, digests, before)
 
     # --- attempts, in any thread --------------------------------------------------------------------------------------
 
@@ -226,7 +239,7 @@ class DeliveryJournal:
         if through <= self._forgotten:
             return
         numbers, self._forgotten = range(self._forgotten + 1, through + 1), through
-        for log in (self._taken_ms, self._started_ms, self._redelivered, self._filtered):
+        for log in (self._taken_ms, self._started_ms, self._redelivered, self._filtered, self._digests):
             log.forget(through)
         for number in self._entries_in(numbers):
             del self._entries[number]
