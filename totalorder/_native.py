@@ -16,6 +16,7 @@ MODULES = (
     "totalorder.kafka.block.records",
     "totalorder.kafka.decoding.kernel",
     "totalorder.sequencer.wire.loops.kernel",
+    "totalorder.service.digests",
     "totalorder.subscriber.live.ordering.run_kernel",
     "totalorder.subscriber.live.ordering.slice_kernel",
 )

@@ -5,7 +5,7 @@
 3. If misses are frequent and teach `prefetch` nothing, *dry runs* of the remaining events find their rows, which are
    then loaded together. A dry run gets its own payload, ends at the first unknown row, and leaves nothing behind. So
    dry runs affect only speed.
-4. Write the changes.
+4. Write the changes, timers and outputs, and add the events' digests to the replica's sum.
 
 A rejection drops the event's changes. Any other error raises EventFailed, and the caller rolls back.
 """
@@ -13,6 +13,7 @@ A rejection drops the event's changes. Any other error raises EventFailed, and t
 import gc
 import sys
 import time
+from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
@@ -20,14 +21,21 @@ from dataclasses import dataclass, field
 from itertools import compress
 from typing import Any, NoReturn
 
-from totalorder.errors import EventRejected
-from totalorder.service.handlers import Handler, encode_result, rejection_of
+import numpy as np
+
+from totalorder.errors import Error, EventRejected
+from totalorder.service import digests
+from totalorder.service.handlers import Handler, encode_result, rejection_of, to_json
+from totalorder.service.outbox import Outbox
+from totalorder.service.own_tables import DIGEST, LAST_ID, RULES, Counters, OwnTables
 from totalorder.service.prefetch import Prefetcher
-from totalorder.service.requests import LAST_ID, OwnTables, Request, RequestLog, digest_of, outcome_of, request_in
+from totalorder.service.requests import Request, RequestLog, digest_of, outcome_of, request_in
 from totalorder.service.rows.plain import constructing
 from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.workspace import Change, Rows, Workspace
-from totalorder.service.state import Interrupt, Run, State
+from totalorder.service.settings import Settings
+from totalorder.service.state import Effect, Interrupt, Run, State
+from totalorder.service.timers import TimerLog, next_due_ms
 from totalorder.subscriber.batch import EventBatch
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.monitoring.tracing import TRACING_MODULE, handler_span
@@ -41,16 +49,16 @@ _MAX_ROUNDS = 8
 _MIN_DRY_EVENTS = 2
 _DRY_RUNS_PER_QUERY = 30
 """They cost about the same."""
-_NO_HANDLER: Any = object()
-"""The payload of an event that an export has copied for other services."""
+_SCALARS = frozenset((type(None), str, int, bool))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Program:
     """The parts of a service that its batches share."""
 
-    id: str
+    settings: Settings
     handlers: Mapping[str, Handler]
+    timers: Mapping[str, Handler]
     own: OwnTables
     prefetcher: Prefetcher = field(default_factory=Prefetcher)
 
@@ -63,13 +71,27 @@ class EventFailed(Exception):
         self.index = index
 
 
+class RulesUnknown(Error):
+    """The replicas have switched to rules that this code lacks."""
+
+    def __init__(self, wanted: int, known: int) -> None:
+        super().__init__(
+            f"The service has switched to the rules {wanted}, but this code knows only the rules {known}",
+            remedy=f"Deploy the code with rules={wanted}. This replica waits until then",
+        )
+
+
 class Batch(Run):
     """One attempt at some events.
 
     Attributes:
         index: The event whose handler runs.
         rejections: The rejected events, by index.
+        rejected_timers: The name of each timer whose handler was rejected, and the reason.
         is_quick: Whether twice as many events would have fitted into the time.
+        next_due_ms: If `timers.is_used`, the time of the first timer after the batch, if there is one.
+        own_tick_ms: The time of the last tick that this replica has published and the batch has applied, or 0.
+        sums: The replica's sum of digests before the batch, and after each applied event. Empty without digests.
     """
 
     def __init__(self, program: Program, workspace: Workspace, events: EventBatch[Event]) -> None:
@@ -79,10 +101,23 @@ class Batch(Run):
         self._state = State(workspace, self)
         self.index = 0
         self.rejections: dict[int, EventRejected] = {}
+        self.rejected_timers: list[tuple[str, EventRejected]] = []
         self.is_quick = False
+        self.next_due_ms: int | None = None
+        self.own_tick_ms = 0
+        self.sums = array("I")
+
+        self.counters = Counters(workspace, program.own)
+        self.timers = TimerLog(workspace, program.own.timers, self.counters)
+        self._outbox = Outbox(workspace, program.own.outbox, self.counters)
+        self._has_digests = program.settings.digests
+        self._digests = [0] * len(events)
+        self._postponed: list[Effect] | None = None
+        """If set, it gets the handlers' effects, which are kept only once the database has accepted their changes."""
 
         self._topics = events.topic
         self._values = events.value
+        self._times_ms: Sequence[int] = ()
         self._requests = {
             index: request
             for index, headers in enumerate(events.headers)
@@ -112,21 +147,45 @@ class Batch(Run):
 
         `first_rejection` rejects the first event, whose changes the database has refused.
         """
+        self._check_rules(self.rules())
         is_pure = not any(handler.deserializer for handler in self._program.handlers.values())
         with _without_collections() if is_pure and len(self._topics) > _MANY else nullcontext():
             payloads = self._parse_all()
         if first_rejection is not None:
-            payloads[0] = first_rejection
+            self._reject_first(payloads, first_rejection)
         self._prefetch(payloads)
 
         classes = {model: table.row_class for model, table in self._workspace.tables.items()}
         with closing(self._workspace), constructing(classes):
             count = self._call_handlers(payloads)
-            if self._log is None:
-                self._workspace.flush()
-            else:
-                self._log.finish()
+            self._write(count)
         return count
+
+    def _check_rules(self, wanted: int) -> None:
+        if wanted > self._program.settings.rules:
+            raise EventFailed(self.index) from RulesUnknown(wanted, self._program.settings.rules)
+
+    def _reject_first(self, payloads: list[Any], rejection: EventRejected) -> None:
+        payloads[0] = rejection
+
+    def _write(self, count: int) -> None:
+        if self._has_digests:
+            self._add_digests(count)
+        if self.timers.is_used:
+            self.timers.write()
+            self.next_due_ms = next_due_ms(self._workspace.connection, self._program.own.timers)
+        self._outbox.write()
+        self.counters.put()
+        self._workspace.flush()
+        if self._log is not None:
+            self._log.expire()
+
+    def _add_digests(self, count: int) -> None:
+        for index, rejection in self.rejections.items():
+            self._digests[index] = digests.of_rejection(rejection.kind)
+        sums = np.array([self.counters.values[DIGEST], *self._digests[:count]], np.int64).cumsum()
+        self.sums.frombytes(sums.astype(np.uintc).tobytes())  # modulo 2**32
+        self.counters.values[DIGEST] = self.sums[-1]
 
     # --- payloads -----------------------------------------------------------------------------------------------------
 
@@ -145,7 +204,7 @@ class Batch(Run):
     def _parse(self, index: int) -> Any:
         handler = self._program.handlers.get(self._topics[index])
         if handler is None:
-            return _NO_HANDLER
+            return self._parse_other(index)
         try:
             if handler.deserializer is not None:
                 return handler.deserializer(self._event_at(index))
@@ -156,13 +215,17 @@ class Batch(Run):
                 raise
             return rejection
 
+    def _parse_other(self, index: int) -> Any:  # noqa: ARG002
+        """Return the payload of an event without a handler. None is one that an export has copied for others."""
+        return None
+
     def _event_at(self, index: int) -> Event:
         self._built = self._built or list(self._events)
         return self._built[index]
 
     def _prefetch(self, payloads: Sequence[Any]) -> None:
         if ids := [request.id for request in self._requests.values() if isinstance(request, Request)]:
-            self._log = RequestLog(self._workspace, self._program.own, ids)
+            self._log = RequestLog(self._workspace, self._program.own, self.counters, ids)
         self._load_guesses(payloads)
 
     def _load_guesses(self, payloads: Sequence[Any]) -> None:
@@ -180,10 +243,9 @@ class Batch(Run):
 
         for index, payload in enumerate(payloads):
             self.index = index
-            if payload is _NO_HANDLER:
-                continue
-            handler = handlers[topics[index]]
-            if index in requests:
+            if (handler := handlers.get(topics[index])) is None:
+                self._apply_other(payload)
+            elif index in requests:
                 self._apply_request(call, handler, payload, requests[index])
             elif (rejection := call(handler, payload, False)) is not None:
                 assert isinstance(rejection, EventRejected), "only a request has a result"
@@ -205,6 +267,9 @@ class Batch(Run):
         self.is_quick = deadline - time.monotonic() > MAX_S / 2
         return len(payloads)
 
+    def _apply_other(self, payload: Any) -> None:
+        """Apply a result of `_parse_other`."""
+
     def _apply_request(
         self,
         call: Callable[[Handler, Any, bool], Any],
@@ -221,7 +286,7 @@ class Batch(Run):
         digest = digest_of(self._topics[index], self._values[index])
         if (first := self._log.find(request)) is None:
             outcome = call(handler, payload, True)
-            self._log.record(request, digest, int(self._events.timestamp_ms[index]), outcome)
+            self._log.record(request, digest, self.time_ms(), outcome)
         else:
             outcome = outcome_of(first, digest)
             self._log.answered.append(first)
@@ -236,10 +301,11 @@ class Batch(Run):
         state = self._state
         outcome: bytes | EventRejected | None = None
         changes: list[Change] | None = None
+        result = None
         try:
             result = handler.function(payload, state)
             if has_caller:
-                outcome = encode_result(result)
+                result = outcome = encode_result(result)
             changes = state._changes()
         except Interrupt:
             pass
@@ -251,11 +317,35 @@ class Batch(Run):
 
         if self._failure is not None:
             raise self._failure
+        if changes is not None:
+            if self._has_digests:
+                net = state._net(changes) if state._written else changes
+                self._digests[self.index] += digests.of_event(
+                    net, result if type(result) in _SCALARS else _shown(result)
+                )
+            if state._effects:
+                self._keep(state._effects)
         state._end(changes)
         return outcome
 
+    def _keep(self, effects: Sequence[Effect]) -> None:
+        """Take over the outputs and the timers of a handler that has returned."""
+        if self._postponed is not None:
+            self._postponed += effects
+            return
+
+        digest = 0
+        for effect in effects:
+            if isinstance(effect, bytes):
+                self._outbox.add(effect, self.time_ms())
+                digest = digests.mix(digest, digests.of_value(effect))
+            else:
+                self.timers.put(*effect)
+                self._digests[self.index] += digests.mix(digests.of_value(effect[0]), digests.of_value(effect[1]))
+        self._digests[self.index] += digest
+
     def _call_traced(self, handler: Handler, payload: Any, has_caller: bool) -> bytes | EventRejected | None:
-        traced: AbstractContextManager[Any] = handler_span(self._event_at(self.index), id=self._program.id)
+        traced: AbstractContextManager[Any] = handler_span(self._event_at(self.index), id=self._program.settings.id)
         with traced as span:
             outcome = self._call(handler, payload, has_caller)
             if isinstance(outcome, EventRejected):
@@ -302,9 +392,9 @@ class Batch(Run):
             self.index, self._is_interrupted = index, False
             missed = len(self._misses)
             try:
-                payload = self._parse(index)
-                if payload is not _NO_HANDLER and not isinstance(payload, EventRejected):
-                    self._program.handlers[self._topics[index]].function(payload, self._state)
+                handler = self._program.handlers.get(self._topics[index])
+                if handler is not None and not isinstance(payload := self._parse(index), EventRejected):
+                    handler.function(payload, self._state)
             except (Exception, Interrupt):  # noqa: S110 - the real run decides
                 pass
             self._state._end(None)
@@ -322,6 +412,33 @@ class Batch(Run):
     def event(self) -> Event:
         """See Run."""
         return self._event_at(self.index)
+
+    def time_ms(self) -> int:
+        """See Run."""
+        self._times_ms = self._times_ms or np.asarray(self._events.timestamp_ms).tolist()
+        return self._times_ms[self.index]
+
+    def rules(self) -> int:
+        """See Run."""
+        return self.counters.values[RULES] or 1
+
+    def check_timer(self, name: str, key: bytes) -> None:
+        """See Run."""
+        handler = self._timer_handler(name)
+        try:
+            handler.parse(key)
+        except Exception as error:
+            raise handler.malformed(error) or error from None
+
+    def _timer_handler(self, name: str) -> Handler:
+        if (handler := self._program.timers.get(name)) is None:
+            raise Error(f"The timer {name!r:.100} has no handler", remedy="Define one with on_timer()")
+        return handler
+
+    def check_output(self, topic: str) -> None:
+        """See Run."""
+        if topic not in self._program.settings.outputs:
+            raise Error(f"The topic {topic!r:.100} is not among the service's outputs", remedy="Add it to `outputs`")
 
     def next_id(self, state: State) -> int:
         """See Run. Dry runs count on, so that they find the keys of the rows that the real run will add."""
@@ -342,6 +459,14 @@ class Batch(Run):
         self._is_interrupted = True
         self._failure = self._failure or error
         raise Interrupt
+
+
+def _shown(result: object) -> bytes | None:
+    """Return a result as a caller would get it. One that has no caller need not be JSON."""
+    try:
+        return result if type(result) is bytes else to_json(result)
+    except Exception:
+        return None
 
 
 @contextmanager

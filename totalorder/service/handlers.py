@@ -3,8 +3,11 @@
 import inspect
 import sys
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 import pydantic_core
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
@@ -89,6 +92,15 @@ class Handler:
     def result_from(self, encoded: bytes) -> Any:
         """Return a result for a caller."""
         return self._parse_result(encoded)
+
+
+def source_version(handlers: Iterable[Handler]) -> str:
+    """Return a checksum of the files that define the handlers."""
+    sources = set()
+    for handler in handlers:
+        with suppress(OSError, TypeError):
+            sources.add(Path(inspect.getfile(inspect.unwrap(handler.function))).read_bytes())
+    return f"{crc32(b''.join(sorted(sources))):08x}" if sources else "unknown"
 
 
 def to_json(value: object) -> bytes:

@@ -10,26 +10,21 @@ import hashlib
 import json
 import re
 from collections.abc import Sequence
-from typing import Any, NamedTuple
-
-from sqlalchemy import BigInteger, Column, LargeBinary, String
-from sqlalchemy.orm import declarative_base
+from typing import NamedTuple
 
 from totalorder.errors import EventRejected, RequestConflict, SettingsError
 from totalorder.service.handlers import MAX_REASON_CHARS
-from totalorder.service.rows.tables import Stored, Table
+from totalorder.service.own_tables import CLOCK, MAX_ID_CHARS, Counters, OwnTables
+from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.workspace import Workspace
 
 HEADER = "totalorder.request"
-MAX_ID_CHARS = 200
 MAX_KEEP_S = 10 * 365 * 86_400
 _HEADER_FORM = re.compile(rf"([1-9][0-9]{{0,8}}):([^\0]{{1,{MAX_ID_CHARS}}})", re.DOTALL)
 _STEPS_PER_KEEP = 100
 _MINUTE_MS = 60_000
 """Ids expire at whole minutes, so that few transactions have to delete any."""
 _MAX_TIME_MS = 1 << 60
-CLOCK, LAST_ID = "request_clock_ms", "last_id"
-"""The names of the counters."""
 Headers = Sequence[tuple[str, bytes | None]]
 
 
@@ -77,45 +72,17 @@ def outcome_of(row: Stored, digest: str) -> bytes | EventRejected:
     return EventRejected(json.loads(row["result"]), kind=row["rejection"])
 
 
-class OwnTables:
-    """The tables that a service keeps beside the application's (docs/reference/formats.md)."""
-
-    def __init__(self, service: str, dialect: str) -> None:
-        base = declarative_base()
-        prefix = f"totalorder_{service.replace('-', '_')}"
-
-        def table(name: str, /, **columns: Column[Any]) -> Table:
-            return Table(type(name.title(), (base,), {"__tablename__": f"{prefix}_{name}", **columns}), dialect)
-
-        self.requests = table(
-            "requests",
-            id=Column(String(MAX_ID_CHARS), primary_key=True),
-            digest=Column(String(32), nullable=False),
-            expires_ms=Column(BigInteger, nullable=False, index=True),
-            rejection=Column(String(100)),
-            result=Column(LargeBinary, nullable=False),
-        )
-        self.counters = table(
-            "counters",
-            name=Column(String(100), primary_key=True),
-            value=Column(BigInteger, nullable=False),
-        )
-        self.all = [self.requests, self.counters]
-
-
 class RequestLog:
     """The requests of one transaction."""
 
-    def __init__(self, workspace: Workspace, own: OwnTables, ids: Sequence[str]) -> None:
+    def __init__(self, workspace: Workspace, own: OwnTables, counters: Counters, ids: Sequence[str]) -> None:
         """`ids` are those of the batch's requests."""
         self._workspace = workspace
         self._requests = workspace.by_model[own.requests.model]
-        self._counters = workspace.by_model[own.counters.model]
+        self._counters = counters.values
         workspace.load(self._requests, ids)
-        workspace.load(self._counters, [CLOCK])
 
-        stored = self._counters.known[CLOCK]
-        self._first_clock_ms = self._clock_ms = 0 if stored is None else stored["value"]
+        self._first_clock_ms = self._clock_ms = self._counters[CLOCK]
         self.answered: list[Stored] = []
         """The row of each request in this transaction, also if it was a repeat."""
 
@@ -131,6 +98,7 @@ class RequestLog:
         keep_ms = request.keep_s * 1_000
         time_ms = min(max(timestamp_ms, self._clock_ms), _MAX_TIME_MS)
         self._clock_ms = min(time_ms, self._clock_ms + keep_ms // _STEPS_PER_KEEP) if self._clock_ms else time_ms
+        self._counters[CLOCK] = self._clock_ms
 
         expires_ms = -(-(time_ms + keep_ms) // _MINUTE_MS) * _MINUTE_MS
         row: Stored = {"id": request.id, "digest": digest, "expires_ms": expires_ms, "rejection": None}
@@ -144,14 +112,8 @@ class RequestLog:
         self._workspace.put(self._requests, request.id, row)
         self.answered.append(row)
 
-    def finish(self) -> None:
-        """Write the clock and all other changes, and delete the ids that have expired."""
-        workspace = self._workspace
-        if self._clock_ms != self._first_clock_ms:
-            workspace.load(self._counters, [CLOCK])
-            workspace.put(self._counters, CLOCK, {"name": CLOCK, "value": self._clock_ms})
-        workspace.flush()
-
+    def expire(self) -> None:
+        """Delete the ids that have expired. Call it after the workspace's last flush."""
         if self._clock_ms // _MINUTE_MS != self._first_clock_ms // _MINUTE_MS:
             requests = self._requests.table.sql
-            workspace.connection.execute(requests.delete().where(requests.c.expires_ms <= self._clock_ms))
+            self._workspace.connection.execute(requests.delete().where(requests.c.expires_ms <= self._clock_ms))

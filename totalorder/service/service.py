@@ -7,8 +7,9 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 from uuid import uuid4
@@ -19,15 +20,17 @@ from totalorder.errors import Error, EventRejected, OutcomeUnknown, SettingsErro
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
 from totalorder.service.batch import Program
-from totalorder.service.handlers import Handler, to_json
+from totalorder.service.handlers import Handler, source_version, to_json
 from totalorder.service.requests import Request, digest_of, outcome_of
 from totalorder.service.rows.tables import Stored
 from totalorder.service.settings import Settings
+from totalorder.service.timers import check_timer_name
 from totalorder.service.worker.applier import LOG
 from totalorder.service.worker.callers import Caller
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.publisher import Record
 from totalorder.service.worker.supervisor import Worker
+from totalorder.sites.federation import Site
 from totalorder.subscriber.event import Event
 from totalorder.subscriber.handlers.policy import Retry
 from totalorder.subscriber.handlers.signals import ended_by_signals
@@ -63,13 +66,20 @@ class Service:
         database: A SQLAlchemy URL or Engine of PostgreSQL, SQLite or MariaDB, with a blocking driver.
         replica: The name of this database, if the service has several. The subscriber id is then "NAME.REPLICA".
         create_tables: Whether a new replica creates the models' tables. Leave it off if you use migrations.
+        own_topic: A topic of the domain through which the replicas get ticks for their timers, and the commands of
+            `totalorder service`. Give all replicas the same one.
+        outputs: The topics to which the handlers publish.
+        output_site: In a federation, the site to which all replicas publish those events:
+            `Federation.load("sites.toml").site("eu")`.
+        rules: The highest version of the rules that this code knows. See `State.rules`.
+        digests: Whether receipts carry a digest of each event, by which `totalorder audit` compares the replicas.
         batch_size: The maximum number of waiting events that share a transaction, up to 10,000. It affects only speed.
         keep_requests_s: For at least how many seconds the id of a request is remembered. The default is seven days.
         max_waiting: How many calls of `submit` may wait at once in this process.
         collector: Reports the metrics of this process while it is the active one.
         **options: Arguments of Subscriber (docs/reference/options.md), such as `domain`, `bootstrap_servers` and
             `kafka`. The defaults are `live=True`, `initial="complete"` and `max_buffered=10_000`. In a region, pass
-            `export`, and its ordered topic as `topics`.
+            `export`, and its ordered topic as `topics`. `code_version` is by default a checksum of the handlers' files.
 
     Raises:
         SettingsError: An argument is invalid, or a model would let replicas differ. The message names the column.
@@ -83,6 +93,11 @@ class Service:
         database: str | URL | Engine,
         replica: str | None = None,
         create_tables: bool = False,
+        own_topic: str | None = None,
+        outputs: Sequence[str] = (),
+        output_site: Site | None = None,
+        rules: int = 1,
+        digests: bool = True,
         batch_size: int = 10_000,
         keep_requests_s: int = 604_800,
         max_waiting: int = 10_000,
@@ -97,10 +112,16 @@ class Service:
             max_waiting=max_waiting,
             collector=collector,
             options=options,
+            own_topic=own_topic,
+            outputs=outputs,
+            output_site=output_site,
+            rules=rules,
+            digests=digests,
         )
-        self._database = Database(database, name, models, create_tables=create_tables)
+        self._database = Database(database, self._settings, models, create_tables=create_tables)
         self._store = SqlAlchemyPositions(self._database.engine)
         self._handlers: dict[str, Handler] = {}
+        self._timers: dict[str, Handler] = {}
         self._worker: Worker | None = None
 
     def __repr__(self) -> str:
@@ -139,14 +160,45 @@ class Service:
             raise SettingsError("on() needs a topic", remedy='Write @service.on("orders")')
         check_topic_name(topic)
         check_deserializer(deserializer)
+        if topic == self._settings.own_topic:
+            raise SettingsError(f"The own topic {topic!r} cannot have a handler", remedy="Use another topic")
+        return self._registering(self._handlers, "topic", topic, rejects, deserializer)
+
+    def on_timer(self, name: str, *, rejects: type[Exception] | tuple[type[Exception], ...] = ()) -> Callable[[F], F]:
+        """Return a decorator that makes `handler(key, state)` run when a timer of `State.set_timer` is due.
+
+        It is a handler like those of `on`, and its payload is the timer's key. `state.time` is the brokers' time at
+        which the timer fires. A rejection drops the handler's changes, and the timer does not fire again.
+
+        Args:
+            name: The timers' name: 1 to 64 characters from A-Z a-z 0-9 . _ -.
+            rejects: As for `on`.
+
+        Raises:
+            SettingsError: The service has no `own_topic`. `on` has further errors.
+        """
+        check_timer_name(name)
+        if self._settings.own_topic is None:
+            remedy = f'Pass own_topic="{self._settings.name}.own", and add that topic to the domain'
+            raise SettingsError(f"{self!r} needs a topic for the ticks of its timers", remedy=remedy)
+        return self._registering(self._timers, "timer", name, rejects, None)
+
+    def _registering(
+        self,
+        handlers: dict[str, Handler],
+        noun: str,
+        name: str,
+        rejects: type[Exception] | tuple[type[Exception], ...],
+        deserializer: Callable[[Event], Any] | None,
+    ) -> Callable[[F], F]:
         classes = Retry(exclude=rejects).exclude
         assert isinstance(classes, tuple), "Retry has made it one"
 
         def register(function: F) -> F:
-            if topic in self._handlers or self._is_running:
-                remedy = "Give each topic one handler, before the service starts"
-                raise SettingsError(f"Cannot add a handler for the topic {topic!r}", remedy=remedy)
-            self._handlers[topic] = Handler(function, classes, deserializer)
+            if name in handlers or self._is_running:
+                remedy = f"Give each {noun} one handler, before the service starts"
+                raise SettingsError(f"Cannot add a handler for the {noun} {name!r}", remedy=remedy)
+            handlers[name] = Handler(function, classes, deserializer)
             return function
 
         return register
@@ -162,9 +214,14 @@ class Service:
             raise StateError(f"{self!r} is already running", remedy="Call run() or enter its lifespan once")
         if not self._handlers:
             raise SettingsError(f"{self!r} has no handlers", remedy="Import the module that defines them first")
-        options = self._settings.for_subscriber(self._handlers, self._store)
-        program = Program(id=self._settings.id, handlers=dict(self._handlers), own=self._database.own)
-        self._worker = Worker(self._settings, program, self._database, options)
+        version = self._settings.options.get("code_version")
+        handlers = [*self._handlers.values(), *self._timers.values()]
+        settings = replace(self._settings, code_version=source_version(handlers) if version is None else version)
+        options = settings.for_subscriber(self._handlers, self._store)
+
+        own = self._database.own
+        program = Program(settings=settings, handlers=dict(self._handlers), timers=dict(self._timers), own=own)
+        self._worker = Worker(program, self._database, options)
         return self._worker
 
     def run(self, *, signals: bool = True) -> None:

@@ -2,15 +2,17 @@
 
 import inspect
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from totalorder.errors import SettingsError
+from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
 from totalorder.sequencer.wire.names import FEDERATION_PREFIX
+from totalorder.service.own_topic import MAX_RULES
 from totalorder.service.requests import MAX_KEEP_S
-from totalorder.sites.federation import Federation
+from totalorder.sites.federation import Federation, Site
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.handlers.batching.attempts import MAX_EVENTS
 from totalorder.subscriber.option_table import OPTIONS, Kind
@@ -21,6 +23,7 @@ from totalorder.subscriber.validation import check_count, check_name, checked_to
 
 _NAME = re.compile(r"[a-z][a-z0-9_-]{0,23}")
 """It is part of the names of tables and indexes."""
+_LIMITS = {"batch_size": MAX_EVENTS, "keep_requests_s": MAX_KEEP_S, "max_waiting": 1_000_000, "rules": MAX_RULES}
 _DEFAULTS = {"live": True, "initial": "complete", "max_buffered": MAX_EVENTS}
 """A smaller buffer would limit the size of a backlog's batches."""
 
@@ -36,18 +39,44 @@ class Settings:
     max_waiting: int
     collector: SubscriberCollector | None
     options: Mapping[str, Any]
+    own_topic: str | None = None
+    outputs: Sequence[str] = ()
+    output_site: Site | None = None
+    rules: int = 1
+    digests: bool = True
+    code_version: str = "unknown"
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not _NAME.fullmatch(self.name):
             remedy = "Use 1 to 24 characters from a-z 0-9 _ -, and start with a letter"
             raise SettingsError(f"Invalid service name: {self.name!r:.100}", remedy=remedy)
-        for name, most in (("batch_size", MAX_EVENTS), ("keep_requests_s", MAX_KEEP_S), ("max_waiting", 1_000_000)):
+        for name, most in _LIMITS.items():
             check_count(name, value := getattr(self, name))
             if value > most:
                 raise SettingsError(f"{name} = {value} must be at most {most}")
         if self.collector is not None and not isinstance(self.collector, SubscriberCollector):
             raise SettingsError(f"Invalid collector: {self.collector!r:.100}", remedy="Pass a SubscriberCollector")
+        self._check_topics()
         self._check_options()
+
+    def _check_topics(self) -> None:
+        if self.own_topic is not None:
+            check_topic_name(self.own_topic, "own_topic")
+        elif self.rules > 1:
+            raise SettingsError("A Service takes rules= only with own_topic=", remedy="The switch is an event of it")
+
+        if not isinstance(self.outputs, list | tuple) or self.own_topic in self.outputs:
+            remedy = 'Pass a list such as ["shipments"], without the own topic'
+            raise SettingsError(f"Invalid outputs: {self.outputs!r:.100}", remedy=remedy)
+        for topic in self.outputs:
+            check_topic_name(topic, "output")
+
+        is_regional = self.options.get("export") is not None or self.options.get("federation") is not None
+        if not isinstance(self.output_site, Site) and (self.output_site is not None or (self.outputs and is_regional)):
+            raise SettingsError(
+                "A Service with outputs needs the Site to publish to, or each region would publish them",
+                remedy='Pass the same in all regions, such as output_site=Federation.load("sites.toml").site("eu")',
+            )
 
     def _check_options(self) -> None:
         check_options(Kind.SERVICE, {name: name for name in self.options})
@@ -91,12 +120,29 @@ class Settings:
         home = Federation.load(federation).site(self.options["home"])
         return home.bootstrap_servers, home.kafka
 
+    def progress_topic(self) -> str:
+        """Return the topic that records the last published output."""
+        domain = self.options["domain"] if self.output_site is None else self.output_site.domain
+        return progress_topic(domain, self.name)
+
+    def output_brokers(self) -> tuple[str, Mapping[str, Any] | None]:
+        """Return the brokers of the outputs, and their client settings."""
+        site = self.output_site
+        return self.brokers() if site is None else (site.bootstrap_servers, site.kafka)
+
     def for_subscriber(self, handled: Collection[str], store: PositionStore) -> dict[str, Any]:
         """Return the arguments of a Subscriber. Raises SettingsError for those that are invalid on their own."""
         options = {**_DEFAULTS, **self.options, "id": self.id, "standby": True, "positions": store}
-        options["topics"] = list(checked_topics(options.get("topics") or sorted(handled)))
+        options |= {"replica_of": self.name, "code_version": self.code_version}
+        topics = [*handled, self.own_topic] if self.own_topic else handled
+        options["topics"] = list(checked_topics(options.get("topics") or sorted(topics)))
 
         arguments = inspect.signature(Subscriber.__init__).bind(None, **options)
         arguments.apply_defaults()
         Options(**{name: value for name, value in arguments.arguments.items() if name not in ("self", "nonce")})
         return options
+
+
+def progress_topic(domain: str, service: str) -> str:
+    """Return the topic that records the last output that a service has published."""
+    return f"{domain}.{service}.outbox"

@@ -1,26 +1,32 @@
 """`State`: the tables as one event's handler sees them."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, NoReturn, TypeVar
 
 from sqlalchemy import NestedTransaction, Select
 
 from totalorder.errors import Error, EventRejected
+from totalorder.service.handlers import to_json
+from totalorder.service.outbox import encode_output
 from totalorder.service.rows import queries
 from totalorder.service.rows.plain import Plain, unavailable
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.workspace import Change, Rows, Workspace
+from totalorder.service.timers import timer_id
 from totalorder.subscriber.event import Event
 
 Row = TypeVar("Row")
 T = TypeVar("T")
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND = timedelta(milliseconds=1)
 _MAX_TIME_MS = 253_370_764_799_999
 """The end of the year 9998. A producer can give a record any timestamp."""
 _UNKNOWN: Any = object()
 _new = object.__new__
+Effect = bytes | tuple[str, int | None]
+"""An encoded output, or a timer's id and its time, which is None if the timer is cancelled."""
 
 
 class Interrupt(BaseException):
@@ -37,7 +43,7 @@ class State:
     For a test of a handler, `totalorder.testing.make_state` creates one without a database.
     """
 
-    __slots__ = ("_by_class", "_open", "_run", "_savepoint", "_workspace")
+    __slots__ = ("_by_class", "_effects", "_open", "_run", "_savepoint", "_workspace", "_written")
 
     def __init__(self, workspace: Workspace, run: "Run") -> None:
         self._workspace = workspace
@@ -47,6 +53,9 @@ class State:
         """For each key that the handler has a row of: that row, or None after `delete`, and the workspace's version."""
         self._savepoint: NestedTransaction | None = None
         """Set if a query has needed this event's own changes to be written."""
+        self._written: dict[tuple[Rows, Any], Stored | None] = {}
+        """For each of those changes, the row before the event."""
+        self._effects: list[Effect] = []
 
     @property
     def event(self) -> Event:
@@ -56,7 +65,12 @@ class State:
     @property
     def time(self) -> datetime:
         """The timestamp of the event's record, in UTC. Use it instead of the clock. A later event's can be earlier."""
-        return _EPOCH + timedelta(milliseconds=min(max(self.event.timestamp_ms, 0), _MAX_TIME_MS))
+        return EPOCH + timedelta(milliseconds=min(max(self._run.time_ms(), 0), _MAX_TIME_MS))
+
+    @property
+    def rules(self) -> int:
+        """The version of the rules for this event. It is 1 until `totalorder service switch` raises it."""
+        return self._run.rules()
 
     def next_id(self) -> int:
         """Return the service's next number, from 1. It is the same on every replica.
@@ -148,6 +162,59 @@ class State:
             return [tuple(map(queries.in_utc, record)) for record in found]
         return [self.get(query.table.model, key) for key in found]
 
+    # --- timers and outputs -------------------------------------------------------------------------------------------
+
+    def set_timer(self, name: str, key: object, at: datetime | timedelta) -> None:
+        """Make the handler of `Service.on_timer` run once, at a later place in the order.
+
+        Args:
+            name: The name of that handler.
+            key: Its payload, of up to 400 bytes as JSON. A timer replaces an earlier one with the same name and key.
+            at: The time, or how long after `time`. A naive time counts as UTC.
+
+        Raises:
+            EventRejected: The key is too long, or does not have the type that the handler takes.
+        """
+        if isinstance(at, timedelta):
+            after_epoch = self.time - EPOCH + at
+        elif isinstance(at, datetime):
+            after_epoch = (at if at.utcoffset() is not None else at.replace(tzinfo=UTC)) - EPOCH
+        else:
+            raise Error(f"Invalid time of a timer: {at!r:.100}", remedy="Pass a datetime or a timedelta")
+        self._effects.append((self._timer_id(name, key), -(-after_epoch // _MILLISECOND)))
+
+    def cancel_timer(self, name: str, key: object) -> None:
+        """Remove the timer with this name and key, if there is one. It has the errors of `set_timer`."""
+        self._effects.append((self._timer_id(name, key), None))
+
+    def _timer_id(self, name: str, key: object) -> str:
+        encoded = to_json(key)
+        self._run.check_timer(name, encoded)
+        return timer_id(name, encoded)
+
+    def publish(
+        self,
+        topic: str,
+        payload: object,
+        *,
+        key: str | bytes | None = None,
+        headers: Mapping[str, str | bytes | None] | Iterable[tuple[str, str | bytes | None]] = (),
+    ) -> None:
+        """Publish an event if this one is applied. It appears in Kafka once, however many replicas run.
+
+        Args:
+            topic: One of the service's `outputs`.
+            payload: It is published as JSON, or unchanged if it is `bytes` or None.
+            key: The record's key. Events with the same topic and key keep their order.
+            headers: The record's headers.
+
+        Raises:
+            EventRejected: The event has more than 1,000,000 bytes.
+        """
+        self._run.check_output(topic)
+        value = payload if payload is None or isinstance(payload, bytes) else to_json(payload)
+        self._effects.append(encode_output(topic, _as_bytes(key), value, _as_pairs(headers) if headers else ()))
+
     # --- the workspace ------------------------------------------------------------------------------------------------
 
     def _load(self, rows: Rows, key: Any, *, is_new: bool = False) -> Stored | None:
@@ -172,7 +239,8 @@ class State:
         if changes:
             self._savepoint = self._savepoint or workspace.savepoint()
             workspace.apply(changes)
-            for rows, key, _, after in changes:
+            for rows, key, before, after in changes:
+                self._written.setdefault((rows, key), before)
                 opened = self._open[rows, key]
                 opened[1] = after
                 if after is not None:
@@ -198,11 +266,19 @@ class State:
                 changes.append((rows, key, before, after))
         return changes
 
+    def _net(self, changes: list[Change]) -> list[Change]:
+        """Return what the whole event has changed, including what its queries have written."""
+        net = {place: (before, self._open[place][1]) for place, before in self._written.items()}
+        for rows, key, before, after in changes:
+            net[rows, key] = self._written.get((rows, key), before), after
+        return [(*place, *versions) for place, versions in net.items()]
+
     def _end(self, changes: list[Change] | None) -> None:
         """Keep the event's changes, or drop them all if there are none to keep. Then the next event may start."""
         savepoint = self._savepoint
         if savepoint is not None:
             self._savepoint = None
+            self._written.clear()
             if changes is None:
                 self._workspace.undo(savepoint)
             else:
@@ -214,6 +290,7 @@ class State:
             if isinstance(row, Plain):
                 row.__dict__.clear()
         self._open.clear()
+        self._effects.clear()
 
 
 class Run(ABC):
@@ -227,6 +304,22 @@ class Run(ABC):
         """Return the current event."""
 
     @abstractmethod
+    def time_ms(self) -> int:
+        """Return its timestamp."""
+
+    @abstractmethod
+    def rules(self) -> int:
+        """See State."""
+
+    @abstractmethod
+    def check_timer(self, name: str, key: bytes) -> None:
+        """Raise an error unless a timer with this key could fire."""
+
+    @abstractmethod
+    def check_output(self, topic: str) -> None:
+        """Raise an error unless the service may publish to this topic."""
+
+    @abstractmethod
     def next_id(self, state: State) -> int:
         """See State."""
 
@@ -237,6 +330,22 @@ class Run(ABC):
     @abstractmethod
     def interrupt(self, error: Exception | None = None) -> NoReturn:
         """End the call, because it is dry or because the database has failed."""
+
+
+def _as_bytes(text: object) -> bytes | None:
+    if isinstance(text, str):
+        try:
+            return text.encode()
+        except UnicodeEncodeError:
+            raise EventRejected("An output has a text that is not valid Unicode", kind="ConstraintViolated") from None
+    if text is None or isinstance(text, bytes):
+        return text
+    raise Error(f"An output's key or header has the type {type(text).__name__}", remedy="Pass a text or bytes")
+
+
+def _as_pairs(headers: Any) -> tuple[tuple[str, bytes | None], ...]:
+    pairs = headers.items() if isinstance(headers, Mapping) else headers
+    return tuple((name, _as_bytes(value)) for name, value in pairs)
 
 
 def _show(table: Table, stored: Stored, row: object) -> None:

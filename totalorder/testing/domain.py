@@ -8,17 +8,19 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any, Self
 
 from totalorder.errors import Error, SettingsError, StateError, SyncTimeout
 from totalorder.kafka.topic_names import check_topic_name
-from totalorder.kafka.transport import Partition
+from totalorder.kafka.transport import Partition, Record
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.dead_letter import ParkedEvent
-from totalorder.subscriber.in_memory import DOMAINS, PUBLISHERS, SCHEME
+from totalorder.subscriber.in_memory import BROKERS, DOMAINS, SCHEME
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.standby.forwarder import is_database
 from totalorder.subscriber.validation import check_count, check_name, check_seconds
+from totalorder.testing.broker import Broker
 from totalorder.testing.cluster import MAX_MESSAGE_BYTES, Clients, Cluster
 from totalorder.testing.events import Headers, encoded, encoded_headers
 from totalorder.testing.kafka import SimCrash
@@ -26,6 +28,7 @@ from totalorder.testing.kafka import SimCrash
 _NOT_SIMULATED = ("group_id", "export", "federation", "transport", "live_transport")
 _USE_LOCAL = "Test that with a LocalDomain, which runs Kafka and the job"
 _CHECK_S = 0.005
+_MAX_ADVANCE_S = 1e12
 
 
 class MemoryDomain:
@@ -72,6 +75,7 @@ class MemoryDomain:
             raise SettingsError(f"topics must be a list of names: {topics!r}", remedy='Write it like ["orders"]')
         self.domain, self.bootstrap_servers = domain, SCHEME + secrets.token_hex(8)
         self._cluster = Cluster(domain, max_message_bytes)
+        self._broker = Broker(self.publish, self._cluster.check_size)
         self._partitions = partitions
         self._published = 0
         self._clients: list[Clients] = []
@@ -81,12 +85,12 @@ class MemoryDomain:
             self._create(topic)
         self._cluster.sample()
         DOMAINS[self.bootstrap_servers] = self._connect
-        PUBLISHERS[self.bootstrap_servers] = self.publish
+        BROKERS[self.bootstrap_servers] = self._broker
 
     def close(self) -> None:
         """Make the address invalid. Subscribers that are still open crash."""
         DOMAINS.pop(self.bootstrap_servers, None)
-        PUBLISHERS.pop(self.bootstrap_servers, None)
+        BROKERS.pop(self.bootstrap_servers, None)
         self._crash()
 
     def __enter__(self) -> Self:
@@ -115,7 +119,7 @@ class MemoryDomain:
             key: As for `make_event`. It does not choose the partition.
             headers: As for `make_event`.
             partition: The partition.
-            timestamp_ms: The Kafka timestamp. None is the current time.
+            timestamp_ms: The Kafka timestamp. None is the domain's time: the current one, plus that of `advance`.
 
         Returns:
             The event's offset.
@@ -125,10 +129,9 @@ class MemoryDomain:
         """
         fields: dict[str, Any] = {"key": encoded(key), "value": encoded(value), "headers": encoded_headers(headers)}
         self._cluster.check_size(topic, **fields)
-        if timestamp_ms is not None:
-            if type(timestamp_ms) is not int:
-                raise SettingsError(f"Invalid timestamp_ms: {timestamp_ms!r}", remedy="Pass whole milliseconds")
-            fields["timestamp_ms"] = timestamp_ms
+        if timestamp_ms is not None and type(timestamp_ms) is not int:
+            raise SettingsError(f"Invalid timestamp_ms: {timestamp_ms!r}", remedy="Pass whole milliseconds")
+        fields["timestamp_ms"] = self._broker.now_ms() if timestamp_ms is None else timestamp_ms
         if partition not in range(self._partitions):
             raise SettingsError(f"No partition {partition!r} in {topic}", remedy="Give the domain more `partitions`")
 
@@ -138,6 +141,30 @@ class MemoryDomain:
             self._published += 1
             self._cluster.sample()
         return offset
+
+    def records(self, topic: str) -> list[Record]:
+        """Return what was published to a topic, by partition. Each has `key`, `value`, `headers` and `timestamp_ms`."""
+        with self._cluster.changed:
+            partitions = range(self._cluster.kafka.topics.get(topic, 0))
+            return [record for number in partitions for record in self._cluster.kafka.ever(Partition(topic, number))]
+
+    def advance(self, by: timedelta | float) -> None:
+        """Move the domain's time forward, for later events and for the timers of services.
+
+        The timers that become due have fired after the next `wait_until_idle` or `run_until_idle`. A service's `sync`
+        covers the first 1,000.
+
+        Args:
+            by: A duration, or seconds.
+
+        Raises:
+            SettingsError: It is negative, or not a duration.
+        """
+        seconds = by.total_seconds() if isinstance(by, timedelta) else by
+        if not isinstance(seconds, int | float) or not 0 <= seconds < _MAX_ADVANCE_S:
+            raise SettingsError(f"Invalid duration: {by!r:.100}", remedy="Pass a timedelta or seconds, not below 0")
+        self._broker.shift_ms += round(seconds * 1000)
+        self._broker.settle()
 
     def _create(self, topic: str) -> None:
         with self._cluster.changed:
@@ -224,6 +251,7 @@ class MemoryDomain:
             published = self._published
             for subscriber in subscribers:
                 subscriber.sync(round(left_s, 1) or left_s)
+            self._broker.settle()
 
     def run_until_idle(self, service: Callable[[], object], *, crash: bool = False, timeout_s: float = 30.0) -> None:
         """Call a service's function, and stop its subscribers once they have handled all events.

@@ -6,10 +6,10 @@ from totalorder.subscriber.event import Event
 from totalorder.testing.events import make_event
 
 if TYPE_CHECKING:
-    from totalorder.service.state import State
+    from totalorder.service.scratch import ScratchState
 
 
-def make_state(*rows: object, event: Event | None = None) -> "State":
+def make_state(*rows: object, event: Event | None = None, rules: int = 1) -> "ScratchState":
     """Create a State with which a test calls a service's handlers as plain functions. It needs no database.
 
         ann = Account("ann", 10)
@@ -22,10 +22,12 @@ def make_state(*rows: object, event: Event | None = None) -> "State":
     Args:
         *rows: The rows that exist. The handlers change these objects.
         event: The result of `make_event`, for `state.event` and `state.time`.
+        rules: For `state.rules`.
 
     Returns:
-        The state.
+        The state. Its `timers` maps each timer's name and key to its time. Its `outputs` lists the published
+        events, each with `topic`, `key`, `value` and `headers`.
     """
     from totalorder.service.scratch import scratch_state  # it needs SQLAlchemy
 
-    return scratch_state(rows, event or make_event("test"))
+    return scratch_state(rows, event or make_event("test"), rules)

@@ -4,6 +4,7 @@ import dataclasses
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, NoReturn
+from zlib import crc32
 
 import sqlalchemy
 from sqlalchemy import Column, ColumnDefault, PrimaryKeyConstraint, UniqueConstraint, types
@@ -60,6 +61,11 @@ class Table:
         self.shows: Sequence[tuple[str, Convert]] = [(it.name, it.codec.show) for it in self.fields if it.codec.show]
         self.defaults = [(field.name, make) for field in self.fields if (make := _default_of(field.column))]
         self.relationships = list(mapper.relationships.keys())
+        self.seeds = [
+            (name, crc32(f"{self.sql.name}.{column.name}".encode()), bool(column.primary_key))
+            for name, column, _ in self.fields
+        ]
+        """For `digests`: each attribute, a number for its column, and whether it is part of the key."""
 
         self.key_name = self.key_fields[0].name if len(self.key_fields) == 1 else ""
         """The attribute of a key with one column, and otherwise empty."""

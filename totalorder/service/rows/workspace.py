@@ -62,6 +62,7 @@ class Workspace:
         """The same by model, and by the class of its plain rows."""
         self.tables = {table.model: table for table in rules}
         self.has_rules = any(own.is_checked for own in rules.values())
+        self.is_deferred = any(own.is_deferred for own in rules.values())
         self.must_commit = False
         """Whether the transaction must end after the current event."""
         self._steps: list[_Step] = []
@@ -222,8 +223,11 @@ class Workspace:
         return self.connection.begin_nested()
 
     def undo(self, savepoint: NestedTransaction) -> None:
-        """Drop all changes since a savepoint. Call `flush` first."""
+        """Drop all changes since a savepoint."""
         savepoint.rollback()
+        self._steps.clear()
+        for rows in self.by_model.values():
+            rows.merged.clear()
         self.forget()
 
 

@@ -3,7 +3,7 @@
 - If a handler or a deserializer raises, the events before it commit. The replica is then *held* at that event.
 - If the database refuses a statement, the batch is halved until one event is left. A violation rejects that event, and
   anything else holds the replica.
-- If the database is unavailable or lacks a migration, the replica is held.
+- If the database is unavailable or lacks a migration, or the outbox is full, the replica is held.
 - If a commit is not confirmed or the process is fenced, the subscriber ends. The next one reads the stored position.
 
 A held replica retries without a limit, and never skips the event.
@@ -12,15 +12,21 @@ A held replica retries without a limit, and never skips the event.
 import logging
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
 from totalorder.errors import Error, EventRejected, StoreUnavailable
 from totalorder.service.batch import Batch, EventFailed, Program
+from totalorder.service.comparison.replica import Comparer
+from totalorder.service.messages import MessageBatch, comparison_in
 from totalorder.service.rows.catalog import Rules, SchemaBehind
 from totalorder.service.rows.tables import Stored, Table
+from totalorder.service.rows.violations import is_violation, refused
 from totalorder.service.rows.workspace import Workspace
-from totalorder.service.worker.database import Database, is_violation
+from totalorder.service.worker.chore import LOG as LOG
+from totalorder.service.worker.chores import Chores
+from totalorder.service.worker.database import Database
+from totalorder.service.worker.outputs import OutboxFull
 from totalorder.subscriber import Subscriber
 from totalorder.subscriber.api.event_stream import ITERATE_S
 from totalorder.subscriber.api.handler_host import BlockingHost
@@ -32,13 +38,13 @@ from totalorder.subscriber.handlers.policy import Retry
 from totalorder.subscriber.handlers.watch import HandlerWatch
 from totalorder.subscriber.positions.failures import Cause, cause_of
 
-LOG = logging.getLogger("totalorder.service")
 _BACKOFF = Retry(first_s=0.05, most_s=5.0)
 _HOLD_S = 15.0
 _RULES_S = 30.0
 """How often a busy replica reads the schema again. It also does so after each failure."""
 YIELD_S = 60.0
 """After this long at one event, the process lets a standby try. A rolling deploy of the fix would otherwise wait."""
+_HOLDING = (OutboxFull, SchemaBehind, StoreUnavailable)
 _OUTAGES = (Cause.CONFLICT, Cause.LOCKED, Cause.UNAVAILABLE)
 
 
@@ -82,7 +88,8 @@ class Applier:
         database: Database,
         hold: Hold,
         answer: Callable[[Sequence[Stored]], None],
-        batch_size: int,
+        chores: Chores,
+        comparer: Comparer,
     ) -> None:
         self._subscriber = subscriber
         self._host = BlockingHost(subscriber)
@@ -92,9 +99,11 @@ class Applier:
         self._database = database
         self._hold = hold
         self._answer = answer
+        self._chores = chores
+        self._comparer = comparer
 
-        self._batch_size = batch_size
-        self._limit = batch_size
+        self._batch_class = Batch if program.settings.own_topic is None else MessageBatch
+        self._batch_size = self._limit = program.settings.batch_size
         """The size of the next batch. It shrinks if one fails or ends early, so few events are prepared twice."""
         self._rules: dict[Table, Rules] = {}
         self._rules_due_at = 0.0
@@ -106,11 +115,12 @@ class Applier:
         host, subscriber = self._host, self._subscriber
         with host.running(), HandlerWatch(host, lambda: self._current, lambda: True).running():
             watched_s = host.source.unfinished_s
-            host.source.unfinished_s = lambda: max(watched_s(), self._hold.age_s())
+            host.source.unfinished_s = lambda: max(watched_s(), self._hold.age_s(), self._chores.failing_s())
 
             while not subscriber.stopped and not subscriber.finished:
                 if (events := subscriber.poll_batch(self._batch_size, ITERATE_S)) and not self._finish(events):
                     return
+                self._chores.trim()
 
     def _finish(self, waiting: EventBatch[Event]) -> bool:
         """Commit all these events. Returns False if the process must stop before that."""
@@ -120,9 +130,11 @@ class Applier:
             events = self._next_batch(waiting)
             self._current = events.split(1)[0][0]
             try:
-                count = self._transact(events, rejection)
+                self._chores.check_room()
+                with self._comparing(self._current):
+                    count = self._transact(events, rejection)
             except Exception as error:
-                if isinstance(error, CommitUnknown | Error) and not isinstance(error, SchemaBehind | StoreUnavailable):
+                if isinstance(error, CommitUnknown | Error) and not isinstance(error, _HOLDING):
                     raise
                 if not is_violation(error):
                     self._rules_due_at = 0.0
@@ -152,6 +164,11 @@ class Applier:
 
     # --- a transaction ------------------------------------------------------------------------------------------------
 
+    def _comparing(self, first: Event) -> AbstractContextManager[object]:
+        """If a batch starts with a request to compare, take a snapshot. The commit proves that it is current."""
+        request = comparison_in(first.topic, first.value, self._program.settings)
+        return nullcontext() if request is None else self._comparer.at(request, first.timestamp_ms)
+
     def _transact(self, events: EventBatch[Event], rejection: EventRejected | None) -> int:
         """Commit a prefix of the events with their position, and return its length."""
         opened: Any = self._store.transaction(is_async=False)
@@ -161,7 +178,7 @@ class Applier:
                 self._rules = self._database.read_rules(connection)
                 self._rules_due_at = time.monotonic() + _RULES_S
 
-            batch = Batch(self._program, Workspace(connection, self._rules), events)
+            batch = self._batch_class(self._program, Workspace(connection, self._rules), events)
             count = batch.apply(rejection)
             applied = events if count == len(events) else events.split(count)[0]
             self._subscriber.ack(applied, within=connection)
@@ -173,10 +190,10 @@ class Applier:
                     end()
 
         self._note_committed(applied, batch)
-        if count < len(events):
-            self._limit = count
-        elif batch.is_quick:
+        if batch.is_quick:
             self._limit = min(2 * self._limit, self._batch_size)
+        elif count < len(events):
+            self._limit = count
         return count
 
     def _commit(self, connection: Any) -> None:
@@ -191,6 +208,7 @@ class Applier:
     def _note_committed(self, applied: EventBatch[Event], batch: Batch) -> None:
         source = self._host.source
         self._hold.end()
+        self._chores.note_committed(batch)
         if batch.answered:
             self._answer(batch.answered)
 
@@ -198,6 +216,8 @@ class Applier:
             numbers = list(sequences_of(applied)) if batch.rejections else []
             for index, rejection in batch.rejections.items():
                 journal.note_rejected(numbers[index], rejection.kind)
+            if batch.sums:
+                journal.note_digests(sequences_of(applied), batch.sums[1:], before=batch.sums[0])
             journal.handled = applied.sequence
         source.note_finished(applied.sequence)
 
@@ -208,6 +228,11 @@ class Applier:
                 *(len(batch.rejections), len(applied), event_label(applied[index]), first.kind, first.reason),
             )
 
+        if batch.rejected_timers:
+            name, first = batch.rejected_timers[0]
+            count = len(batch.rejected_timers)
+            LOG.info("rejected %d timers. The first is named %r: %s: %.200r", count, name, first.kind, first.reason)
+
     # --- failures -----------------------------------------------------------------------------------------------------
 
     def _narrow(self, error: Exception, size: int) -> bool:
@@ -215,18 +240,17 @@ class Applier:
         if isinstance(error, EventFailed):
             self._limit = max(error.index, 1)
             return error.index > 0
-        if size == 1 or isinstance(error, SchemaBehind) or cause_of(error) in _OUTAGES:
+        if size == 1 or isinstance(error, SchemaBehind | OutboxFull) or cause_of(error) in _OUTAGES:
             return False
         self._limit = size // 2
         return True
 
     def _rejection_for(self, error: Exception) -> EventRejected | None:
-        """The reason omits the database's message, which differs between replicas."""
         if not is_violation(error):
             return None
         assert self._current is not None, "an event is being applied"
         LOG.info("the database has refused %s: %.500r", event_label(self._current), str(getattr(error, "orig", "")))
-        return EventRejected("A constraint or a trigger has refused the event's changes", kind="ConstraintViolated")
+        return refused()
 
     def _wait(self, error: Exception, failures: int) -> bool:
         """Report a failure, and wait until the next attempt. Returns False if the subscriber has stopped."""
@@ -234,7 +258,7 @@ class Applier:
         assert event is not None, "an event is being applied"
         is_handlers = isinstance(error, EventFailed)
         cause = error.__cause__ if is_handlers and error.__cause__ is not None else getattr(error, "orig", error)
-        if not is_handlers:
+        if not is_handlers and not isinstance(error, OutboxFull):
             self._store.reconnect()
         if source.journal is not None:
             source.journal.note_failure(event.sequence, failures, cause)
@@ -245,7 +269,7 @@ class Applier:
         self._hold.note(event, why)
         LOG.warning(
             "replica %r is held at %s, and retries in %g s: %s",
-            *(self._program.id, event_label(event), wait_s, why),
+            *(self._program.settings.id, event_label(event), wait_s, why),
             exc_info=cause if is_handlers and failures == 1 else None,
         )
         resting: Any = self._host.rest(wait_s)

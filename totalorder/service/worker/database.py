@@ -1,25 +1,21 @@
-"""A replica's database: its engine, its tables, and what its errors mean."""
+"""A replica's database: its engine and its tables."""
 
 import sqlite3
-from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from sqlalchemy import URL, Connection, Engine, create_engine, event, inspect, make_url, text
-from sqlalchemy.exc import ArgumentError, DBAPIError, IntegrityError, SQLAlchemyError
+from sqlalchemy import URL, Connection, Engine, create_engine, event, inspect, make_url, select, text
+from sqlalchemy.exc import ArgumentError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from totalorder.errors import EnvironmentProblem, SettingsError, StoreUnavailable
-from totalorder.service.requests import OwnTables
+from totalorder.service.own_tables import LAST_OUTPUT, LAST_TIMER, OwnTables
 from totalorder.service.rows import catalog
 from totalorder.service.rows.catalog import Rules
 from totalorder.service.rows.tables import Table, models_of
+from totalorder.service.settings import Settings
 from totalorder.subscriber.event import describe_error
 
 Row = TypeVar("Row")
-_RAISED_BY_TRIGGER = "P0001"
-_MYSQL_VIOLATIONS = (1644, 3819, 4025)
-"""A trigger's SIGNAL, and a CHECK in MySQL and in MariaDB. Drivers do not report these as an IntegrityError."""
-_MISSING_VALUES = ("23502", 1048, 1364, "SQLITE_CONSTRAINT_NOTNULL")
 
 
 class Database:
@@ -29,7 +25,7 @@ class Database:
         SettingsError: The database or a model is unsuitable.
     """
 
-    def __init__(self, given: str | URL | Engine, service: str, models: object, *, create_tables: bool) -> None:
+    def __init__(self, given: str | URL | Engine, settings: Settings, models: object, *, create_tables: bool) -> None:
         self.owns_engine = not isinstance(given, Engine)
         self.engine = given if isinstance(given, Engine) else _engine_for(given)
         dialect = self.engine.dialect
@@ -41,10 +37,12 @@ class Database:
                 remedy="It works in its own threads. Use a URL such as postgresql+psycopg://… or sqlite:///…",
             )
 
-        self._service = service
+        self._service = settings.name
         self._creates_tables = create_tables
         self.tables = [Table(model, dialect.name) for model in models_of(models)]
-        self.own = OwnTables(service, dialect.name)
+        self.own = OwnTables(
+            settings.name, dialect.name, has_timers=settings.own_topic is not None, has_outbox=bool(settings.outputs)
+        )
 
     def replicas(self, connection: Connection) -> list[tuple[str, str]]:
         """Return the domain and the id of each position of this service that the database has."""
@@ -58,8 +56,38 @@ class Database:
         if is_new and self._creates_tables:
             catalog.create_tables(connection, self.tables)
         if not inspect(connection).has_table(self.own.counters.name):
-            for table in self.own.all:
+            for table in (self.own.requests, self.own.counters):
                 catalog.create_tables(connection, [table])
+
+        for table, counter in ((self.own.timers, LAST_TIMER), (self.own.outbox, LAST_OUTPUT)):
+            if table in self.own.all and not self.counter(connection, counter):
+                catalog.create_tables(connection, [table])
+
+    def counter(self, connection: Connection, name: str) -> int:
+        """Return a counter's value."""
+        columns = self.own.counters.sql.c
+        return connection.scalar(select(columns.value).where(columns.name == name)) or 0
+
+    def check_unused_tables(self, connection: Connection) -> None:
+        """Refuse settings that would leave timers unfired, or outputs unpublished."""
+        for table, argument in ((self.own.timers, "own_topic"), (self.own.outbox, "outputs")):
+            is_unused = table not in self.own.all and inspect(connection).has_table(table.name)
+            if is_unused and connection.execute(select(*table.sql.primary_key).limit(1)).first():
+                raise SettingsError(
+                    f"Missing argument: {argument}. The table {table.name} still has rows",
+                    remedy=f"Pass {argument} until that table is empty",
+                )
+
+    def allow_readers(self) -> None:
+        """Make SQLite commit while another connection reads, as the outbox's and a comparison's do."""
+        if self.engine.dialect.name == "sqlite" and {self.own.timers, self.own.outbox} & set(self.own.all):
+            pooled = self.engine.raw_connection()  # an Engine's listener may start a transaction, which would forbid it
+            try:
+                pooled.cursor().execute("PRAGMA journal_mode = WAL")
+            except sqlite3.OperationalError as error:
+                raise StoreUnavailable(f"SQLite cannot change to WAL mode: {error}") from error
+            finally:
+                pooled.close()
 
     def get(self, model: type[Row], key: object) -> Row | None:
         """Return a committed row. Raises StoreUnavailable."""
@@ -79,29 +107,6 @@ class Database:
     def read_rules(self, connection: Connection) -> dict[Table, Rules]:
         """See `catalog.read_rules`."""
         return catalog.read_rules(connection, self.tables) | dict.fromkeys(self.own.all, Rules())
-
-
-def is_violation(error: BaseException) -> bool:
-    """Return whether a constraint or a trigger has refused a change.
-
-    A missing value does not count. The model allows it, so this replica's schema is ahead of its code.
-    """
-    if not isinstance(error, DBAPIError):
-        return False
-    codes = _codes_of(error.orig)
-    if any(code in _MISSING_VALUES for code in codes):
-        return False
-    state, number, _ = codes
-    is_refusal = state == _RAISED_BY_TRIGGER or str(state).startswith("23") or number in _MYSQL_VIOLATIONS
-    return is_refusal or isinstance(error, IntegrityError)
-
-
-def _codes_of(error: Any) -> Sequence[object]:
-    """Return PostgreSQL's code, MariaDB's and SQLite's. Each is None for another database."""
-    first = next(iter(error.args), None)
-    state = first.get("C") if isinstance(first, dict) else getattr(error, "sqlstate", getattr(error, "pgcode", None))
-    number = first if isinstance(first, int) else None
-    return None if number else state, number, getattr(error, "sqlite_errorname", None)
 
 
 def _engine_for(given: str | URL) -> Engine:

@@ -8,14 +8,17 @@ from typing import Any, NamedTuple
 from totalorder.errors import BrokerUnavailable, Error, LimitExceeded, OutcomeUnknown, SubscriptionEnded
 from totalorder.kafka.errors import refusal_of
 from totalorder.kafka.kafka_python import clients
-from totalorder.subscriber.in_memory import PUBLISHERS, SCHEME
+from totalorder.subscriber.in_memory import MemoryBroker, memory_broker
 
 _BLOCK_S = 5
 _CLOSE_S = 2.0
 
 
 class Record(NamedTuple):
-    """An event to publish. `settle` is called once, in any thread, with None or with the reason of a failure."""
+    """An event to publish. `settle` is called once, in any thread, with None or with the reason of a failure.
+
+    Before a None, `note_time` gets the record's timestamp.
+    """
 
     topic: str
     key: bytes | None
@@ -23,6 +26,7 @@ class Record(NamedTuple):
     headers: list[tuple[str, bytes]]
     settle: Callable[[Error | None], None]
     is_wanted: Callable[[], bool]
+    note_time: Callable[[int], None] | None = None
 
 
 class Publisher:
@@ -53,14 +57,13 @@ class Publisher:
             try:
                 if not record.is_wanted():
                     raise SubscriptionEnded("The caller has stopped waiting")
-                (self._send_in_memory if self._servers.startswith(SCHEME) else self._send)(record)
+                if (broker := memory_broker(self._servers)) is None:
+                    self._send(record)
+                else:
+                    _send_in_memory(broker, record)
             except Exception as error:
                 record.settle(self._unsent(record, error))
         self._disconnect()
-
-    def _send_in_memory(self, record: Record) -> None:
-        PUBLISHERS[self._servers](record.topic, record.value, key=record.key, headers=record.headers)
-        record.settle(None)
 
     def _send(self, record: Record) -> None:
         if self._has_failed.is_set():
@@ -70,8 +73,10 @@ class Publisher:
             self._producer = clients.producer(self._servers, self._kafka, max_block_ms=_BLOCK_S * 1_000)
         has_failed = self._has_failed
 
-        def settle(outcome: object) -> None:
+        def settle(outcome: Any) -> None:
             if not isinstance(outcome, Exception):
+                if record.note_time is not None:
+                    record.note_time(outcome.timestamp)
                 record.settle(None)
                 return
             has_failed.set()
@@ -96,3 +101,11 @@ class Publisher:
         producer, self._producer = self._producer, None
         if producer is not None:
             producer.close(timeout=_CLOSE_S)
+
+
+def _send_in_memory(broker: MemoryBroker, record: Record) -> None:
+    time_ms = broker.now_ms()
+    broker.publish(record.topic, record.value, key=record.key, headers=record.headers, timestamp_ms=time_ms)
+    if record.note_time is not None:
+        record.note_time(time_ms)
+    record.settle(None)

@@ -23,10 +23,11 @@ from totalorder.errors import (
     SyncTimeout,
 )
 from totalorder.service.batch import Program
+from totalorder.service.comparison.replica import Comparer
 from totalorder.service.rows.catalog import SchemaBehind
-from totalorder.service.settings import Settings
 from totalorder.service.worker.applier import LOG, Applier, CommitUnknown, Hold
 from totalorder.service.worker.callers import Callers
+from totalorder.service.worker.chores import Chores
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.publisher import Publisher
 from totalorder.subscriber import Subscriber
@@ -90,8 +91,8 @@ class Worker:
         failure: The permanent error that has ended `run`.
     """
 
-    def __init__(self, settings: Settings, program: Program, database: Database, options: Mapping[str, Any]) -> None:
-        self._settings = settings
+    def __init__(self, program: Program, database: Database, options: Mapping[str, Any]) -> None:
+        self._settings = settings = program.settings
         self._program = program
         self._database = database
         self._options = options
@@ -106,6 +107,7 @@ class Worker:
 
         self.callers = Callers(database, settings.max_waiting, lambda: self.turn.subscriber is not None)
         self.publisher = Publisher(*settings.brokers())
+        self._comparer = Comparer(settings, database, self.publisher)
 
     def stop(self) -> None:
         """End `run` after the current transaction. Safe in a signal handler."""
@@ -121,8 +123,8 @@ class Worker:
     def ended(self) -> Error:
         """Return the error for a call that comes too late."""
         if self.failure is None:
-            return SubscriptionEnded(f"The service {self._program.id!r} has stopped")
-        return SubscriptionEnded(f"The service {self._program.id!r} has ended: {describe_error(self.failure)}")
+            return SubscriptionEnded(f"The service {self._settings.id!r} has stopped")
+        return SubscriptionEnded(f"The service {self._settings.id!r} has ended: {describe_error(self.failure)}")
 
     def obstacle(self) -> str:
         """Return a sentence on what keeps this worker from applying events, if it knows."""
@@ -143,6 +145,7 @@ class Worker:
             self._stopping.set()
             self.prepared.set()
             self.callers.close(self.ended())
+            self._comparer.close()
             self.publisher.close()
             if self._database.owns_engine:
                 self._database.engine.dispose()
@@ -163,7 +166,7 @@ class Worker:
                 wait_s = _BACKOFF.wait_s(failures) or 0.0
                 cause = getattr(error, "orig", error)
                 self._last_error = describe_error(cause)
-                LOG.warning("replica %r starts again in %g s: %s", self._program.id, wait_s, cause)
+                LOG.warning("replica %r starts again in %g s: %s", self._settings.id, wait_s, cause)
             finally:
                 self.prepared.set()
                 over, self.turn = self.turn, Turn()
@@ -174,7 +177,10 @@ class Worker:
         turn = self.turn
         self._prepare()
         self.prepared.set()
-        with self._subscribe(turn) as subscriber:
+        with (
+            closing(Chores(self._settings, self._database, self.publisher)) as chores,
+            self._subscribe(turn) as subscriber,
+        ):
             turn.subscriber = subscriber
             self._last_error = ""
             if self.is_stopping:
@@ -182,8 +188,9 @@ class Worker:
             if self._settings.collector is not None:
                 self._settings.collector.add(subscriber)
 
-            answer, size = self.callers.answer, self._settings.batch_size
-            Applier(subscriber, self._program, self._database, self._hold, answer, size).run()
+            chores.start()
+            answer = self.callers.answer
+            Applier(subscriber, self._program, self._database, self._hold, answer, chores, self._comparer).run()
             if subscriber.stopped or subscriber.finished:
                 self._stopping.set()
 
@@ -196,25 +203,27 @@ class Worker:
             remedy = next((text for start, text in _REMEDIES.items() if error.what.startswith(start)), None)
             if remedy is None:
                 raise
-            raise StateError(error.what, remedy=remedy.format(id=self._program.id)) from None
+            raise StateError(error.what, remedy=remedy.format(id=self._settings.id)) from None
 
     def _prepare(self) -> None:
         """Refuse a database that would make this replica differ. A missing migration holds it at its next event."""
+        self._database.allow_readers()
         with self._database.engine.begin() as connection:
             replicas = self._database.replicas(connection)
             self._check_identity(replicas)
             self._database.create_tables(connection, is_new=not replicas)
+            self._database.check_unused_tables(connection)
         with self._database.engine.connect() as connection:
             try:
                 self._database.read_rules(connection)
             except SchemaBehind as behind:
-                LOG.warning("replica %r cannot apply events yet: %s", self._program.id, behind)
+                LOG.warning("replica %r cannot apply events yet: %s", self._settings.id, behind)
 
     def _check_identity(self, replicas: list[tuple[str, str]]) -> None:
-        if replicas and (self._settings.order(), self._program.id) not in replicas and self._settings.is_from_start:
+        if replicas and (self._settings.order(), self._settings.id) not in replicas and self._settings.is_from_start:
             domain, other = replicas[0]
             raise SettingsError(
-                f"The database belongs to {other!r} of {domain!r}, so {self._program.id!r} would repeat its events",
+                f"The database belongs to {other!r} of {domain!r}, so {self._settings.id!r} would repeat its events",
                 remedy=f'Correct `replica` or `domain`. For a new replica on a copy, pass initial="stored:{other}". '
                 "For a copy in a new region, follow docs/operations/regions.md",
             )

@@ -1,0 +1,72 @@
+"""An event's digest: 32 bits that differ if its outcome, result or writes do (docs/adr/0093). It is compiled.
+
+Replicas with different releases compare these, so the arithmetic is a stored format. The parts are added, so that the
+order of rows and columns does not matter. A column counts only if the event has changed it, and so one that is new and
+null does not.
+"""
+
+from typing import Any
+from zlib import crc32
+
+_MASK = 0xFFFF_FFFF
+_SHORT = 32
+"""Up to this many characters, a compiled loop is faster than a call of crc32."""
+_INSERTED, _DELETED, _NULL, _REJECTED = 1, 2, 3, 4
+
+
+def of_event(changes: list[Any], result: object) -> int:
+    """Return the digest of an event that is applied. `changes` are those of a Workspace."""
+    total = of_value(result)
+    for rows, _, before, after in changes:
+        total += _of_change(rows.table.seeds, before, after)
+    return total & _MASK
+
+
+def of_rejection(kind: str) -> int:
+    """Return the digest of an event that is rejected. A deploy may reword the reason, so that does not count."""
+    return mix(_REJECTED, of_value(kind))
+
+
+def _of_change(seeds: list[tuple[str, int, bool]], before: dict[str, Any] | None, after: dict[str, Any] | None) -> int:
+    row = before if after is None else after
+    if row is None:
+        return 0
+
+    key = 0
+    values = _INSERTED if before is None else _DELETED if after is None else 0
+    for name, seed, is_key in seeds:
+        value = row[name]
+        if is_key:
+            key += mix(seed, of_value(value))
+        elif after is not None:
+            old = None if before is None else before[name]
+            if value is not old and value != old:
+                values += mix(seed, of_value(value))
+    return mix(mix(key & _MASK, 0), values & _MASK) if values else 0
+
+
+def of_value(value: Any) -> int:
+    """Return the digest of a stored value. Other types than None, int, str and bytes count as their text."""
+    if value is None:
+        return _NULL
+    if type(value) is int and -0x8000_0000_0000_0000 <= value <= 0x7FFF_FFFF_FFFF_FFFF:
+        number = value
+        return mix(mix((number >> 32) & _MASK, 1), number & _MASK)
+    if type(value) is bytes:
+        return crc32(value)
+
+    text = str(value)
+    if len(text) > _SHORT:
+        return crc32(text.encode("utf-8", "surrogatepass"))
+    digest = 0x811C_9DC5  # FNV-1a, by code point
+    for character in text:
+        digest = ((digest ^ ord(character)) * 0x0100_0193) & _MASK
+    return digest
+
+
+def mix(first: int, second: int) -> int:
+    """Combine two digests. With either one fixed, different values of the other give different results."""
+    mixed = (first * 0x1E37_79B1 + second + 0x7F4A_7C15) & _MASK
+    mixed = ((mixed ^ (mixed >> 16)) * 0x7FEB_352D) & _MASK
+    mixed = ((mixed ^ (mixed >> 15)) * 0x446C_A68B) & _MASK
+    return mixed ^ (mixed >> 16)

@@ -1,0 +1,230 @@
+"""Publishes a replica's outbox, unless another replica does.
+
+All replicas share one transactional id. A transaction holds some outputs and the *progress*: the number of the last
+one. So Kafka itself ensures that each is published once. No election is needed: a replica follows the progress, and
+takes over if it has further outputs and the progress has stood still for a while.
+"""
+
+import random
+import time
+from contextlib import closing, suppress
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+from sqlalchemy import Connection, func, select
+from sqlalchemy.exc import SQLAlchemyError
+
+from totalorder.errors import Error, StateError
+from totalorder.kafka.producing.state import State, StateWriter
+from totalorder.kafka.producing.writer import TransactionLost
+from totalorder.service.outbox import CHECKSUM_MASK, outputs_in
+from totalorder.service.settings import Settings
+from totalorder.service.worker.chore import LOG, Chore
+from totalorder.service.worker.database import Database
+from totalorder.subscriber.in_memory import memory_broker
+from totalorder.subscriber.positions.sqlalchemy_pools import Connections
+
+MAX_UNPUBLISHED = 1_000_000
+"""A replica is held while it has more outputs than this."""
+_FOLLOW_S = 0.5
+_TAKEOVER_S = 2.0
+"""Up to half as much is added at random, so that followers rarely take over together."""
+_TRIM_S = 1.0
+_MAX_ROWS, _MAX_BYTES = 1_000, 2 << 20
+"""A Kafka transaction takes no further row beyond these."""
+_TRANSACTION_MS = 15_000
+"""If all replicas die, an open transaction blocks the outputs' consumers for this long."""
+
+
+class OutboxFull(Error):
+    """The replica waits until outputs are published."""
+
+
+class Progress(NamedTuple):
+    """The saved state. `checksum` and `first_ms` are those of `outbox`, or None if an operator has set the number."""
+
+    number: int = 0
+    checksum: int | None = None
+    first_ms: int | None = None
+    by: str | None = None
+
+    @classmethod
+    def read(cls, state: State | None, topic: str) -> "Progress":
+        """Convert a state. Raises StateError."""
+        if state is not None and type(state.get("number")) is not int:
+            remedy = "Nothing else may write to that topic. Give the service or the other program another name"
+            raise StateError(f"Invalid progress: {topic} does not belong to a service's outbox", remedy=remedy)
+        return cls(**{name: value for name, value in (state or {}).items() if name in cls._fields})
+
+
+class OutputPublisher(Chore):
+    """The applier's thread calls the public methods."""
+
+    def __init__(self, settings: Settings, database: Database) -> None:
+        super().__init__(settings.id, "publish its outputs")
+        self._settings = settings
+        self._database = database
+        self._table = database.own.outbox.sql
+        self._connections = Connections(database.engine)
+
+        servers, kafka = settings.output_brokers()
+        self._topic = settings.progress_topic()
+        self._memory = memory_broker(servers)
+        if self._memory is None:
+            self._writer = StateWriter(
+                self._topic, servers, {"transaction.timeout.ms": _TRANSACTION_MS, **(kafka or {})}
+            )
+            self._writer.waits_for_topics = False
+        else:
+            self._writer = self._memory.state_writer(self._topic)
+
+        self._last = 0
+        """The number of this replica's last committed output."""
+        self._first_ms = 0
+        self._progress = Progress()
+        self._published = self._trimmed = 0
+        """The last output that need not be kept, and the last one that is deleted."""
+        self._trim_at = self._read_at = 0.0
+        self._takeover_at: float | None = None
+        self._has_taken_over = False
+
+    def start(self) -> None:
+        """See Chore."""
+        self._connections.reserve()
+        super().start()
+
+    def note_outputs(self, last: int, first_ms: int) -> None:
+        """Note the committed counters."""
+        if last != self._last:
+            self._first_ms = first_ms
+            self._last = last
+            self._woken.set()
+
+    def note_oldest(self, number: int) -> None:
+        """Note the first output that the outbox has at the start."""
+        self._published = self._trimmed = number - 1
+
+    def check_room(self) -> None:
+        """Raise OutboxFull if no further event may be applied now."""
+        if self._last - self._published > MAX_UNPUBLISHED:
+            raise OutboxFull(f"Over {MAX_UNPUBLISHED:,} outputs are not published yet", remedy=self.problem)
+
+    def trim(self) -> None:
+        """Delete the published outputs, now and then. On SQLite, another thread would not get the lock."""
+        published = min(self._published, self._last)
+        if published == self._trimmed or time.monotonic() < self._trim_at:
+            return
+        self._trim_at = time.monotonic() + _TRIM_S
+        with suppress(SQLAlchemyError, OSError), closing(self._connections.connect()) as connection:
+            connection.execute(self._table.delete().where(self._table.c.last_number <= published))
+            connection.commit()
+            self._trimmed = published
+
+    def close(self) -> None:
+        """See Chore."""
+        super().close()
+        self._writer.cancel()
+
+    # --- the thread ---------------------------------------------------------------------------------------------------
+
+    def _step(self) -> float | None:
+        if self._last <= self._published and self._writer.is_active:
+            self._note_success()
+            return None
+        try:
+            return self._publish() if self._writer.is_active else self._follow()
+        except TransactionLost:
+            self._takeover_at = None
+            return 0.0
+        except BaseException:
+            self._writer.close()
+            self._connections.renew()
+            raise
+
+    def _follow(self) -> float | None:
+        last = self._last
+        if last <= self._published:
+            self._takeover_at = None
+            self._note_success()
+            return None
+
+        if (wait_s := self._read_at - time.monotonic()) > 0 and self._memory is None:
+            return wait_s
+        self._read_at = time.monotonic() + _FOLLOW_S
+        has_moved = self._adopt(self._writer.read())
+        if has_moved:
+            self._note_success()
+        if has_moved or self._takeover_at is None:
+            self._takeover_at = time.monotonic() + _TAKEOVER_S * random.uniform(1, 1.5)
+        if last <= self._published:
+            return _FOLLOW_S
+
+        is_own = self._progress.by in (None, self._settings.id) and not self._has_taken_over
+        if not (is_own or self._memory or time.monotonic() >= self._takeover_at):
+            return _FOLLOW_S
+
+        self._next_outputs()  # a replica that may not continue must not fence one that may
+        self._has_taken_over = True
+        self._adopt(self._writer.take_over())
+        LOG.info("replica %r publishes the outputs after number %d", self._settings.id, self._progress.number)
+        return 0.0
+
+    def _adopt(self, state: State | None) -> bool:
+        """Take note of the saved progress. Returns whether it has moved."""
+        progress = Progress.read(state, self._topic)
+        if progress.first_ms not in (None, self._first_ms):
+            raise self._cannot_continue(progress, "began with another event than this replica's")
+        has_moved = progress.number != self._progress.number
+        self._progress = progress
+        self._published = progress.number
+        return has_moved
+
+    def _publish(self) -> float:
+        outputs, progress = self._next_outputs()
+        produce = self._writer.produce
+        for _, topic, key, value, headers in outputs:
+            produce(topic, value, key, headers=headers)
+        self._writer.commit(progress._asdict())
+
+        self._progress = progress
+        self._published = progress.number
+        self._takeover_at = None
+        self._note_success()
+        return 0.0
+
+    def _next_outputs(self) -> tuple[list[Any], Progress]:
+        """Return some outputs after the progress, and the progress after them. Raises StateError."""
+        saved = self._progress
+        with closing(self._connections.connect()) as connection:
+            rows = self._rows_after(connection, saved.number)
+        numbers = [saved.number, *(row.last_number for row in rows)]
+        if not rows or any(row.first_number > before + 1 for row, before in zip(rows, numbers, strict=False)):
+            raise self._cannot_continue(saved, "continue with one that this replica no longer has")
+
+        outputs = [output for row in rows for output in outputs_in(bytes(row.records))]
+        skipped = saved.number + 1 - rows[0].first_number
+        checksum = (rows[0].checksum + sum(output.cause_ms for output in outputs[:skipped])) & CHECKSUM_MASK
+        if saved.checksum not in (None, checksum):
+            raise self._cannot_continue(saved, "came from other events than this replica's")
+
+        outputs = outputs[skipped:]
+        checksum = (checksum + sum(output.cause_ms for output in outputs)) & CHECKSUM_MASK
+        return outputs, Progress(numbers[-1], checksum, self._first_ms, self._settings.id)
+
+    def _rows_after(self, connection: Connection, number: int) -> list[Any]:
+        """Return many small rows, or a few large ones."""
+        columns = self._table.c
+        later = select(self._table).where(columns.last_number > number).order_by(columns.last_number)
+        sizes = later.with_only_columns(func.length(columns.records)).limit(_MAX_ROWS)
+        totals = accumulate(connection.scalars(sizes).all())
+        return list(connection.execute(later.limit(1 + sum(total < _MAX_BYTES for total in totals))))
+
+    def _cannot_continue(self, progress: Progress, why: str) -> StateError:
+        return StateError(
+            f"The {progress.number:,} outputs that {self._topic} counts {why}",
+            remedy="Compare the replicas, and repair this one. If it is right, run `totalorder service resume-outputs`",
+        )
+
+    def _disconnect(self) -> None:
+        self._writer.close()
+        self._connections.release()
