@@ -228,6 +228,14 @@ def is_key(value: bytes | None) -> bool:
     return value is not None and len(value) > _HEAD.size and value[0] == VERSION and bool(value[1] & _KEY)
 
 
+def sample_head(value: bytes | None) -> tuple[int, bool] | None:
+    """Returns the time of what claims to be a sample record, and whether a standby wrote it, without decoding it."""
+    if value is None or len(value) < _HEAD.size:
+        return None
+    version, flags, time_ms = _HEAD.unpack_from(value)
+    return None if version != VERSION or flags & _KEY else (time_ms, bool(flags & _STANDBY))
+
+
 def decode_record(value: bytes | None) -> SampleRecord | KeyRecord:
     """Decodes a record of the slice log. Raises WireError if no sampler of this format version can have written it."""
     try:

@@ -203,6 +203,18 @@ class Buffers:
         if source in self._buffers:
             self._seek(source, self._buffers[source].start)
 
+    def refetch(self, source: Source, offset: int) -> None:
+        """Discard a partition's records from `offset` on, and read them again."""
+        buffer = self._buffers[source]
+        if (offset := max(offset, buffer.start)) >= buffer.position:
+            return
+
+        kept = buffer.records.between(buffer.start, offset)
+        buffer.records, buffer.position, buffer.is_paused = RecordQueue(), offset, False
+        for block in kept:
+            buffer.records.append(block)
+        self._reads.append(ReadEvents(source=source, offset=offset))
+
     def note_deleted(self, source: Source, offset: int) -> None:
         """Note that Kafka has deleted a partition's records below `offset`, or its topic if that is `GONE`."""
         if source not in self._buffers:

@@ -18,6 +18,7 @@ from totalorder.subscriber.live.ordering.run_builder import RunBuilder
 from totalorder.subscriber.live.ordering.runs import Row, Run
 from totalorder.subscriber.live.ordering.selection import Selection
 from totalorder.subscriber.live.ordering.slices import QueuedSlice
+from totalorder.subscriber.live.ordering.takeovers import TakeoverWatch
 
 
 class LiveMachine:
@@ -66,6 +67,7 @@ class LiveMachine:
         self.queue.restart()
         self.builder.restart()
         self.lookup = SliceLookup(self.queue, self.buffers)
+        self._takeovers = TakeoverWatch()
         self._ordered = self._overdue = Run()
         """The events of the first slices, and the late events, which go before them."""
         self._untrimmed: dict[Source, int] = {}
@@ -134,10 +136,19 @@ class LiveMachine:
 
     def log_records(self, records: RecordBlock) -> None:
         """Process the next records of the slice log."""
-        layout = self.queue.log.layout
-        self.queue.add(records)
+        layout, values = self.queue.log.layout, records.values()
+        if self._takeovers.has_takeover(values, 0 if layout is None else layout.heartbeat_ms):
+            self._refetch_unsampled()
+
+        self.queue.add(records.offsets.tolist(), values)
         self.selection.is_applied &= self.queue.log.layout is layout
         self._advance()
+
+    def _refetch_unsampled(self) -> None:
+        partitions = self.queue.partitions
+        for source in self.buffers:
+            if source != CONTROL:
+                self.buffers.refetch(source, partitions.ends.item(partitions.numbers[source]))
 
     def records(self, source: Source, records: RecordBlock) -> None:
         """Process the next records of an event partition or of `CONTROL`."""

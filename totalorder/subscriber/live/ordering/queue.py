@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from totalorder.kafka.block import Ints, RecordBlock
+from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.sequencer.wire.slices.log import SliceLog
 from totalorder.sequencer.wire.slices.merging import LogRecord, merge_foreign
@@ -102,9 +102,9 @@ class SliceQueue:
         """Note that nothing has been stamped yet, and that the log is being read from its very first record."""
         self.is_located, self.landmarks_g = True, 0
 
-    def add(self, records: RecordBlock) -> None:
+    def add(self, offsets: Sequence[int], values: Sequence[bytes | None]) -> None:
         """Process the next records of the slice log."""
-        listed = list(zip(records.offsets.tolist(), records.values(), strict=True))
+        listed = list(zip(offsets, values, strict=True))
         if self.knows_own and self.log.layout is not None and len(listed) >= _FEW_RECORDS:
             listed = listed[self._add_merged(listed) :]
         self.knows_own = False
