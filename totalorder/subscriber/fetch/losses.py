@@ -14,12 +14,21 @@ READER_SKIP_REMEDY = (
     'on_lost="skip" (--on-lost skip) continues and reports each loss in order; start="earliest" starts after the loss'
 )
 """The remedy for a Reader."""
+_INTACT_REMEDY = (
+    'on_lost="skip" (--on-lost skip) continues from the same position with every intact event, and reports each '
+    "loss in order, unless min_subscriptions = 2"
+)
 
 
-def not_skipped(loss: DeliverLost, loss_remedy: str) -> EventsLost:
-    """Return the error for a loss. `loss_remedy` explains how to continue without the events."""
+def not_skipped(loss: DeliverLost, loss_remedy: str, *, is_in_gap: bool = False) -> EventsLost:
+    """Return the error for a loss. `loss_remedy` explains how to continue without deleted events.
+
+    With `is_in_gap`, the record is missing from within its log, which retention does not explain.
+    """
     if loss.cause is not None:
         return _damaged(loss)
+    if is_in_gap and loss.n and loss.found != GONE:
+        return _missing_from_within(loss)
 
     source, remedy = loss.source, "Increase the retention of the topic"
     what = (
@@ -36,17 +45,22 @@ def not_skipped(loss: DeliverLost, loss_remedy: str) -> EventsLost:
     return EventsLost(what, remedy=f"{remedy}. {loss_remedy}")
 
 
+def _missing_from_within(loss: DeliverLost) -> EventsLost:
+    """A repair pads a truncated log before the grants record it, so a subscriber may find the gap first."""
+    return EventsLost(
+        f"Event lost: {record_label(loss.source, loss.begin)} of topic {loss.topic!r} is stamped (g {loss.g}, "
+        f"n {loss.n}), but Kafka no longer has it: it is missing from within the log",
+        remedy=f"Check whether the log was truncated, or the topic used to be compacted. {_INTACT_REMEDY}",
+    )
+
+
 def _damaged(loss: DeliverLost) -> EventsLost:
     where = record_label(loss.source, loss.begin) + (f" to {loss.end - 1}" if loss.end > loss.begin + 1 else "")
-    remedy = (
-        'on_lost="skip" (--on-lost skip) continues from the same position with every intact event, and reports each '
-        "loss in order, unless min_subscriptions = 2"
-    )
     if loss.cause == "truncated":
-        return EventsLost(f"Events lost: {where} (g {loss.g}): the log was truncated", remedy=remedy)
+        return EventsLost(f"Events lost: {where} (g {loss.g}): the log was truncated", remedy=_INTACT_REMEDY)
     return EventsLost(
         f"Events lost: {where} (g {loss.g}): the record batch is corrupt",
-        remedy=f"Until the loss is accepted, another replica may serve an intact copy. Otherwise, {remedy}",
+        remedy=f"Until the loss is accepted, another replica may serve an intact copy. Otherwise, {_INTACT_REMEDY}",
     )
 
 

@@ -29,6 +29,8 @@ class ReadyQueue:
         """The origin of the events' positions. None before the first grant, or if the domain has no positions."""
         self.handled: Mapping[Source, int] = {}
         """The offsets below which a consumer group has handled the events. A loss among those blocks nothing."""
+        self._gaps: dict[Source, range] = {}
+        """For each partition, the offsets that span all records which are lost from within its log."""
         self._items: deque[Deliveries | DeliverLost] = deque()
         self._count = self._bytes = 0
         self._at = 0
@@ -67,7 +69,12 @@ class ReadyQueue:
     def check_next(self) -> None:
         """Raise EventsLost if the next item is a loss that may not be skipped. The loss stays in the queue."""
         if self._items and isinstance(loss := self._items[0], DeliverLost) and self._blocks(loss):
-            raise not_skipped(loss, self._loss_remedy)
+            raise not_skipped(loss, self._loss_remedy, is_in_gap=loss.begin in self._gaps.get(loss.source, ()))
+
+    def note_gap(self, source: Source, begin: int, end: int) -> None:
+        """Record that the missing records of `begin:end` were not deleted from the start of their log."""
+        known = self._gaps.get(source, range(begin, end))
+        self._gaps[source] = range(min(begin, known.start), max(end, known.stop))
 
     def clear(self) -> None:
         """Discard all items."""

@@ -226,4 +226,6 @@ class StampedSession(FetchListener, Generic[M]):
 
     def take_removed(self, source: Source, end: int, /, *, is_compacted: bool) -> None:
         """See FetchListener."""
+        if not is_compacted and (missing := self._machine.missing) is not None:
+            self.ready.note_gap(source, missing.offset, end)
         self._apply(self._machine.removed(source, end, is_compacted=is_compacted))

@@ -3,6 +3,7 @@
 import pytest
 from sim.damage import DamagedDomain
 from sim.receipts import receipts_of
+from sim.samplers import sample_as_standby
 
 from totalorder.errors import Contradiction, EventsLost
 from totalorder.subscriber import Lost
@@ -101,6 +102,39 @@ def test_records_that_vanished_before_the_job_saw_them_are_never_delivered(domai
 
     with subscribe(domain, on_lost=on_lost) as subscriber:
         assert [event.timestamp_ms for event in drain(subscriber)] == [2, 2]
+
+
+@pytest.mark.parametrize("has_standby", [False, True], ids=["a pause in the slice log", "a standby"])
+def test_a_live_reader_discards_what_it_had_read_ahead_of_a_truncation(domain, has_standby):
+    with domain.reader("a", max_buffered=1, on_lost="skip") as reader:
+        assert drain(reader) == []
+        domain.running = domain.sampling = False
+        if has_standby:
+            domain.write("c", "sampled by the standby")
+            sample_as_standby(domain.sequencer)
+
+        # The full buffer pauses the partition, so no fetch reports the truncation.
+        domain.write("a", "vanished")
+        assert reader.poll(0.2 if has_standby else 3) is None
+        domain.truncate(domain.at("a"), 0)
+        domain.write("a", "new")
+        domain.sampling = True
+        assert reader.poll(5).value == b"new"
+
+
+@BOTH_MODES
+def test_padding_that_is_read_before_the_repair_is_recorded_is_not_blamed_on_retention(domain, live):
+    write(domain, 3)
+    damage = domain.truncate(domain.at("a"), 1)
+    domain.kafka.skip(domain.at("a")._replace(topic_id=""), damage.end - 1)
+    with domain.reader("a", live=live) as reader:
+        assert reader.poll(5).offset == 0
+        with pytest.raises(EventsLost, match=r"a\[0\]@1 .* missing from within") as caught:
+            reader.poll(5)
+
+    assert "truncated" in caught.value.remedy
+    assert 'on_lost="skip"' in caught.value.remedy
+    assert "start=" not in caught.value.remedy
 
 
 def test_a_repair_applies_to_a_range_that_ends_before_it(domain):
