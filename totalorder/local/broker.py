@@ -14,6 +14,7 @@ import tempfile
 import threading
 import time
 import uuid
+import weakref
 from base64 import urlsafe_b64encode
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -37,7 +38,7 @@ _TAIL_LINES = 25
 # Kafka logs several hundred settings at start-up, one per line. They would crowd everything else out of the log tail.
 _SETTING = re.compile(r"\t[\w.]+ = ")
 _FULL_BYTES = 1 << 20
-# These are below the system's ephemeral port range, so a free port stays free across a restart.
+# These are below the system's ephemeral port range, so no outgoing connection takes one.
 _FREE_PORTS = range(20_000, 30_000)
 _PORT_TRIES = 200
 _START_TRIES = 3
@@ -123,6 +124,8 @@ class LocalBroker:
         self._start_timeout_s = start_timeout_s
         self._guard: subprocess.Popen[bytes] | None = None
         self._pid: int | None = None
+        self._reserved: dict[int, socket.socket] = {}
+        weakref.finalize(self, _release, self._reserved)
         # A cluster sets these: a directory to delete if the owner dies, and a signal to abandon `start`.
         self._orphan_dir: Path | None = None
         self._cancelled = threading.Event()
@@ -281,6 +284,20 @@ class LocalBroker:
             self._port = free_port(besides=self._controller_port)
         if self._controller_port is None:
             self._controller_port = free_port(besides=self._port)
+        self._reserve(self._port)
+        self._reserve(self._controller_port)
+
+    def _reserve(self, port: int) -> int:
+        """Keeps `free_port` from choosing a port, in any process, while the broker is starting or stopped. Returns it.
+
+        Linux lets Kafka listen beside a socket that is only bound, if both set SO_REUSEADDR. Other systems do not.
+        """
+        if sys.platform == "linux" and port not in self._reserved:
+            self._reserved[port] = holder = socket.socket()
+            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            with contextlib.suppress(OSError):  # Another server was faster, which the broker's start reports.
+                holder.bind((HOST, port))
+        return port
 
     def _own_settings(self) -> dict[str, str]:
         controller = f"{HOST}:{self._controller_port}"
@@ -380,9 +397,16 @@ class LocalBroker:
         guard.stdout.close()
 
     def _discard(self) -> None:
+        _release(self._reserved)
         if self._given_data_dir is None and self._data_dir is not None:
             shutil.rmtree(self._data_dir, ignore_errors=True)
             self._data_dir = None
+
+
+def _release(reserved: dict[int, socket.socket]) -> None:
+    while reserved:
+        _, holder = reserved.popitem()
+        holder.close()
 
 
 def _new_cluster_id() -> str:
@@ -430,19 +454,22 @@ def _check_free(port: int) -> None:
 
 
 def free_port(*, besides: int | None = None) -> int:
-    """Returns a local port that is free now."""
+    """Returns a local port that is free now, and that no stopped `LocalBroker` needs for its restart."""
     for _ in range(_PORT_TRIES):
         port = random.choice(_FREE_PORTS)
-        if port != besides and is_port_free(port):
+        if port != besides and _can_bind(port, reuses=False):
             return port
     raise EnvironmentProblem(f"No free port found in {_FREE_PORTS}", remedy="Specify a port.")
 
 
 def is_port_free(port: int) -> bool:
     """Returns whether a server could listen on this local port now."""
+    return _can_bind(port, reuses=True)  # Kafka reuses addresses too, so a connection in TIME_WAIT does not block it.
+
+
+def _can_bind(port: int, *, reuses: bool) -> bool:
     with socket.socket() as probe:
-        # Kafka sets this too, so a connection in TIME_WAIT does not block the port.
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuses)
         try:
             probe.bind((HOST, port))
         except OSError:

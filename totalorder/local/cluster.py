@@ -250,6 +250,7 @@ class LocalCluster:
                 start_timeout_s=self._start_timeout_s,
             )
             node._orphan_dir = self.data_dir if self._given_data_dir is None else None
+            node._reserve(client)  # In a secure cluster, this is not the node's own `port`.
             self._nodes.append(node)
         self._client_ports = clients
 
@@ -343,6 +344,8 @@ class LocalCluster:
             time.sleep(_POLL_S)
 
     def _discard(self) -> None:
+        for node in self._nodes:
+            node._discard()
         if self._given_data_dir is None and self._data_dir is not None:
             shutil.rmtree(self._data_dir, ignore_errors=True)
         self._data_dir, self._nodes = None, []

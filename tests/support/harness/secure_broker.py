@@ -7,7 +7,7 @@ from kafka.admin import UserScramCredentialUpsertion
 from waiting import wait_until
 
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.local.broker import HOST, LocalBroker, is_port_free
+from totalorder.local.broker import HOST, LocalBroker, free_port
 from totalorder.local.java import find_java
 
 USER, PASSWORD = "alice", "it's; 1=\\ one"
@@ -53,8 +53,8 @@ class SecureBroker(LocalBroker):
 
     def _write_settings(self) -> None:
         self._make_certificate()
-        more = [port for port in range(self.port + 1, self.port + 50) if is_port_free(port)][:3]
-        self.login, self.tls, self.both = (f"{HOST}:{port}" for port in more)
+        if not self.login:
+            self.login, self.tls, self.both = (f"{HOST}:{self._reserve(free_port())}" for _ in range(3))
         listeners = f"LOGIN://{self.login},TLS://{self.tls},BOTH://{self.both}"
         protocols = {"CONTROLLER": "PLAINTEXT", "PLAINTEXT": "PLAINTEXT"}
         protocols |= {"LOGIN": "SASL_PLAINTEXT", "TLS": "SSL", "BOTH": "SASL_SSL"}

@@ -11,7 +11,7 @@ from managed.identity import AUDIENCE
 from waiting import wait_until
 
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.local.broker import HOST, LocalBroker, is_port_free
+from totalorder.local.broker import HOST, LocalBroker, free_port
 from totalorder.local.jars import jar_paths
 from totalorder.local.java import find_java
 
@@ -95,8 +95,8 @@ class ManagedBroker(LocalBroker):
             self.create(options["--topic"][0], int(options["--partitions"][0]), **configs)
 
     def _own_settings(self):
-        ports = [port for port in range(self.port + 1, self.port + 50) if port != self._controller_port]
-        self.login, self.oidc, self.iam = [f"{HOST}:{port}" for port in ports if is_port_free(port)][:3]
+        if not self.login:
+            self.login, self.oidc, self.iam = (f"{HOST}:{self._reserve(free_port())}" for _ in range(3))
         own, more = super()._own_settings(), f",LOGIN://{self.login},OIDC://{self.oidc},IAM://{self.iam}"
         passwords = f"""{_PLAIN} {" ".join(f'user_{user}="{PASSWORD}"' for user in USERS)};"""
         tokens = f'{_OAUTH}LoginModule required unsecuredLoginStringClaim_sub="unused";'

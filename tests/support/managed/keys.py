@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from totalorder.local.broker import HOST, LocalBroker, is_port_free
+from totalorder.local.broker import HOST, LocalBroker, free_port
 
 PASSWORD = "key-pass"
 
@@ -109,8 +109,7 @@ class MutualTlsBroker(LocalBroker):
         self._keys = keys
 
     def _own_settings(self):
-        ports = (port for port in range(self.port + 1, self.port + 50) if port != self._controller_port)
-        self.tls = f"{HOST}:{next(filter(is_port_free, ports))}"
+        self.tls = self.tls or f"{HOST}:{self._reserve(free_port())}"
         own = super()._own_settings()
         return own | {
             **{name: f"{own[name]},SSL://{self.tls}" for name in ("listeners", "advertised.listeners")},

@@ -13,7 +13,7 @@ from waiting import is_alive, wait_until
 
 from totalorder.errors import BrokerUnavailable, EnvironmentProblem, Error, SettingsError
 from totalorder.kafka.kafka_python import clients as kafka_clients
-from totalorder.local.broker import HOST, LocalBroker, _new_cluster_id
+from totalorder.local.broker import HOST, LocalBroker, _new_cluster_id, free_port, is_port_free
 
 pytestmark = pytest.mark.broker
 
@@ -97,6 +97,16 @@ def test_background_command_prints_its_address_and_stops_on_a_signal(sent: signa
         process.wait()
     assert (process.returncode, complaints) == (0, "")
     assert not Path(said["data_dir"]).exists()
+
+
+@pytest.mark.slow
+def test_the_ports_of_a_stopped_broker_are_not_chosen_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalBroker() as broker:
+        broker.kill()
+        monkeypatch.setattr("totalorder.local.broker._FREE_PORTS", [broker.port, broker._controller_port])
+        with pytest.raises(EnvironmentProblem, match="No free port"):
+            free_port()
+        assert is_port_free(broker.port), "the broker itself can listen there again"
 
 
 def test_port_in_use_is_named() -> None:
