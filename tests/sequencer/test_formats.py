@@ -206,6 +206,23 @@ def test_receipts_are_read_by_the_page() -> None:
         assert plain(read_receipts(value(vector))) == vector["content"]
 
 
+def test_parked_events_and_their_notes_are_read_by_the_page() -> None:
+    announcement, parked, claim, done = vectors("parked")
+    assert (announcement["topic"], announcement["key"]) == ("shop.positions", f"/parked/{parked['topic']}")
+    assert value(announcement) == b"{}"
+
+    about = parked["content"]
+    assert parked["key"] == "{id}/{kafka_topic}/{topic_id}/{partition}/{offset}".format_map(about)
+    assert list(parked["headers"]) == ["trace", "totalorder.key", "totalorder.parked"]
+    assert (about["v"], about["null_value"], about["null_headers"]) == (dead_letter.VERSION, False, [0])
+
+    digest = blake2b(blake2b(headers(parked)["totalorder.key"], 8) + blake2b(value(parked), 8), 8).hex()
+    key = "/replayed/orders/{kafka_topic}/{partition}/{offset}/{timestamp_ms}/".format_map(about) + digest
+    assert claim["key"] == done["key"] == key
+    assert value(claim) == b'{"v":1,"partition":0,"offset":1,"published":false}'
+    assert value(done) == b'{"v":1,"partition":0,"offset":1,"published":true}'
+
+
 def test_state_is_read_by_the_page() -> None:
     found = {vector["name"]: read_state(value(vector)) for vector in vectors("state")}
     hot, cold = found["hot, shard 1"], found["cold, shard 1"]

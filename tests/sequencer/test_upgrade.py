@@ -141,7 +141,7 @@ def is_read(folder: str, *names: str) -> bool:
 def test_current_formats_have_stored_fixtures() -> None:
     """After changing a format version, run: make vectors ARGS="--keep NAME"."""
     assert any(is_read(folder, *VERSIONS) and (KEPT / folder / "domain.tar.xz").exists() for folder in FILES)
-    assert READ.keys() == VERSIONS.keys() == made().keys() - {"history"}
+    assert READ.keys() == VERSIONS.keys() == made().keys() - {"history", "parked"}
 
 
 def contains(found: Any, kept: Any) -> bool:
