@@ -1,11 +1,13 @@
-"""Fixtures: the shared Spark session, jobs without snapshots, and both of the subscriber's Kafka clients."""
+"""Fixtures: the shared Spark session, a database, jobs without snapshots, and the subscriber's Kafka clients."""
 
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import cast
 
 import pytest
+from harness.postgres import NotFound, Server, postgres_server
 from harness.spark_process import SequencerProcess
 from harness.spark_shared import shared_session
 from pyspark.sql import SparkSession
@@ -19,6 +21,17 @@ from totalorder.streaming.driver import snapshots
 def spark() -> SparkSession:
     """The run's shared session. Tests must leave it running."""
     return shared_session()
+
+
+@pytest.fixture
+def database() -> Iterator[Server]:
+    """A PostgreSQL server of the test's own."""
+    with ExitStack() as stack:
+        try:
+            server = stack.enter_context(postgres_server())
+        except NotFound as missing:
+            pytest.skip(str(missing))
+        yield server
 
 
 @pytest.fixture

@@ -15,7 +15,6 @@ import psycopg
 import pytest
 import sqlalchemy
 from harness.bank import BAD_EVENT, BOUND_S, Bank
-from harness.postgres import NotFound, postgres_server
 from harness.thread_sequencer import ThreadSequencer
 from waiting import wait_until
 
@@ -33,16 +32,6 @@ def bank(broker, new_topic, unique_name, tmp_path):
     job.publishes_cuts = True
     with job, clients.producer(job.servers) as producer:
         yield Bank(job, producer, names, tmp_path)
-
-
-@pytest.fixture
-def database():
-    with ExitStack() as stack:
-        try:
-            server = stack.enter_context(postgres_server())
-        except NotFound as missing:
-            pytest.skip(str(missing))
-        yield server
 
 
 def transfer(server):

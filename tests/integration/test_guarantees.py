@@ -20,7 +20,6 @@ import pytest
 from fault_injection.participants import stopped
 from harness.live_service import PATIENT, TAUGHT, LiveService
 from harness.log_damage import replace_value
-from harness.postgres import NotFound, postgres_server
 from harness.spark_job import read_log, records
 from harness.spark_shared import settings_for
 from kafka import TopicPartition
@@ -128,15 +127,6 @@ def shop(shared_shop):
     if shared_shop.job is None:
         shared_shop.create_domain()
     return shared_shop
-
-
-@pytest.fixture
-def database():
-    try:
-        with postgres_server() as server:
-            yield server
-    except NotFound as missing:
-        pytest.skip(str(missing))
 
 
 # --- order ------------------------------------------------------------------------------------------------------------

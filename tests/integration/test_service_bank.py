@@ -15,7 +15,6 @@ from itertools import count
 import pytest
 import sqlalchemy
 from harness.bank import BOUND_S, COOKBOOK_BANK, Bank
-from harness.postgres import NotFound, postgres_server
 from harness.spark_shared import settings_for
 from waiting import wait_until
 
@@ -141,16 +140,6 @@ class Clients:
     def _count(self, counter, key):
         with self._counting:
             counter[key] += 1
-
-
-@pytest.fixture
-def database():
-    with ExitStack() as stack:
-        try:
-            server = stack.enter_context(postgres_server())
-        except NotFound as missing:
-            pytest.skip(str(missing))
-        yield server
 
 
 @pytest.fixture
