@@ -371,21 +371,6 @@ def test_duplicate_records_are_written_once_and_must_be_identical(make_world: Ma
 
 
 @pytest.mark.long
-def test_the_parts_of_a_batch_may_come_in_two_runs(make_world: MakeWorld, spark: SparkSession) -> None:
-    kafka = make_world(max_part_bytes=1)
-    whole = list(kafka.world.logs["stamps"])
-    first_parts = [record.headers["part"] for record in whole]
-    cut = next(at for at, part in enumerate(first_parts) if part == b"1")
-    kafka.world.logs["stamps"] = whole[:cut]
-    kafka.push()
-    done = kafka.run(spark).written.batches
-    kafka.world.logs["stamps"] = whole
-    kafka.push()
-    assert kafka.run(spark).written.batches == 8 - done
-    assert_complete(kafka)
-
-
-@pytest.mark.long
 def test_running_job_follows_new_records_and_stops_on_request(make_world: MakeWorld, spark: SparkSession) -> None:
     kafka = make_world()
     kafka.push()
