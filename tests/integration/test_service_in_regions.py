@@ -10,7 +10,10 @@ from fastapi.testclient import TestClient
 from harness.bank import BOUND_S, COOKBOOK_BANK
 from harness.thread_sequencer import ThreadSequencer
 from ordered_topics.shop import Running
+from services import running as ledger
+from services.databases import sql
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
+from waiting import wait_until
 
 import totalorder as to
 from totalorder.cli.app import main
@@ -21,7 +24,7 @@ from totalorder.local.broker import LocalBroker
 
 pytestmark = pytest.mark.broker
 REGIONS = ("eu", "us")
-TOPICS = ("deposits", "transfers", "bank.ordered", "bookings")
+TOPICS = ("deposits", "transfers", "bank.ordered", "bookings", "events", "tally.own", "tally.ordered")
 
 
 @pytest.fixture(scope="module")
@@ -140,3 +143,54 @@ def test_a_service_reads_a_federation_and_publishes_to_its_home(federation, tmp_
                 assert await service.get(Seat, 4) is None
 
     asyncio.run(serve(*map(replica_in, REGIONS)))
+
+
+def test_replicas_are_compared_and_switched_across_regions(federation, tmp_path, capsys):
+    """Each region has a replica that reads its export. A third one subscribes to the federation."""
+
+    def start(replica, **where):
+        options = {"models": ledger.Base, "create_tables": True, "own_topic": "tally.own", "rules": 2}
+        service = to.Service(
+            "tally", database=f"sqlite:///{tmp_path}/{replica}.db", replica=replica, **options, **where
+        )
+        service.on("events")(ledger.deposit)
+        return stack.enter_context(ledger.running(service))
+
+    def start_region(site):
+        servers, export_id = site.bootstrap_servers, f"tally-{site.name}"
+        settings = ExportSettings(
+            id=export_id,
+            topics=("events", "tally.own"),
+            to="tally.ordered",
+            federation=federation,
+            home=site.name,
+            bootstrap_servers=servers,
+            start_timeout_s=BOUND_S,
+        )
+        running = Running(Export(settings, "earliest"))
+        stack.callback(running.join)
+        stack.callback(running.export.stop)
+        return start(site.name, domain=site.domain, bootstrap_servers=servers, export=export_id, topics=[settings.to])
+
+    def command(verb, *flags):
+        with pytest.raises(SystemExit) as end:
+            main(["service", verb, "tally", "--topic=tally.own", f"--federation={federation}", *flags])
+        return end.value.code, "".join(capsys.readouterr())
+
+    with ExitStack() as stack:
+        services = [start_region(site) for site in to.Federation.load(federation).sites]
+        services.append(start("direct", federation=federation, home="us"))
+        wait_until(lambda: all(service.ready for service in services), "the replicas run", bound_s=BOUND_S)
+        for service in services:
+            asyncio.run(service.submit("events", {"to": "ann", "amount": 1}, timeout_s=BOUND_S))
+
+        code, output = command("switch", "--to=2", "--home=us")
+        assert code == 0
+        assert "The rules 2 are in force on tally.direct, tally.eu, tally.us." in output
+        assert command("compare")[0] == 0
+
+        sql(f"sqlite:///{tmp_path}/us.db", "UPDATE accounts SET balance = 4")
+        code, output = command("compare")
+        assert code == 1
+        assert "accounts (name=ann): tally.direct = tally.eu ≠ tally.us" in output
+        assert "Wrong topic" in command("compare", "--topic=tally.ordered")[1]

@@ -43,6 +43,7 @@ COMMANDS = (
     "publish",
     "subscribe",
     "parked",
+    "service",
     "read",
     "export",
     "cdc",

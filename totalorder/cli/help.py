@@ -26,7 +26,7 @@ COMMAND_GROUPS = {
         "Publish and receive events": "publish subscribe read parked",
         "Run a domain": "check sequence sample status inspect",
         "Connect other systems": "export cdc relay edge sites",
-        "Maintain a domain": "topics subscriptions control-key trim recover reshard upgrade",
+        "Maintain a domain": "topics subscriptions service control-key trim recover reshard upgrade",
         "Audit and measure": "lineage trace audit sql catalog bench",
     },
     "bench": {

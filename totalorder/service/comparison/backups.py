@@ -1,0 +1,57 @@
+"""What `totalorder service check-backup` does. It finds the mistakes that a replica's start does not refuse."""
+
+from pathlib import Path
+from typing import Any
+
+from sqlalchemy import inspect
+from sqlalchemy.exc import SQLAlchemyError
+
+from totalorder.errors import SettingsError, StateError, StoreUnavailable
+from totalorder.service.comparison.channel import open_channel
+from totalorder.service.settings import Settings
+from totalorder.service.worker.database import Database
+from totalorder.subscriber.event import describe_error
+
+_WHOLE = "Copy a replica's whole database, with the tables totalorder_*"
+
+
+def check_backup(name: str, topic: str, url: str, replica: str, **where: Any) -> str:
+    """Return the subscriber id whose position a restored database has. Raises Error unless `replica` can start on it.
+
+    `where` has arguments of `open_channel`. Nothing is changed or published.
+    """
+    unused: dict[str, Any] = {"batch_size": 1, "keep_requests_s": 1, "max_waiting": 1, "collector": None}
+    settings = Settings(name=name, replica=replica, options={"domain": where.get("domain") or "federation"}, **unused)
+    with open_channel(name, topic, **where) as channel:
+        in_use = channel.replicas
+
+    source = _source_of(Database(url, settings, [], create_tables=False), name)
+    if settings.id in (*in_use, source):
+        what = f"Name is in use: a worker of {settings.id!r} would be a standby of that replica, on another database"
+        raise StateError(what, remedy=f"Choose a new name. The service has {', '.join(in_use)}")
+    return source
+
+
+def _source_of(database: Database, name: str) -> str:
+    engine = database.engine
+    if engine.dialect.name == "sqlite" and not Path(engine.url.database or "").is_file():
+        raise SettingsError("--database names no existing file", remedy="Restore the backup first")
+    try:
+        with engine.connect() as connection:
+            ids = sorted({replica for _, replica in database.replicas(connection)})
+            own = database.own.requests.name, database.own.counters.name
+            missing = [table for table in own if not inspect(connection).has_table(table)]
+    except (SQLAlchemyError, OSError) as error:
+        what = f"The database cannot be read: {describe_error(getattr(error, 'orig', error))}"
+        raise StoreUnavailable(what, remedy="Check --database") from None
+    finally:
+        engine.dispose()
+
+    if not ids:
+        raise StateError(f"Not a backup of {name!r}: the database has no position of that service", remedy=_WHOLE)
+    if len(ids) > 1:
+        what = f"Ambiguous backup: the database has the positions of {' and '.join(ids)}"
+        raise StateError(what, remedy="In the copy, delete the row of totalorder_positions that is not in use")
+    if missing:
+        raise StateError(f"Backup is incomplete: it lacks {' and '.join(missing)}", remedy=_WHOLE)
+    return ids[0]
