@@ -11,6 +11,7 @@ The encoder uses nanoarrow, because pyarrow would add 35 MB to each subscriber (
 `receipts_decoder`.
 """
 
+import base64
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -26,6 +27,7 @@ from nanoarrow.ipc import StreamWriter
 
 from totalorder.sequencer.wire.arrays import check_within, differences, numbered, sorted_order
 from totalorder.sequencer.wire.limits import (
+    MAX_CODE_VERSION_CHARS,
     MAX_COUNT,
     MAX_PART_BYTES,
     MAX_PARTITION_NUMBER,
@@ -69,6 +71,10 @@ RUNS = ("outcome", "attempts", "error")
 """The directory's keys that have runs of equal values."""
 MAX_ATTEMPTS = 2**31 - 1
 MAX_ERROR_CHARS = 200
+LABELS = ("replica_of", "code_version")
+"""The directory's keys that have the subscriber's options of these names, if it has set them."""
+DIGESTS = ("digest", "digest_sum")
+MAX_DIGEST = 2**32 - 1
 NO_DIGEST = -1
 _FIELDS = {name: na.Schema(na.Type[kind.upper()], nullable=False) for name, kind in COLUMNS.items()}
 _SCHEMA = na.c_schema(na.struct(_FIELDS, nullable=False))
@@ -135,6 +141,11 @@ class Receipts:
         inferred: Whether this process only found that a previous one had finished the event. `delivered_ms` is when it
             did. `redelivered` is then set for earlier releases, whose audits would otherwise see an untagged repeat.
         before_grant: Whether the event precedes the grant of its topic, as with `initial="earliest"`.
+        replica_of: The service of which the id is a replica.
+        code_version: The version of the application, in its own words.
+        digest: A service's digest of the event's outcome, result and changed values, or NO_DIGEST. Unlike the other
+            columns, this one and the next stay empty if they are given empty.
+        digest_sum: The sum of the replica's digests through this event, modulo 2**32, or NO_DIGEST.
     """
 
     domain: str
@@ -162,6 +173,10 @@ class Receipts:
     out_of_order: npt.NDArray[np.bool_] = field(default_factory=_no_flags)
     inferred: npt.NDArray[np.bool_] = field(default_factory=_no_flags)
     before_grant: npt.NDArray[np.bool_] = field(default_factory=_no_flags)
+    replica_of: str | None = None
+    code_version: str | None = None
+    digest: Ints = field(default_factory=_no_numbers)
+    digest_sum: Ints = field(default_factory=_no_numbers)
 
     def __len__(self) -> int:
         return len(self.sequence)
@@ -176,7 +191,7 @@ class Receipts:
         if not all(map(_is_source, self.sources)) or not all(map(valid_topic, kafka_topics)):
             raise ValueError("a source is not a valid event partition")
         self._fill_optional()
-        if any(getattr(self, name).shape != (len(self),) for name in _ALL_COLUMNS):
+        if any(getattr(self, name).shape != (len(self),) for name in self._columns):
             raise ValueError("the columns differ in length")
         if (self.compacted & ~self.lost).any():
             raise ValueError("an event is both compacted and delivered")
@@ -192,6 +207,11 @@ class Receipts:
         if (self.sequence[1:] <= self.sequence[:-1]).any() or (self.generation[1:] < self.generation[:-1]).any():
             raise ValueError("sequence does not increase, or generation decreases")
         self._check_outcomes()
+        self._check_replica()
+
+    @property
+    def _columns(self) -> tuple[str, ...]:
+        return (*_ALL_COLUMNS, *DIGESTS) if len(self.digest) or len(self.digest_sum) else _ALL_COLUMNS
 
     def _fill_optional(self) -> None:
         for name in (*FLAGS, *RUNS):
@@ -211,9 +231,20 @@ class Receipts:
             if (self.index[1:] <= self.index[:-1]).any() and len(np.unique(self.index)) < len(self):
                 raise ValueError("two deliveries have the same index")
 
+    def _check_replica(self) -> None:
+        if self.replica_of is not None and not valid_id(self.replica_of):
+            raise ValueError("replica_of is invalid")
+        if self.code_version is not None and not 0 < len(self.code_version) <= MAX_CODE_VERSION_CHARS:
+            raise ValueError("code_version is empty or too long")
+        if len(self.digest):
+            for name in DIGESTS:
+                check_within(name, getattr(self, name), NO_DIGEST, MAX_DIGEST)
+            if ((self.digest == NO_DIGEST) != (self.digest_sum == NO_DIGEST)).any():
+                raise ValueError("a row has only one of digest and digest_sum")
+
     def select(self, rows: npt.NDArray[np.bool_]) -> "Receipts":
         """Returns the rows that a mask selects."""
-        return replace(self, **{name: getattr(self, name)[rows] for name in _ALL_COLUMNS})
+        return replace(self, **{name: getattr(self, name)[rows] for name in self._columns})
 
 
 _ALL_COLUMNS = (*COLUMNS, *FLAGS, *RUNS, "index")
@@ -279,6 +310,9 @@ def _encode_rows(receipts: Receipts, start: int, end: int) -> bytes | None:
             directory[name] = np.packbits(flags, bitorder="little").tobytes().hex()
     if receipts.has_outcomes:
         directory |= _outcomes(receipts, rows)
+    directory |= {name: label for name in LABELS if (label := getattr(receipts, name)) is not None}
+    if len(receipts.digest):
+        directory |= _digests(receipts.digest[rows], receipts.digest_sum[rows])
     described = json.dumps(directory, separators=(",", ":")).encode()
     raw = _stream(columns, end - start, described)
     if len(raw) > MAX_RAW_RECEIPTS_BYTES or not affordable(described):
@@ -298,6 +332,17 @@ def _outcomes(receipts: Receipts, rows: slice) -> dict[str, object]:
     if receipts.index is not receipts.sequence and (shift := receipts.index[rows] - receipts.sequence[rows]).any():
         found["index_shift"] = _runs(shift)
     return found
+
+
+def _digests(digests: Ints, sums: Ints) -> dict[str, object]:
+    """Returns the directory's keys for the digests. The base is the part of a sum that the record's digests lack."""
+    is_known = digests != NO_DIGEST
+    if not is_known.any():
+        return {}
+    known = digests[is_known]
+    bases = sums.copy()
+    bases[is_known] = (sums[is_known] - np.cumsum(known)) & MAX_DIGEST
+    return {"digests": base64.b64encode(known.astype("<u4").tobytes()).decode(), "digest_base": _runs(bases)}
 
 
 def _runs(values: Ints) -> list[int]:

@@ -1,5 +1,6 @@
 """Decodes receipts (see receipts.py). They are untrusted input, because every subscriber can write them."""
 
+import base64
 import struct
 from collections.abc import Mapping
 from typing import Any
@@ -9,13 +10,17 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from totalorder.errors import SettingsError, WireError
+from totalorder.sequencer.wire.arrays import check_within
 from totalorder.sequencer.wire.limits import MAX_RAW_RECEIPTS_BYTES, MAX_RECEIPTS_PER_RECORD
 from totalorder.sequencer.wire.receipts import (
     BEFORE_GRANT_VERSION,
     COLUMNS,
     FLAGS,
     KIND,
+    LABELS,
+    MAX_DIGEST,
     METADATA,
+    NO_DIGEST,
     RUNS,
     VERSION,
     Ints,
@@ -128,6 +133,9 @@ def _decode_rows(record: pa.RecordBatch, directory: Any) -> Receipts:
     optional |= {name: _expanded(directory[name], count) for name in RUNS if name in directory}
     if "index_shift" in directory:
         optional["index"] = sequence + _expanded(directory["index_shift"], count)
+    optional |= {name: text(directory[name]) for name in LABELS if name in directory}
+    if "digests" in directory:
+        optional |= _digests(text(directory["digests"]), _expanded(directory["digest_base"], count))
     if type(errors := directory.get("errors", [])) is not list:
         raise ValueError("errors is not a list")
 
@@ -161,6 +169,20 @@ def _expanded(runs: Any, count: int) -> Ints:
     if min(lengths) < 1 or sum(lengths) != count:
         raise ValueError(f"runs do not cover the {count} rows")
     return np.array(values, np.int64).repeat(lengths)
+
+
+def _digests(encoded: str, bases: Ints) -> dict[str, Ints]:
+    """Reverses `receipts._digests`."""
+    check_within("digest_base", bases, NO_DIGEST, MAX_DIGEST)
+    known = np.frombuffer(base64.b64decode(encoded, validate=True), "<u4").astype(np.int64)
+    is_known = bases != NO_DIGEST
+    if len(known) != np.count_nonzero(is_known):
+        raise ValueError(f"{len(known)} digests for {np.count_nonzero(is_known)} rows with a base")
+
+    digests, sums = bases.copy(), bases.copy()
+    digests[is_known] = known
+    sums[is_known] = (bases[is_known] + np.cumsum(known)) & MAX_DIGEST
+    return {"digest": digests, "digest_sum": sums}
 
 
 def _flags(bits: str, count: int) -> npt.NDArray[np.bool_]:

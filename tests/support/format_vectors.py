@@ -25,6 +25,7 @@ from builders.deliveries import Deliver
 from builders.delivery_input import one_event, plain
 from builders.slices import key_value, layout_of, sample_value
 from models.formats_reader import unframed
+from parked_vectors import parked_vectors
 
 from totalorder.sequencer import snapshot, state
 from totalorder.sequencer.batch import Batch, Row
@@ -57,7 +58,7 @@ from totalorder.sequencer.wire.control import (
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
 from totalorder.sequencer.wire.names import stamps_partition
 from totalorder.sequencer.wire.position import Progress, SavedPosition, StampsMark, encode_saved
-from totalorder.sequencer.wire.receipts import FLAGS, Receipts, encode_receipts
+from totalorder.sequencer.wire.receipts import DIGESTS, FLAGS, LABELS, Receipts, encode_receipts
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.slices import records as slices
 from totalorder.sequencer.wire.slices.log import Slice, SliceLog
@@ -327,7 +328,10 @@ def receipts_content(found: Receipts) -> Vector:
         if found.has_outcomes:
             rows[-1] |= {name: getattr(found, name)[at].item() for name in (*_OUTCOME_NUMBERS, *FLAGS)}
             rows[-1]["error"] = found.errors[found.error[at]]
-    return {**{name: getattr(found, name) for name in ("domain", "id", "nonce")}, "rows": rows}
+        if len(found.digest):
+            rows[-1] |= {name: getattr(found, name)[at].item() for name in DIGESTS}
+    head = {name: getattr(found, name) for name in ("domain", "id", "nonce", *LABELS) if getattr(found, name)}
+    return {**head, "rows": rows}
 
 
 def receipts_of(content: Vector) -> Receipts:
@@ -345,8 +349,9 @@ def receipts_of(content: Vector) -> Receipts:
             "errors": errors,
             "error": np.array([errors.index(row["error"]) for row in rows]),
         }
+    columns |= {name: np.array([row[name] for row in rows]) for name in DIGESTS if name in rows[0]}
     return Receipts(
-        **{name: content[name] for name in ("domain", "id", "nonce")},
+        **{name: content[name] for name in ("domain", "id", "nonce", *LABELS) if name in content},
         topics=topics,
         sources=sources,
         topic=np.array([topics.index(row["topic"]) for row in rows], dtype=np.int64),
@@ -596,11 +601,19 @@ def receipts_vectors() -> list[Vector]:
         with_outcome(10, outcome=6, attempts=0),
         with_outcome(11, outcome=5),
     ]
+    digests = [
+        with_outcome(1, digest=7, digest_sum=2**32 - 2),
+        with_outcome(2, digest=2**32 - 1, digest_sum=2**32 - 3),
+        with_outcome(3, digest=5, digest_sum=2),
+        with_outcome(4, outcome=0, digest=-1, digest_sum=-1),
+        with_outcome(5, digest=0, digest_sum=900),
+    ]
     examples = {
         "one delivery": one,
         "several": several,
         "outcomes": {**head, "rows": outcomes},
         "before a grant": {**head, "rows": [with_outcome(number, before_grant=True) for number in (1, 2)]},
+        "a replica's digests": {**head, "replica_of": "ledger", "code_version": "1.4 été", "rows": digests},
     }
     found = []
     for name, content in examples.items():
@@ -747,6 +760,7 @@ def made() -> dict[str, list[Vector]]:
         "snapshots": snapshots_vectors(),
         "domain": domain_vectors(),
         "ends": ends_vectors(),
+        "parked": parked_vectors(),
         "history": history_vectors(),
     }
 

@@ -127,6 +127,11 @@ class Options:
         return self.changed("max_wait_ms", "max_buffered_events")
 
     @property
+    def receipt_labels(self) -> dict[str, str]:
+        """The given options that go into every receipt."""
+        return {name: getattr(self, name) for name in self.changed("replica_of", "code_version")}
+
+    @property
     def first_point(self) -> Any:
         """Where an id starts that has no position: `start`, or else `initial`."""
         return self.initial if self.start == "saved" else self.start

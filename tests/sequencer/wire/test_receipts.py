@@ -52,7 +52,14 @@ def journals(draw: st.DrawFn) -> Receipts:
         "inferred": ints(column(st.integers(0, 1))) == 0,
         "before_grant": np.full(count, draw(st.booleans())),
     }
+    has_digest = ints(column(st.integers(0, 3))) > 0
+    replica = {
+        "replica_of": "ledger",
+        "code_version": draw(names)[:100],
+        **{name: np.where(has_digest, column(st.integers(0, 2**32 - 1)), -1) for name in module.DIGESTS},
+    }
     return Receipts(
+        **(replica if draw(st.booleans()) else {}),
         **(outcomes if draw(st.booleans()) else {}),
         domain="d.e-f",
         id=draw(st.sampled_from(["s", "a" * 128, "me@here:1"])),
@@ -75,7 +82,9 @@ def journals(draw: st.DrawFn) -> Receipts:
 
 def rows(receipts: Receipts) -> list[Row]:
     """Returns all fields of each delivery, with the names resolved."""
-    head = (receipts.domain, receipts.id, receipts.nonce, receipts.has_outcomes)
+    head = (receipts.domain, receipts.id, receipts.nonce, receipts.has_outcomes, receipts.replica_of)
+    head += (receipts.code_version,)
+    digests = (getattr(receipts, name).tolist() or [-1] * len(receipts) for name in module.DIGESTS)
     plain = ("generation", "sequence", "offset", "n", "g", "redelivered", "lost", "compacted", "delivered_ms")
     plain += ("index", "outcome", "attempts", "out_of_order", "inferred", "before_grant")
     return [
@@ -85,6 +94,7 @@ def rows(receipts: Receipts) -> list[Row]:
             receipts.source.tolist(),
             receipts.error.tolist(),
             *(getattr(receipts, name).tolist() for name in plain),
+            *digests,
             strict=True,
         )
     ]
@@ -354,11 +364,26 @@ def test_flags_of_compacted_events_must_fit_the_rows(flags: object) -> None:
         ({"index_shift": [3, -1]}, "index is out of range"),
         ({"index_shift": [3, BIG]}, "index is out of range"),
         ({"index_shift": [1, 2, 2, 0]}, "same index"),
+        ({"replica_of": "a b"}, "replica_of is invalid"),
+        ({"code_version": "x" * 101}, "too long"),
+        ({"code_version": 1}, "not text"),
+        ({"digests": "AAAAAA=="}, "digest_base"),
+        ({"digests": "AAAAAA==", "digest_base": [3, 0]}, "1 digests for 3 rows"),
+        ({"digests": "AAAAAA==", "digest_base": [2, -1, 1, 2**32]}, "digest_base is out of range"),
+        ({"digests": "AAAA", "digest_base": [2, -1, 1, 0]}, "multiple of element size"),
+        ({"digests": "?", "digest_base": [3, -1]}, "base64"),
     ],
 )
 def test_invalid_outcomes_are_refused(keys: dict[str, object], why: str) -> None:
     with pytest.raises(WireError, match=why):
         decode_receipts(forged(DIRECTORY | keys), dict(HEADERS))
+
+
+def test_a_digest_takes_little_more_than_its_four_bytes() -> None:
+    digests = np.random.default_rng(1).integers(0, 2**32, 10_000)
+    (plain,) = encode_receipts(some(10_000))
+    (record,) = encode_receipts(replace(some(10_000), digest=digests, digest_sum=(np.cumsum(digests) + 9) % 2**32))
+    assert len(record.value) < len(plain.value) + 45_000
 
 
 def test_ordinary_outcomes_share_one_entry() -> None:

@@ -4,6 +4,7 @@ It is written from that page alone, with plain integers and no optimization, to 
 trusts its input. Other tests cover the input that a reader must reject.
 """
 
+import base64
 import hashlib
 import hmac
 import json
@@ -307,7 +308,20 @@ def read_receipts(value: bytes) -> Object:
     if "outcome" in directory:
         columns |= _outcomes(directory, columns["sequence"])
     rows = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
-    return {**{name: directory[name] for name in ("domain", "id", "nonce")}, "rows": rows}
+    head = ("domain", "id", "nonce", "replica_of", "code_version")
+    return {**{name: directory[name] for name in head if name in directory}, "rows": rows}
+
+
+def _digests(encoded: str, bases: list[int]) -> Object:
+    known = struct.iter_unpack("<I", base64.b64decode(encoded))
+    columns: Object = {"digest": [], "digest_sum": []}
+    total = 0
+    for base in bases:
+        (digest,) = (-1,) if base == -1 else next(known)
+        total += max(digest, 0)
+        columns["digest"].append(digest)
+        columns["digest_sum"].append(-1 if base == -1 else (base + total) % 2**32)
+    return columns
 
 
 def _outcomes(directory: Object, sequence: list[int]) -> Object:
@@ -325,6 +339,7 @@ def _outcomes(directory: Object, sequence: list[int]) -> Object:
         "attempts": runs("attempts"),
         "error": [directory["errors"][at - 1] if at else "" for at in runs("error")],
         **{key: bits(key) for key in ("compacted", "out_of_order", "inferred", "before_grant")},
+        **(_digests(directory["digests"], runs("digest_base")) if "digests" in directory else {}),
     }
 
 

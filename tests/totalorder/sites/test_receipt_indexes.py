@@ -1,5 +1,7 @@
 """The delivery indexes in the receipts of a federation's subscriber, on which the audit `sites-gaps` relies."""
 
+from array import array
+
 from federations.network import Network, SimLinks
 
 import totalorder as to
@@ -26,3 +28,22 @@ def test_each_event_that_a_filter_drops_uses_up_an_index(monkeypatch):
 
     found = [decode_receipts(record.value, dict(record.headers)) for record in site.receipts]
     assert [pair for one in found for pair in zip(one.index, one.n, strict=True)] == [(n, n) for n in wanted]
+
+
+def test_receipts_name_the_service_and_carry_its_digests(monkeypatch):
+    network = Network(seed=3)
+    monkeypatch.setattr(consumer, "KafkaLinks", lambda _, *, live, **__: SimLinks(network, live=live))
+    FederationAdmin(network.federation, SimLinks(network), timeout_s=5).join(lambda site: None)
+    site = network.sites["eu"]
+
+    with to.Subscriber(["eu/a"], id="s", federation=network.federation, replica_of="ledger", code_version="1") as sub:
+        for number in range(1, 4):
+            site.publish("a")
+            event = sub.poll(60)
+            if number > 1:
+                sub._source.journal.note_digests([event.sequence], array("I", [7 * number]), before=7 * number - 7)
+            sub.ack(event)
+
+    found = [decode_receipts(record.value, dict(record.headers)) for record in site.receipts]
+    assert {(one.replica_of, one.code_version) for one in found} == {("ledger", "1")}
+    assert [total for one in found for total in one.digest_sum.tolist() or [-1] * len(one)] == [-1, 14, 21]

@@ -10,7 +10,7 @@ An event that a filter drops has no receipt, but uses up a delivery index, so th
 
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from itertools import chain, groupby, takewhile
@@ -20,7 +20,7 @@ import numpy as np
 
 from totalorder.errors import BrokerUnavailable, Error
 from totalorder.kafka.block import Ints
-from totalorder.sequencer.wire.receipts import Outcome, Receipts, encode_receipts
+from totalorder.sequencer.wire.receipts import DIGESTS, NO_DIGEST, Outcome, Receipts, encode_receipts
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import WireRecord
 from totalorder.sites.core.saved import Process
@@ -98,7 +98,7 @@ def _span_of(part: SitePart, indexes: Sequence[int]) -> _Span:
 class SiteReceipts:
     """Sends receipts in the background. A failed send is repeated.
 
-    `acknowledged` returns the number of the last acknowledged delivery.
+    `acknowledged` returns the number of the last acknowledged delivery. `labels` are as for `ReceiptLog`.
     """
 
     def __init__(
@@ -109,7 +109,9 @@ class SiteReceipts:
         process: Process,
         restart: int,
         acknowledged: Callable[[], int],
+        labels: Mapping[str, str] = {},
     ) -> None:
+        self._labels = labels
         self.journal, self._acknowledged = DeliveryJournal(time.time), acknowledged
         self._held: deque[_Span] = deque()
         """The deliveries whose outcomes are not final."""
@@ -262,6 +264,7 @@ class SiteReceipts:
             errors=errors,
             out_of_order=np.full(len(g), is_late),
             inferred=inferred,
+            **_digests_of(shared) | dict(self._labels),
         )
 
 
@@ -303,6 +306,18 @@ def _shared_outcomes(released: list[_Released]) -> list[tuple[dict[str, Any], In
     """Return the outcomes of consecutive spans that were released together, each with the spans' rows."""
     groups = (list(group) for _, group in groupby(released, lambda one: id(one.outcomes)))
     return [(some[0].outcomes, _ranges([one.row for one in some], [one.span.size for one in some])) for some in groups]
+
+
+def _digests_of(shared: list[tuple[dict[str, Any], Ints]]) -> dict[str, Any]:
+    """Return the columns of the digests, or none if no delivery has one."""
+    if not any("digest" in outcomes for outcomes, _ in shared):
+        return {}
+    return {
+        name: np.concatenate(
+            [one[name][rows] if name in one else np.full(len(rows), NO_DIGEST) for one, rows in shared]
+        )
+        for name in DIGESTS
+    }
 
 
 def _errors_of(shared: list[tuple[dict[str, Any], Ints]]) -> tuple[tuple[str, ...], Ints]:

@@ -4,7 +4,7 @@ The process still sends them to the receipts topic, in batches. If it is killed 
 """
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -13,7 +13,7 @@ import numpy as np
 from totalorder.errors import Error
 from totalorder.kafka.block import Ints
 from totalorder.kafka.transport import Record
-from totalorder.sequencer.wire.receipts import Receipts
+from totalorder.sequencer.wire.receipts import DIGESTS, LABELS, NO_DIGEST, Receipts
 from totalorder.sequencer.wire.safe_json import number, parse_json, text
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.rows import Row
@@ -37,10 +37,11 @@ _ENCODE = json.JSONEncoder(separators=(",", ":")).encode
 class CarriedReceipts:
     """The receipts that a process's position records carry."""
 
-    def __init__(self, nonce: str) -> None:
-        self._nonce = json.dumps(nonce)
+    def __init__(self, nonce: str, labels: Mapping[str, str] = {}) -> None:
+        self._process = _ENCODE({"nonce": nonce, **labels})[1:-1]
         self._rows: list[str] = []
         self._outcomes: list[str] = []
+        self._digests: list[list[int] | None] = []
         self._is_before_grant = False
 
     def add(self, span: Span, report: Report, granted_after_g: int) -> bool:
@@ -61,12 +62,15 @@ class CarriedReceipts:
             self._rows.append(_ENCODE([span.names[row.topic], *span.sources[row.source], *numbers, *flags]))
             error, is_late = _ENCODE(report.errors.get(at, "")), int(span.is_out_of_order)
             self._outcomes.append(f"[{error},{span.index + at},{outcome},{attempts},{is_late},{is_inferred}]")
+            digest = _value_at(report.digest, at)
+            self._digests.append(None if digest == NO_DIGEST else [digest, _value_at(report.digest_sum, at)])
         return True
 
     def clear(self) -> None:
         """Remove all receipts."""
         self._rows.clear()
         self._outcomes.clear()
+        self._digests.clear()
 
     @property
     def headers(self) -> list[tuple[str, bytes]]:
@@ -75,7 +79,9 @@ class CarriedReceipts:
             return []
         version = BEFORE_GRANT_VERSION if self._is_before_grant else VERSION
         rows, outcomes = ",".join(self._rows), ",".join(self._outcomes)
-        return [(HEADER, f'{{"v":{version},"nonce":{self._nonce},"rows":[{rows}],"outcomes":[{outcomes}]}}'.encode())]
+        digests = f',"digests":{_ENCODE(self._digests)}' if any(self._digests) else ""
+        value = f'{{"v":{version},{self._process},"rows":[{rows}],"outcomes":[{outcomes}]{digests}}}'
+        return [(HEADER, value.encode())]
 
 
 def _value_at(column: Ints | int, row: int) -> int:
@@ -113,7 +119,16 @@ def _decode(value: bytes, domain: str, id: str) -> Receipts:  # noqa: A002
         before_grant=np.full(len(rows), found["v"] == BEFORE_GRANT_VERSION),
         **{name: column.astype(np.bool_) if name in _FLAGS else column for name, column in columns.items()},
         **(_decode_outcomes(found["outcomes"]) if "outcomes" in found else {}),
+        **_decode_replica(found),
     )
+
+
+def _decode_replica(found: Any) -> dict[str, Any]:
+    fields: dict[str, Any] = {name: text(found[name]) for name in LABELS if name in found}
+    if "digests" in found:
+        pairs = [[NO_DIGEST] * 2 if pair is None else list(map(number, pair)) for pair in found["digests"]]
+        fields |= zip(DIGESTS, np.array(pairs, np.int64).T, strict=True)
+    return fields
 
 
 def _decode_outcomes(rows: Any) -> dict[str, Any]:

@@ -14,7 +14,7 @@ import numpy.typing as npt
 
 from totalorder.kafka.block import Ints
 from totalorder.sequencer.wire.limits import MAX_COUNT
-from totalorder.sequencer.wire.receipts import MAX_ATTEMPTS, MAX_ERROR_CHARS, REJECTED, Outcome
+from totalorder.sequencer.wire.receipts import MAX_ATTEMPTS, MAX_ERROR_CHARS, NO_DIGEST, REJECTED, Outcome
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.receipts.digest_log import DigestLog
 from totalorder.subscriber.receipts.step_log import StepLog
@@ -48,6 +48,8 @@ class Report(NamedTuple):
     attempts: Ints | int = 1
     inferred: Ints | int = 0
     errors: Mapping[int, str] = MappingProxyType({})
+    digest: Ints | int = NO_DIGEST
+    digest_sum: Ints | int = NO_DIGEST
 
 
 class DeliveryJournal:
@@ -195,6 +197,9 @@ class DeliveryJournal:
             report = _with_undelivered(report, is_filtered, Outcome.FILTERED)
         if self._entries:
             report = self._with_entries(report, range(first, last + 1))
+        if self._digests:
+            digests, sums = self._digests.between(first, last)
+            report = report._replace(digest=digests, digest_sum=sums)
 
         if _is_any(started_ms):
             is_started = (started_ms > 0) & (report.attempts > 0)

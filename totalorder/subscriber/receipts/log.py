@@ -36,7 +36,8 @@ class ReceiptLog:
     """Sends receipts in the stamps' order. A failed send is retried, so a receipt may be duplicated but is not dropped.
 
     Nothing is buffered or sent before `open`. `clock` gives monotonic seconds, `wall_clock` seconds since the epoch.
-    `acknowledged` returns the stamped session's last acknowledged delivery number.
+    `acknowledged` returns the stamped session's last acknowledged delivery number. `labels` has the subscriber's
+    `replica_of` and `code_version`, as far as they are set.
 
     Attributes:
         journal: What the application has done with the deliveries.
@@ -54,7 +55,9 @@ class ReceiptLog:
         clock: Callable[[], float],
         wall_clock: Callable[[], float],
         acknowledged: Callable[[], int],
+        labels: Mapping[str, str] = {},
     ) -> None:
+        self._labels = labels
         self._transport, self._domain, self._id, self._nonce = transport, domain, id, nonce
         self._clock, self._wall_clock, self._acknowledged = clock, wall_clock, acknowledged
         self._partition: Partition | None = None
@@ -70,7 +73,7 @@ class ReceiptLog:
         self._released_count = self._count = 0
         """The number of released deliveries, and that plus those noted since the last release."""
         self._send_at = 0.0
-        self._carried = carried.CarriedReceipts(nonce)
+        self._carried = carried.CarriedReceipts(nonce, labels)
         self._carried_spans = 0
         """How many of the released spans are in `_carried`, which position records carry until they are sent."""
 
@@ -229,7 +232,7 @@ class ReceiptLog:
         while self._partition is not None and self._released:
             spans = self._next_spans()
             try:
-                columns = columns_of(spans, self.journal, self.after_g)
+                columns = columns_of(spans, self.journal, self.after_g) | dict(self._labels)
                 receipts = Receipts(domain=self._domain, id=self._id, nonce=self._nonce, **columns)
                 self.forward(receipts, self._partition, timeout_s)
                 self._forget(spans)

@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 
 from totalorder.kafka.block import Ints
-from totalorder.sequencer.wire.receipts import Outcome
+from totalorder.sequencer.wire.receipts import DIGESTS, Outcome
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.columns import EventPlaces
 from totalorder.subscriber.delivery.effects import DeliverCompacted, Deliveries, DeliverLost
@@ -129,6 +129,8 @@ def outcome_columns(reports: Sequence[Report], sizes: Sequence[int]) -> dict[str
         for row, name in report.errors.items():
             error[start + row] = errors.setdefault(name, len(errors))
     columns = {name: _joined([getattr(one, name) for one in reports], sizes, kind) for name, kind in _REPORTED.items()}
+    if any(not isinstance(one.digest, int) for one in reports):
+        columns |= {name: _joined([getattr(one, name) for one in reports], sizes, np.int64) for name in DIGESTS}
     return columns | {"has_outcomes": True, "error": error, "errors": tuple(errors)}
 
 

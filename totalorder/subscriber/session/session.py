@@ -100,6 +100,7 @@ class Session(StampedSession[DeliveryMachine]):
             clock=self._clock,
             wall_clock=self._wall_clock,
             acknowledged=lambda: self._machine.acknowledged_sequence,
+            labels=options.receipt_labels,
         )
         self.receipts = self._receipt_log if options.receipts else None
         self._draining: DrainTracker | None = None
