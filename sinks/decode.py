@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 from totalorder.errors import Contradiction, EventsLost, WireError
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Rejection, Renewed, Repeated, Retired, Skipped
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler, is_key_cut
-from totalorder.sequencer.wire.receipts import OUTCOMES, Outcome, Receipts
+from totalorder.sequencer.wire.receipts import DIGESTS, LABELS, NO_DIGEST, OUTCOMES, Outcome, Receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sequencer.wire.stamps_codec import StampsAssembler
@@ -496,6 +496,7 @@ def has_federation_notice(receipts: Receipts) -> bool:
 def receipts_bytes(receipts: Receipts) -> int:
     """Returns the approximate memory of the receipts' rows in `deliveries`."""
     row = _ROW_BYTES + len(receipts.domain) + len(receipts.id) + len(receipts.nonce)
+    row += sum(_text_bytes(getattr(receipts, name) or "") for name in LABELS)
     topics = np.array([_text_bytes(name) for name in receipts.topics])
     sources = np.array([_name_bytes(source) for source in receipts.sources])
     errors = np.array([_text_bytes(name) for name in receipts.errors])
@@ -539,7 +540,7 @@ def delivery_rows(receipts: Sequence[tuple[LogRecord, Receipts]]) -> pa.Table:
         "receipts_partition": pa.array(each(record.partition for record, _ in receipts), pa.int32()),
         "receipts_offset": pa.array(each(record.offset for record, _ in receipts)),
     }
-    return _table("deliveries", given[0].domain, sum(sizes), columns | _outcomes(given))
+    return _table("deliveries", given[0].domain, sum(sizes), columns | _outcomes(given) | _replica_columns(given))
 
 
 def _outcomes(receipts: Sequence[Receipts]) -> dict[str, pa.Array]:
@@ -558,6 +559,20 @@ def _outcomes(receipts: Sequence[Receipts]) -> dict[str, pa.Array]:
         "attempts": pa.array(joined("attempts"), pa.int32(), mask=outcome == Outcome.UNKNOWN),
         "error": names.texts(error, nulls=joined("error") == 0),
     }
+
+
+def _replica_columns(receipts: Sequence[Receipts]) -> dict[str, pa.Array]:
+    """Returns the columns by which replicas are compared, as far as any receipt has them."""
+    columns, sizes = {}, [len(one) for one in receipts]
+    for name in LABELS:
+        if any(labels := [getattr(one, name) for one in receipts]):
+            columns[name] = pa.array(labels, pa.string()).take(pa.array(np.repeat(np.arange(len(sizes)), sizes)))
+
+    for name in DIGESTS if any(len(one.digest) for one in receipts) else ():
+        parts = [getattr(one, name) if len(one.digest) else np.full(len(one), NO_DIGEST) for one in receipts]
+        values = np.concatenate(parts)
+        columns[name] = pa.array(values, mask=values == NO_DIGEST)
+    return columns
 
 
 # --- rows -------------------------------------------------------------------------------------------------------------

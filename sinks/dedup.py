@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from totalorder.errors import Contradiction
-from totalorder.sinks.schema import TABLES
+from totalorder.sinks.schema import REPLICA_COLUMNS, TABLES
 
 
 def unseen(table: str, known: pa.Table, incoming: pa.Table) -> pa.Table:
@@ -28,16 +28,19 @@ def unseen_and_contrary(table: str, known: pa.Table, incoming: pa.Table) -> tupl
     """Like `unseen`, but for untrusted rows: it also returns the conflicting rows instead of raising an error.
 
     A row whose `Table.added` columns are all null conflicts with no row in those columns. An earlier release has
-    dropped them, for example a subscriber that sent the receipts in its predecessor's position record.
+    dropped them, for example a subscriber that sent the receipts in its predecessor's position record. The same
+    holds for the REPLICA_COLUMNS alone.
     """
     rows, indexes, repeated = _by_key(table, known, incoming)
     firsts = rows.take(pa.array(np.flatnonzero(~repeated)[np.cumsum(~repeated) - 1]))
 
-    added = TABLES[table].added
-    is_unknown = _are_null(rows, added) | _are_null(firsts, added)
+    is_unknown: dict[str, npt.NDArray[np.bool_]] = {}
+    for names in (TABLES[table].added, REPLICA_COLUMNS):
+        is_unknown |= dict.fromkeys(names, _are_null(rows, names) | _are_null(firsts, names))
+
     same = np.ones(len(rows), np.bool_)
     for name in rows.column_names:
-        same &= _same(_flat(rows[name]), _flat(firsts[name])) | (is_unknown & (name in added))
+        same &= _same(_flat(rows[name]), _flat(firsts[name])) | is_unknown.get(name, False)
     return _taken(incoming, indexes[~repeated]), _taken(incoming, indexes[~same])
 
 

@@ -10,7 +10,7 @@ from types import MappingProxyType
 
 from totalorder.errors import StateError
 
-VERSION = 4
+VERSION = 5
 """The schema version of the tables. It rises when a table or a column is added, removed or changed."""
 VERSION_PROPERTY, DOMAIN_PROPERTY = "totalorder.schema_version", "totalorder.domain"
 RETENTION = "totalorder-retention"
@@ -103,6 +103,8 @@ _INCARNATION = (
 )
 _BATCH = "Number of the sequencer's batch, counted from 1 at the start of the domain."
 _TOPIC_ID = "Kafka's id for that topic. A recreated topic has a new id."
+REPLICA_COLUMNS = ("replica_of", "code_version", "digest", "digest_sum")
+"""The columns of `deliveries` that releases up to 0.10.0 drop from a receipt."""
 _BATCH_TIME = "The batch time, from the sequencer's clock."
 
 TABLES: Mapping[str, Table] = MappingProxyType(
@@ -296,7 +298,7 @@ TABLES: Mapping[str, Table] = MappingProxyType(
             key=("subscriber", "nonce", "delivery_index"),
             layout=("subscriber", "g"),
             arrival=("receipt_time", "receipts_partition", "receipts_offset"),
-            added=("outcome", "attempts", "error", "inferred", "out_of_order", "before_grant"),
+            added=("outcome", "attempts", "error", "inferred", "out_of_order", "before_grant", *REPLICA_COLUMNS),
             columns=_columns(
                 ("subscriber", "STRING", "The subscriber's id."),
                 (
@@ -371,6 +373,18 @@ TABLES: Mapping[str, Table] = MappingProxyType(
                     "before_grant",
                     "BOOLEAN?",
                     'Whether the event precedes the grant of its topic, as with `initial="earliest"`.',
+                ),
+                ("replica_of", "STRING?", "The service of which the subscriber is a replica."),
+                ("code_version", "STRING?", "The `code_version` of the process."),
+                (
+                    "digest",
+                    "BIGINT?",
+                    "A Service's 32-bit digest of the event's outcome, result and changed values. Otherwise null.",
+                ),
+                (
+                    "digest_sum",
+                    "BIGINT?",
+                    "The replica's running sum of digests through this event, modulo 2^32. Its start is arbitrary.",
                 ),
             ),
         ),

@@ -126,6 +126,25 @@ FROM (
   SELECT receipts_partition, receipts_offset FROM deliveries WHERE g <= (SELECT g FROM edge)
 )
 GROUP BY partition""",
+    # The first event of each replica, and the last one that it finished without a digest.
+    "replica": """
+SELECT service, subscriber, first_g AS g, first_n AS n, greatest(earlier_unsummed_g, last_g) AS unsummed_g
+FROM replica_ids LEFT JOIN (
+  SELECT subscriber, max(g) AS last_g FROM deliveries
+  WHERE outcome IN ('acknowledged', 'parked') AND digest IS NULL AND g <= (SELECT g FROM edge)
+  GROUP BY subscriber
+) AS unsummed USING (subscriber)
+WHERE first_g <= (SELECT g FROM edge)""",
+    # The last event that each pair of replicas has in common.
+    "pair": """
+SELECT service, subscriber, other, max(g) AS g, max_by(drift, g) AS drift
+FROM (
+  SELECT service, subscriber, other, g, drift FROM baseline WHERE kind = 'pair'
+  UNION ALL
+  SELECT service, subscriber, other, g, drift FROM replica_pairs WHERE g <= (SELECT g FROM edge)
+)
+WHERE drift IS NOT NULL
+GROUP BY service, subscriber, other""",
 }
 """The query for each kind of baseline row. The view `edge` has the new boundary."""
 

@@ -4,12 +4,13 @@ import contextlib
 import threading
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import structlog
 
 from totalorder.errors import Error, LimitExceeded
 from totalorder.sinks.audit.commits import changes_since
-from totalorder.sinks.audit.definitions import Audit
+from totalorder.sinks.audit.definitions import REPLICAS_COMPARED, Audit
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.incremental import Outcome, audit_incrementally
 from totalorder.sinks.audit.verdicts import AuditRunner, Result
@@ -60,7 +61,15 @@ class ContinuousAudit:
     def violations(self) -> dict[str, int]:
         """The violations that each audit found in the last run."""
         results = () if self.outcome is None else self.outcome.results
-        return {result.audit.name: len(result.rows) if result.verdict == "violated" else 0 for result in results}
+        checks = (result for result in results if result.audit.judges != "never")
+        return {result.audit.name: len(result.rows) if result.verdict == "violated" else 0 for result in checks}
+
+    @property
+    def services(self) -> list[dict[str, Any]]:
+        """The last run's rows of the report `replicas-compared`."""
+        results = () if self.outcome is None else self.outcome.results
+        reports = (result for result in results if result.audit.name == REPLICAS_COMPARED)
+        return [dict(zip(report.columns, row, strict=True)) for report in reports for row in report.rows]
 
     def _loop(self) -> None:
         while not self._stopping.is_set():

@@ -31,6 +31,10 @@ _TEXT_KEYS = ("title", "proves", "how", "limits")
 """The keys whose value can continue on the next lines."""
 _KEYS = (*_TEXT_KEYS, "judges", "subject", "view")
 _JUDGES = ("always", "never", "min_subscriptions = 1")
+REPLICAS_COMPARED = "replicas-compared"
+_OF_REPLICAS = ("replicas", REPLICAS_COMPARED)
+"""The check and the report that run unnamed only if the tables have replicas."""
+_SUBJECTS = (*TABLES, "replica_pairs")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +110,7 @@ def parse_audit(name: str, text: str) -> Audit:
             remedy=f"Use one of: {', '.join(_JUDGES)}",
         )
     subject = _setting(head.get("subject", ""))
-    if subject and subject not in TABLES:
+    if subject and subject not in _SUBJECTS:
         raise SettingsError(
             f"Invalid audit header in {name}: -- subject: {subject} is not a table",
             remedy=f"Use one of: {', '.join(TABLES)}",
@@ -164,7 +168,7 @@ def _setting(value: str) -> str:
 
 
 def choose(names: Sequence[str]) -> list[Audit]:
-    """Returns the named audits or, without names, all that have no parameters. Raises SettingsError."""
+    """Returns the named audits or, without names, all that need no parameters or replicas. Raises SettingsError."""
     known = {audit.name: audit for audit in audits() if not audit.view}
     for name in names:
         if name not in known:
@@ -172,7 +176,13 @@ def choose(names: Sequence[str]) -> list[Audit]:
             raise SettingsError(
                 f"Unknown audit: {name!r}", remedy=f"Did you mean {nearest!r}? The audits are: {', '.join(known)}"
             )
-    return [known[name] for name in names] or [audit for audit in known.values() if not audit.parameters]
+    usual = [name for name, audit in known.items() if not audit.parameters and name not in _OF_REPLICAS]
+    return [known[name] for name in names or usual]
+
+
+def of_replicas() -> list[Audit]:
+    """Returns the check and the report for a domain that has replicas."""
+    return choose(_OF_REPLICAS)
 
 
 def check_values(asked: Mapping[str, Sequence[str]], values: Mapping[str, str]) -> None:

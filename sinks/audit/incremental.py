@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from totalorder.sinks.audit import boundary, proofs
 from totalorder.sinks.audit.commits import changes_since
-from totalorder.sinks.audit.definitions import Audit, choose
+from totalorder.sinks.audit.definitions import Audit, choose, of_replicas
 from totalorder.sinks.audit.evidence import Evidence
 from totalorder.sinks.audit.progress import Checkpoint, Progress
 from totalorder.sinks.audit.verdicts import AuditRunner, Result, violated
@@ -25,7 +25,7 @@ _NEWEST = 8
 
 
 def judging() -> list[Audit]:
-    """Returns the audits that an incremental run checks: all but the reports."""
+    """Returns the audits that every incremental run checks: all but the reports."""
     return [audit for audit in choose(()) if audit.judges != "never"]
 
 
@@ -34,7 +34,7 @@ class Outcome:
     """The result of one incremental run, which checked the positions after `after_g` up to `through_g`."""
 
     results: tuple[Result, ...]
-    """The result of each audit, with up to 1,000 rows."""
+    """The result of each audit, with up to 1,000 rows. If there are replicas, `of_replicas()` come last."""
     after_g: int
     through_g: int
     newest_g: int
@@ -64,8 +64,9 @@ def audit_incrementally(
         ask: Runs one audit with a row limit. It can show the result, or raise an error to end the run.
     """
     began_s, audits = time.time(), judging()
-    progress = _without_changed(evidence, [audit.name for audit in audits])
+    progress = _without_changed(evidence, [audit.name for audit in (*audits, *of_replicas())])
     with _opened(evidence, progress) as (auditor, start, crossings):
+        audits += of_replicas() if auditor.has_replicas() else []
         results = tuple(ask(auditor, audit, _COUNTED) for audit in audits)
         after_g, (through_g, newest_g) = auditor.window.after.g, auditor.known()
         has_passed = acknowledge or not violated(results)
@@ -133,7 +134,7 @@ def _opened(
 
 
 def _all_sql() -> list[str]:
-    return [audit.sql for audit in judging()]
+    return [audit.sql for audit in (*judging(), *of_replicas())]
 
 
 def _advanced(evidence: Evidence, auditor: AuditRunner, progress: Progress) -> Progress:

@@ -118,6 +118,10 @@ class AuditRunner:
         through_g, newest_g = self._known
         return through_g, newest_g
 
+    def has_replicas(self) -> bool:
+        """Returns whether a subscriber is a replica. The auditor must have been opened for `of_replicas()`."""
+        return self._count("replica_ids") > 0
+
     def not_judged(self) -> tuple[str, ...]:
         """Returns the subscribers and processes whose deliveries are unknown.
 

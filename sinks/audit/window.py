@@ -14,11 +14,12 @@ if TYPE_CHECKING:  # Arrow is imported on first use, because most queries do wit
     import pyarrow as pa
     import pyarrow.compute as pc
 
-_TEXTS = ("kind", "topic", "kafka_topic", "topic_id", "subscriber", "nonce")
+_TEXTS = ("kind", "topic", "kafka_topic", "topic_id", "subscriber", "nonce", "service", "other")
 _NUMBERS = ("offset", "n", "g", "batch", "cut", "generation", "delivery_index", "stretch", "granted_g")
+_REPLICA_NUMBERS = ("unsummed_g", "drift")
 BASELINE_TYPES = (
     dict.fromkeys(_TEXTS, "STRING")
-    | dict.fromkeys(_NUMBERS, "BIGINT")
+    | dict.fromkeys((*_NUMBERS, *_REPLICA_NUMBERS), "BIGINT")
     | {"partition": "INT", "incarnation": "INT", "began_late": "BOOLEAN"}
 )
 """The columns of a baseline. Each kind of row uses a few of them (`boundary.SUMMARIES`)."""

@@ -16,6 +16,7 @@ from totalorder.sinks.trace.timeline import (
     Progress,
     Subscribers,
     Trace,
+    differing_services,
     origin_in,
 )
 
@@ -46,7 +47,7 @@ ORDER BY placed.cuts_offset
 """Of several versions of a cut, the last one is valid."""
 _DELIVERIES = """
 SELECT found.g, subscriber, nonce AS process, unix_millis(delivered_time) AS time_ms, tag, outcome, attempts, error,
-  inferred
+  inferred, replica_of, code_version, digest
 FROM deliveries JOIN (SELECT g, kafka_topic, topic_id, partition, offset FROM events WHERE g IN ({positions})) AS found
   USING (kafka_topic, topic_id, partition, offset)
 ORDER BY generation, delivery_index
@@ -99,7 +100,8 @@ def _events(engine: Engine, numbers: Sequence[int], subscribers: Subscribers) ->
         event = EventTrace(
             **row, key=None if key is None else bytes(key), ordered_ms=ordered_ms.get(row["g"]), copy_of=origin
         )
-        events.append(replace(event, subscribers=subscribers.of(event, deliveries[event.g])))
+        own = deliveries[event.g]
+        events.append(replace(event, subscribers=subscribers.of(event, own), differing=differing_services(own)))
     return tuple(events)
 
 

@@ -3,12 +3,13 @@
 import re
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 _UNFINISHED = ("failed", "unacknowledged", "unstarted")
 """The outcomes after which the event is still pending, so that the id's next process gets it."""
+_NOTICES = ("lost", "lost again")
 _RESTART = re.compile(r":[0-9]+$")
 """The end of the name that the receipts of a federation's id have after an explicit start."""
 
@@ -17,7 +18,7 @@ State = Literal["finished", "passed", "reset", "waiting", "skipped", "unsubscrib
 
 @dataclass(frozen=True, kw_only=True)
 class Delivery:
-    """A row of `deliveries`. `process` is its nonce. Subscribers before 0.7.0 leave the last four fields None."""
+    """A row of `deliveries`. `process` is its nonce. Subscribers before 0.7.0 leave `outcome` and the rest None."""
 
     subscriber: str
     process: str
@@ -27,6 +28,9 @@ class Delivery:
     attempts: int | None
     error: str | None
     inferred: bool | None
+    replica_of: str | None = None
+    code_version: str | None = None
+    digest: int | None = None
 
     @property
     def is_reset(self) -> bool:
@@ -107,7 +111,10 @@ class SubscriberTrace:
 
 @dataclass(frozen=True, kw_only=True)
 class EventTrace:
-    """One event. `ordered_ms` is the time of its slice, from which live subscribers can deliver it."""
+    """One event. `ordered_ms` is the time of its slice, from which live subscribers can deliver it.
+
+    `differing` names the services whose replicas differ at it.
+    """
 
     g: int
     topic: str
@@ -120,6 +127,7 @@ class EventTrace:
     stamped_ms: int
     subscribers: tuple[SubscriberTrace, ...] = ()
     copy_of: Origin | None = None
+    differing: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -149,6 +157,21 @@ class Trace:
     events: tuple[EventTrace, ...]
     coverage: Coverage
     is_lost: bool = False
+
+
+def differing_services(deliveries: Iterable[Delivery]) -> tuple[str, ...]:
+    """Returns the services whose replicas differ at one event. Its deliveries must be in their subscribers' order."""
+    finished = [one for one in deliveries if one.outcome in ("acknowledged", "parked") and one.tag not in _NOTICES]
+    replicas: dict[str, dict[str, Delivery]] = defaultdict(dict)
+    # Of repeated deliveries, the last in this order counts, as in replica-pairs.sql.
+    for one in sorted(finished, key=lambda one: (one.digest is not None, one.outcome == "acknowledged")):
+        if one.replica_of is not None:
+            replicas[one.replica_of][one.subscriber] = one
+    return tuple(service for service in sorted(replicas) if _differ(replicas[service].values()))
+
+
+def _differ(replicas: Collection[Delivery]) -> bool:
+    return len({one.outcome for one in replicas}) > 1 or len({one.digest for one in replicas} - {None}) > 1
 
 
 def _without_echoes(deliveries: Iterable[Delivery]) -> tuple[Delivery, ...]:

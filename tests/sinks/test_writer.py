@@ -538,6 +538,21 @@ def test_copy_of_a_receipt_without_its_outcomes_is_a_duplicate(is_bare_first: bo
     assert contents(tables) == once
 
 
+@pytest.mark.parametrize(("copy", "unusable"), [("bare", 0), ("other", 1)])
+def test_copy_of_a_receipt_may_lack_its_digests_but_not_change_them(copy: str, unusable: int) -> None:
+    world, tables = busy_world(), MemoryTables()
+    bare = with_outcomes(world.deliver("t", "ab"))
+    full = replace(bare, replica_of="ledger", code_version="1.4", digest=bare.g, digest_sum=bare.g + 7)
+    world.report(full)
+    world.report(bare if copy == "bare" else replace(full, digest=bare.g + 1))
+
+    assert run_once(world, tables).unusable == unusable
+    rows = [row for row in tables.tables["deliveries"].to_pylist() if row["replica_of"] == "ledger"]
+    assert [(row["code_version"], row["digest"], row["digest_sum"]) for row in rows] == [
+        ("1.4", g, g + 7) for g in bare.g.tolist()
+    ]
+
+
 @pytest.mark.parametrize("differs_in", ["g", "attempts", "error"])
 def test_only_missing_outcomes_excuse_a_difference_between_receipts(differs_in: str) -> None:
     world = busy_world()

@@ -40,7 +40,7 @@ from totalorder.sequencer.wire.control import (
 )
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.sinks.decode import SCHEMAS
-from totalorder.sinks.schema import TABLES
+from totalorder.sinks.schema import REPLICA_COLUMNS, TABLES
 
 TableRow = dict[str, Any]
 ANEW = Change("job", frozenset())
@@ -347,4 +347,5 @@ def _delivery(name: str, generation: int, nonce: str, index: int, event: TableRo
         "inferred": False,
         "out_of_order": False,
         "before_grant": False,
+        **dict.fromkeys(REPLICA_COLUMNS),
     }

@@ -212,13 +212,14 @@ def _audit_window(
 ) -> Sequence["Result"]:
     """Runs the audits on the rows between two points. `own` means that the SQL is the user's."""
     from totalorder.sinks.audit import boundary, report
-    from totalorder.sinks.audit.definitions import audits
+    from totalorder.sinks.audit.definitions import audits, of_replicas
     from totalorder.sinks.audit.incremental import NO_POSITION
     from totalorder.sinks.audit.verdicts import KNOWN, NOT_JUDGED
 
     window = evidence.between(*points)
     at_floor = window.after.batch > 0 and window.after == evidence.progress.retained().after
-    named = [*(audit.sql for audit in asked), KNOWN, NOT_JUDGED, *(boundary.QUERIES if at_floor else ())]
+    optional = [] if own or limits.is_named else of_replicas()
+    named = [*(audit.sql for audit in (*asked, *optional)), KNOWN, NOT_JUDGED, *(boundary.QUERIES if at_floor else ())]
     if html is not None:
         named += [*(audit.sql for audit in audits()), *report.QUERIES]
     not_compared = evidence.too_late(window) if at_floor else []
@@ -226,6 +227,8 @@ def _audit_window(
         auditor.check({f"the audit {audit.name}": audit.sql for audit in asked if own}, values)
         auditor.count(notice_if_slow)
         evidence.check_retained(window)
+        if optional and auditor.has_replicas():
+            asked = sorted((*asked, *optional), key=audits().index)
         screen = _Lines() if as_json else _Board([audit.titled(values) for audit in asked])
         results = []
         for audit in asked:

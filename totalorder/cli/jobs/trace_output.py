@@ -67,9 +67,10 @@ def _event_lines(event: EventTrace) -> Iterator[str]:
     for subscriber in event.subscribers:
         name = _text(subscriber.subscriber)
         reported = (delivery for delivery in subscriber.deliveries if not delivery.inferred)
-        timed += ((delivery.time_ms, f"{name}: {_delivery_text(delivery)}") for delivery in reported)
+        timed += ((delivery.time_ms, f"{name}: {_delivery_text(delivery)}{_notes(delivery)}") for delivery in reported)
         if subscriber.state in _STATES:
             untimed.append(f"{name}: {_state_text(subscriber)}")
+    untimed += (f"the replicas of {_text(service)} DIFFER at this event" for service in event.differing)
 
     for time_ms, text in sorted(timed, key=lambda step: step[0]):
         is_start = event.published_ms is None or text == "published"
@@ -94,6 +95,11 @@ def _delivery_text(delivery: Delivery) -> str:
     if delivery.tag not in (None, "lost", "compacted"):
         text += f", tagged {_text(delivery.tag or '')}"
     return text
+
+
+def _notes(delivery: Delivery) -> str:
+    digest = "" if delivery.digest is None else f", digest {delivery.digest:08x}"
+    return digest if delivery.code_version is None else f"{digest}, code {_text(delivery.code_version)}"
 
 
 def _state_text(subscriber: SubscriberTrace) -> str:
