@@ -245,13 +245,21 @@ groups:
           summary: The lineage tables of domain {{ $labels.domain }} are more than 15 minutes behind.
           runbook: docs/operations/runbook.md#totalorderlineagebehind
       - alert: TotalorderAuditViolated
-        expr: totalorder_audit_violations > 0
+        expr: totalorder_audit_violations{audit!="replicas"} > 0
         for: 5m
         labels:
           severity: critical
         annotations:
           summary: The audit {{ $labels.audit }} of domain {{ $labels.domain }} has found a violation.
           runbook: docs/operations/runbook.md#totalorderauditviolated
+      - alert: TotalorderReplicasDiffer
+        expr: totalorder_audit_differing_events > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The replicas of service {{ $labels.service }} in domain {{ $labels.domain }} differ.
+          runbook: docs/operations/runbook.md#totalorderreplicasdiffer
       - alert: TotalorderProofBehind
         expr: totalorder_audit_proof_age_seconds > 900
         for: 5m

@@ -208,6 +208,19 @@ class LineageMetrics:
             "audit",
         )
         yield self.families.counter("audit_failures", "Runs of the audits that failed.", audit and audit.failures)
+        services = audit.services if audit else []
+        yield gauge(
+            "audit_differing_events",
+            "Events at which the last run found that the replicas of a service differ.",
+            {row["service"]: row["differing"] for row in services},
+            "service",
+        )
+        yield gauge(
+            "audit_compared_events",
+            "Events that the last run compared between the replicas of a service.",
+            {row["service"]: row["compared"] for row in services},
+            "service",
+        )
 
 
 class Standby(Protocol):

@@ -110,7 +110,8 @@ async def _relay():
 
 
 def all_metrics():
-    audit = SimpleNamespace(proven_g=1, age_s=1, violations={"gaps": 0}, failures=0)
+    services = [{"service": "ledger", "differing": 0, "compared": 1}]
+    audit = SimpleNamespace(proven_g=1, age_s=1, violations={"gaps": 0}, failures=0, services=services)
     job = SimpleNamespace(written=SimpleNamespace(events=1), offsets={}, batch_s=1, audit=audit)
     lineage = LineageMetrics(SETTINGS, job)
     lineage._lag.value = 1, 1

@@ -71,6 +71,10 @@ CASES = {
     "SubscriberNotPolling": {'totalorder_subscriber_poll_age_seconds{id="a"}': (1, "1+60x20")},
     "LineageBehind": {"totalorder_lineage_lag_seconds": (60, "1000x20")},
     "AuditViolated": {'totalorder_audit_violations{audit="gaps"}': (0, "2x20")},
+    "ReplicasDiffer": {
+        'totalorder_audit_differing_events{service="ledger"}': (0, "3x20"),
+        'totalorder_audit_violations{audit="replicas"}': (0, "1x20"),
+    },
     "ProofBehind": {"totalorder_audit_proof_age_seconds": (60, "1000x20")},
     "RelayLagging": {"totalorder_relay_lag_seconds": (5, "60x20")},
     "RelayFilling": {"totalorder_relay_unconfirmed_ratio": (0.1, "0.6x20")},
