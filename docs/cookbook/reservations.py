@@ -7,6 +7,10 @@ Any producer publishes the events, as JSON:
     confirmations   {"order": "o1"}
     releases        {"order": "o1"}
     delistings      {"sku": "lamp"}
+
+A hold expires after 15 minutes. A confirmation publishes an event to `shipments`. To try it:
+
+    totalorder dev deliveries holds confirmations releases delistings shipments stock.own --domain warehouse
 """
 
 from datetime import datetime, timedelta
@@ -14,7 +18,7 @@ from os import environ
 from typing import Annotated
 
 from pydantic import BaseModel, Field
-from sqlalchemy import BigInteger, DateTime, ForeignKey, Index, String, func, select
+from sqlalchemy import BigInteger, ForeignKey, String, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 
 import totalorder as to
@@ -51,11 +55,9 @@ class Product(Base):
 
 class Hold(Base):
     __tablename__ = "holds"
-    __table_args__ = (Index("holds_by_expiry", "sku", "expires_at"),)
     order: Mapped[str] = mapped_column(String(64), primary_key=True)
-    sku: Mapped[str] = mapped_column(ForeignKey(Product.sku))
+    sku: Mapped[str] = mapped_column(ForeignKey(Product.sku), index=True)
     quantity: Mapped[int]
-    expires_at: Mapped[datetime] = mapped_column(DateTime(timezone=True))
 
 
 class OutOfStock(Exception):
@@ -70,17 +72,13 @@ stock = to.Service(
     "stock",
     models=Base,
     create_tables=True,
+    own_topic="stock.own",
+    outputs=["shipments"],
     database=environ.get("DATABASE_URL", "sqlite:///stock.db"),
     replica=environ.get("REPLICA"),  # each database needs its own name
     domain=environ.get("DOMAIN", "warehouse"),
     bootstrap_servers=environ.get("KAFKA_SERVERS", "localhost:9092"),
 )
-
-
-def delete_expired_holds(sku: str, state: to.State) -> None:
-    """Ignoring them would not do: a later event can have an earlier time, and would find them valid again."""
-    for hold in state.query(select(Hold).where(Hold.sku == sku, Hold.expires_at <= state.time)):
-        state.delete(hold)
 
 
 @stock.on("deliveries")
@@ -92,40 +90,45 @@ def deliver(items: Items, state: to.State) -> None:
 @stock.on("holds", rejects=OutOfStock)
 def place(items: OrderedItems, state: to.State) -> datetime:
     """Return when the hold expires. The primary key rejects a second hold for an order."""
-    delete_expired_holds(items.sku, state)
-
     product = state.get(Product, items.sku)
     [(held,)] = state.query(select(func.coalesce(func.sum(Hold.quantity), 0)).where(Hold.sku == items.sku))
     available = product.stock - held if product else 0
     if available < items.quantity:
         raise OutOfStock(f"Only {available} of {items.sku} are available")
 
-    hold = state.add(Hold(items.order, items.sku, items.quantity, state.time + HOLD_TIME))
-    return hold.expires_at
+    state.add(Hold(items.order, items.sku, items.quantity))
+    state.set_timer("expiry", items.order, HOLD_TIME)
+    return state.time + HOLD_TIME
+
+
+@stock.on_timer("expiry")
+def expire(order: str, state: to.State) -> None:
+    state.delete(state.get(Hold, order))
 
 
 @stock.on("confirmations", rejects=NotHeld)
 def confirm(order: Order, state: to.State) -> None:
     hold = state.get(Hold, order.order)
-    if hold is None or hold.expires_at <= state.time:
+    if hold is None:
         raise NotHeld(f"Nothing is held for {order.order}")
 
     product = state.get(Product, hold.sku)
     assert product is not None, "the foreign key keeps it"
     product.stock -= hold.quantity
-    state.delete(hold)
+    state.publish("shipments", {"order": hold.order, "sku": hold.sku, "quantity": hold.quantity}, key=hold.order)
+    release(order, state)
 
 
 @stock.on("releases")
 def release(order: Order, state: to.State) -> None:
     if hold := state.get(Hold, order.order):
         state.delete(hold)
+        state.cancel_timer("expiry", order.order)
 
 
 @stock.on("delistings")
 def delist(item: Item, state: to.State) -> None:
-    """The foreign key rejects this event while the product has a valid hold."""
-    delete_expired_holds(item.sku, state)
+    """The foreign key rejects this event while the product has a hold."""
     if product := state.get(Product, item.sku):
         state.delete(product)
 

@@ -5,6 +5,7 @@ pytest test_reservations.py
 """
 
 import asyncio
+import json
 import runpy
 from datetime import UTC, datetime
 
@@ -20,12 +21,8 @@ pytest_plugins = ["totalorder.testing.plugin"]  # the fixture memory_domain
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
 
-def milliseconds(time):
-    return int(time.timestamp() * 1_000)
-
-
 def state_at(time, *rows):
-    return make_state(*rows, event=make_event("holds", timestamp_ms=milliseconds(time)))
+    return make_state(*rows, event=make_event("holds", timestamp_ms=int(time.timestamp() * 1_000)))
 
 
 def test_held_items_are_not_available():
@@ -36,26 +33,18 @@ def test_held_items_are_not_available():
 
     reservations.release(Order(order="o1"), state)
     reservations.place(OrderedItems(order="o2", sku="lamp", quantity=5), state)
+    assert state.timers == {("expiry", "o2"): NOON + HOLD_TIME}
 
 
-def test_a_hold_is_confirmed_once():
+def test_a_hold_is_shipped_once():
     lamp = Product("lamp", 5)
-    state = state_at(NOON, lamp, Hold("o1", "lamp", 3, NOON + HOLD_TIME))
+    state = state_at(NOON, lamp, Hold("o1", "lamp", 3))
 
     reservations.confirm(Order(order="o1"), state)
     with pytest.raises(NotHeld):
         reservations.confirm(Order(order="o1"), state)
     assert lamp.stock == 2
-
-
-def test_an_expired_hold_gives_way():
-    state = state_at(NOON, Product("lamp", 5), Hold("old", "lamp", 4, NOON), Hold("new", "lamp", 1, NOON + HOLD_TIME))
-    with pytest.raises(NotHeld):
-        reservations.confirm(Order(order="old"), state)
-
-    reservations.place(OrderedItems(order="o1", sku="lamp", quantity=4), state)
-    assert state.get(Hold, "old") is None
-    assert state.get(Hold, "new") is not None
+    assert [json.loads(output.value) for output in state.outputs] == [{"order": "o1", "sku": "lamp", "quantity": 3}]
 
 
 @pytest.fixture
@@ -72,8 +61,8 @@ def rows(stock, query):
 
 
 def test_the_worker_never_promises_an_item_twice(stock, memory_domain):
-    def publish(topic, time=NOON, **value):
-        memory_domain.publish(topic, value, timestamp_ms=milliseconds(time))
+    def publish(topic, **value):
+        memory_domain.publish(topic, value)
 
     publish("deliveries", sku="lamp", quantity=5)
     publish("holds", order="sold", sku="lamp", quantity=2)
@@ -83,11 +72,14 @@ def test_the_worker_never_promises_an_item_twice(stock, memory_domain):
     memory_domain.run_until_idle(stock.run, crash=True)
     assert rows(stock, 'SELECT "order" FROM holds') == [("slow",)]
 
-    publish("holds", NOON + HOLD_TIME, order="next", sku="lamp", quantity=3)
-    publish("confirmations", order="slow")  # its producer's clock is behind
+    memory_domain.advance(HOLD_TIME)
+    memory_domain.run_until_idle(stock.run)
+    publish("holds", order="next", sku="lamp", quantity=3)
+    publish("confirmations", order="slow")
     memory_domain.run_until_idle(stock.run)
     assert rows(stock, 'SELECT "order" FROM holds') == [("next",)]
     assert rows(stock, "SELECT sku, stock FROM products") == [("lamp", 3)]
+    assert [record.key for record in memory_domain.records("shipments")] == [b"sold"]
 
 
 def test_a_caller_gets_the_name_of_a_rejection(stock):

@@ -1,13 +1,14 @@
 """Runs services in a MemoryDomain."""
 
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, declarative_base, mapped_column
 from waiting import BOUND_S
 
 import totalorder as to
+from totalorder.testing.kafka import SimCrash
 
 
 class Base(MappedAsDataclass, DeclarativeBase):
@@ -44,7 +45,7 @@ def model_with(*arguments, **members):
 @contextmanager
 def running(service):
     """Run a service in a thread."""
-    thread = threading.Thread(target=service.run, daemon=True)
+    thread = threading.Thread(target=suppress_crash, args=(service.run,), daemon=True)
     thread.start()
     try:
         yield service
@@ -52,3 +53,17 @@ def running(service):
         while thread.is_alive():
             service.stop()
             thread.join(BOUND_S / 1_000)
+
+
+def suppress_crash(run):
+    with suppress(SimCrash):
+        run()
+
+
+def is_held(caplog, why):
+    return any("is held at" in line and why in line for line in caplog.messages)
+
+
+def held_s(registry):
+    labels = {"domain": "shop", "id": "ledger"}
+    return registry.get_sample_value("totalorder_subscriber_oldest_unfinished_seconds", labels) or 0

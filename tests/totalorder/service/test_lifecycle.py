@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client import CollectorRegistry
 from services.databases import ALL, on, sql
-from services.running import Account, deposit, model_with, running, service_of
+from services.running import Account, deposit, held_s, is_held, model_with, running, service_of
 from waiting import BOUND_S, async_wait_until, wait_until
 
 import totalorder as to
@@ -25,15 +25,6 @@ from totalorder.service.rows import workspace
 from totalorder.service.worker import applier, supervisor
 
 PAYMENT = {"to": "ann", "amount": 1}
-
-
-def is_held(caplog, why):
-    return any("is held at" in line and why in line for line in caplog.messages)
-
-
-def held_s(registry):
-    labels = {"domain": "shop", "id": "ledger"}
-    return registry.get_sample_value("totalorder_subscriber_oldest_unfinished_seconds", labels) or 0
 
 
 def test_a_bug_holds_the_replica_until_a_standby_with_the_fix_takes_over(domain, url, caplog, monkeypatch):

@@ -1,0 +1,114 @@
+"""A replica's sum of digests differs exactly if an event's outcome, result or writes have."""
+
+import importlib.util
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import sqlalchemy as sa
+from hypothesis import given, strategies as st
+from services.databases import on, sql
+from services.running import model_with, service_of
+
+import totalorder as to
+from totalorder.service import digests
+
+SUM = "SELECT value FROM totalorder_ledger_counters WHERE name = 'digest'"
+COLUMNS = {"text": sa.String(20), "price": sa.Numeric(10, 2), "at": sa.DateTime(timezone=True)}
+
+
+def write(thing, key, state):
+    row = state.get(thing, key) or state.add(thing(id=key, text="new", price=1.5, at=state.time))
+    row.price += 1
+    state.add(thing(id=100 + state.next_id()))
+    state.publish("out", key)
+    state.set_timer("later", key, timedelta(days=1))
+    return row
+
+
+def sum_of(domain, url, variant=None, *, columns=COLUMNS, **options):
+    thing = model_with(**{name: sa.Column(kind) for name, kind in columns.items()})
+
+    def handler(key: int, state):
+        row = write(thing, key, state)
+        return variant(row, state) if variant and key == 2 else None
+
+    replica = url.rpartition("test_")[2][:8]
+    service = service_of(
+        domain, url, handler, models=[thing], replica=replica, own_topic="own", outputs=["out"], **options
+    )
+    service.on_timer("later")(lambda key, state: None)
+    domain.run_until_idle(service.run)
+    return sql(url, SUM)
+
+
+@pytest.fixture
+def usual(domain, databases):
+    for key in (1, 2, 1, 2, 3):
+        domain.publish("events", key, timestamp_ms=4_000_000_000_000)
+    return sum_of(domain, databases.new("sqlite"))
+
+
+def reject(row, state):
+    raise to.EventRejected("no")
+
+
+def write_and_restore(row, state):
+    row.text = "other"
+    state.query(sa.select(row.__mapper__.class_))
+    row.text = "new"
+
+
+def test_each_kind_of_difference_changes_the_sum(usual, domain, databases, monkeypatch):
+    monkeypatch.setattr("totalorder.service.worker.outputs.OutputPublisher._step", lambda self: None)
+    variants = [
+        lambda row, state: setattr(row, "text", "other"),
+        lambda row, state: setattr(row, "text", None),
+        lambda row, state: setattr(row, "at", datetime.now(UTC)),
+        lambda row, state: state.delete(row),
+        lambda row, state: "a result",
+        lambda row, state: {"a": "result"},
+        lambda row, state: state.publish("out", 0),
+        lambda row, state: state.cancel_timer("later", 2),
+        reject,
+    ]
+    sums = [sum_of(domain, databases.new("sqlite"), variant)[0] for variant in variants]
+    assert len({*usual, *sums}) == 1 + len(variants)
+
+
+@on("sqlite", "postgresql")
+def test_other_limits_queries_and_a_new_nullable_column_do_not(usual, domain, url):
+    columns = {"note": sa.Text, **dict(reversed(COLUMNS.items()))}
+    assert sum_of(domain, url, write_and_restore, columns=columns, batch_size=1) == usual
+
+
+def test_the_digests_of_the_first_release_stay(usual):
+    """Never change this number: replicas of different releases are compared."""
+    assert usual == [(2_801_925_804,)]
+
+
+def test_a_service_without_digests_keeps_no_sum(usual, domain, url):
+    assert sum_of(domain, url, digests=False) == []
+
+
+@pytest.fixture(scope="module")
+def uncompiled():
+    spec = importlib.util.spec_from_file_location("digests", Path(digests.__file__).with_name("digests.py"))
+    spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+    return module
+
+
+EXTREMES = st.sampled_from(
+    [-(1 << 63) - 1, -(1 << 63), (1 << 63) - 1, 1 << 63, "\ud800", "\ud800" * 40, Decimal("1.50")]
+)
+VALUES = st.none() | st.integers() | st.text() | st.binary() | st.booleans() | st.datetimes() | EXTREMES
+ROWS = st.none() | st.fixed_dictionaries({"id": VALUES, "a": VALUES, "b": VALUES})
+
+
+@given(versions=st.lists(st.tuples(ROWS, ROWS), max_size=3), result=VALUES)
+def test_the_compiled_build_equals_its_source(uncompiled, versions, result):
+    rows = SimpleNamespace(table=SimpleNamespace(seeds=[("id", 0xFFFF_FFFF, True), ("a", 0, False), ("b", 7, False)]))
+    changes = [(rows, None, *pair) for pair in versions]
+    assert digests.of_event(changes, result) == uncompiled.of_event(changes, result)
