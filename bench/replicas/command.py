@@ -9,7 +9,7 @@ from totalorder.bench.harness.deployment import SHORT_JOB, Deployment, deployed
 from totalorder.bench.harness.outcome import Outcome, Request, progress
 from totalorder.bench.harness.topics import create_topics
 from totalorder.bench.replicas import quix, wrk
-from totalorder.bench.replicas.plan import DEFAULT_PARTS, PARTS, PLANS, Contender, Plan, Row
+from totalorder.bench.replicas.plan import DEFAULT_PARTS, OWN_TOPIC, PARTS, PLANS, Contender, Plan, Row
 from totalorder.bench.replicas.trials import Trials
 from totalorder.bench.services import bank
 from totalorder.bench.services.command import result_of, table_of
@@ -29,7 +29,7 @@ def run(request: Request) -> Outcome:
         plan = replace(plan, trials=trials)
     parts = _parts(request)
     rows = [row for row in plan.rows() if row.part in parts]
-    contenders = list(dict.fromkeys(contender for row in rows for contender in (row.this, row.baseline)))
+    contenders = list(dict.fromkeys(contender for row in rows for contender in _roles(row).values()))
 
     find_programs()
     bank.check_available()
@@ -49,7 +49,7 @@ def run(request: Request) -> Outcome:
             with ExitStack() as servers:
                 found |= _measure(Trials(servers, stores, deployment, plan, request.beside), plan, group, broken)
 
-    results = [_result(row, found) for row in rows if row.this in found and row.baseline in found]
+    results = [_result(row, found) for row in rows if all(each in found for each in _roles(row).values())]
     tables = [table_of("Replicas", results)] if results else []
     return Outcome(data=asdict(plan) | {"rows": results}, tables=tables, broken=broken)
 
@@ -63,7 +63,7 @@ def _parts(request: Request) -> Sequence[str]:
 def _prepare(deployment: Deployment, contenders: Sequence[Contender]) -> None:
     """Starts the job, and publishes each backlog once."""
     backlogs = list(dict.fromkeys(contender.backlog for contender in contenders))
-    topics = [topic for backlog in backlogs for topic in backlog.topics]
+    topics = [OWN_TOPIC, *(topic for backlog in backlogs for topic in backlog.topics)]
     create_topics(deployment.servers, topics)
     create_topics(deployment.servers, ["bank.parked"], cleanup_policy="compact")
     job = Deployment(deployment.servers, deployment.processes, [*deployment.topics, *topics], 1, deployment.domain)
@@ -96,5 +96,10 @@ def _measure(trials: Trials, plan: Plan, contenders: Sequence[Contender], broken
     return found
 
 
+def _roles(row: Row) -> dict[str, Contender]:
+    return {"this": row.this} | ({} if row.baseline is None else {"baseline": row.baseline})
+
+
 def _result(row: Row, found: Found) -> Mapping[str, Any]:
-    return result_of(row, {"this": found[row.this], "baseline": found[row.baseline]})
+    result = result_of(row, {role: found[contender] for role, contender in _roles(row).items()})
+    return result | {"holds": result["this"] <= row.must} if row.baseline is None else result

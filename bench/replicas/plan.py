@@ -6,8 +6,9 @@ from enum import StrEnum
 from totalorder.bench.harness.outcome import Size
 from totalorder.bench.replicas.backlogs import Backlog
 
-PARTS = ("backlog", "bulk", "hot", "http", "latency", "memory", "quix")
-DEFAULT_PARTS = PARTS[:5]
+DEFAULT_PARTS = ("backlog", "bulk", "hot", "http", "latency", "digests", "timers", "outputs", "compare")
+PARTS = (*DEFAULT_PARTS, "memory", "quix")
+OWN_TOPIC = "bank.own"
 
 
 class Program(StrEnum):
@@ -21,6 +22,18 @@ class Program(StrEnum):
     QUIX = "quix"
 
 
+class Feature(StrEnum):
+    """What featured_bank.py does besides its payments. It always has an own topic."""
+
+    NONE = "no feature"
+    NO_DIGESTS = "no digests"
+    OUTPUTS = "outputs"
+    IDLE_TIMERS = "idle timers"
+    NEW_TIMERS = "new timers"
+    DUE_TIMERS = "due timers"
+    COMPARISON = "comparison"
+
+
 @dataclass(frozen=True)
 class Contender:
     """A program on a backlog. With `clients`, the backlog only funds the accounts, and HTTP requests are timed."""
@@ -28,21 +41,22 @@ class Contender:
     program: Program
     backlog: Backlog
     clients: int = 0
+    feature: Feature | None = None
 
     def __str__(self) -> str:
         load = f"clients: {self.clients}" if self.clients else self.backlog.prefix.rstrip(".") or "short"
-        return f"{self.program} ({load})"
+        return f"{self.program} ({self.feature or load})"
 
 
 @dataclass(frozen=True)
 class Row:
-    """The ratio of one figure of two contenders. Rows share the trials of equal contenders."""
+    """The ratio of one figure of two contenders, or the figure itself. Rows share the trials of equal contenders."""
 
     name: str
     part: str
     title: str
     this: Contender
-    baseline: Contender
+    baseline: Contender | None
     must: float | None = None
     goal: float | None = None
     figure: str = "events_per_s"
@@ -65,6 +79,8 @@ class Plan:
         memory_events: The same for the smaller backlog of the part memory. The other has ten times as many.
         few: The usual number of accounts.
         many: The large number of accounts.
+        idle_rows: The timers that are not due, and the rows that a comparison hashes.
+        due_timers: The timers whose lateness a trial measures.
     """
 
     trials: int
@@ -74,10 +90,12 @@ class Plan:
     memory_events: int
     few: int = 1_000
     many: int = 100_000
+    idle_rows: int = 1_000_000
+    due_timers: int = 150
 
     def rows(self) -> list[Row]:
         """Returns the rows of all parts."""
-        return [*self._backlog_rows(), *self._http_rows()]
+        return [*self._backlog_rows(), *self._feature_rows(), *self._http_rows()]
 
     @property
     def _uniform(self) -> Backlog:
@@ -115,6 +133,27 @@ class Plan:
             Row("quix", "quix", "Backlog, deposits/s : Quix Streams", service(deposits), quix),
         ]
 
+    def _feature_rows(self) -> list[Row]:
+        def ratio(part: str, title: str, this: Feature, baseline: Feature, *targets: float) -> Row:
+            first, second = (Contender(Program.SERVICE, self._uniform, feature=each) for each in (this, baseline))
+            return Row(str(this), part, f"Backlog, payments/s: {title}", first, second, *targets)
+
+        def time(part: str, title: str, feature: Feature, figure: str) -> Row:
+            idle = Backlog(prefix=f"{part}.", accounts=1, events=1)
+            return Row(
+                str(feature), part, title, Contender(Program.SERVICE, idle, feature=feature), None, 1_000, 100, figure
+            )
+
+        rows = f"{self.idle_rows:,}"
+        return [
+            ratio("digests", "with digests : without", Feature.NONE, Feature.NO_DIGESTS, 0.9, 0.97),
+            ratio("timers", f"{rows} timers that are not due : none", Feature.IDLE_TIMERS, Feature.NONE, 0.9, 1),
+            ratio("timers", "each sets a timer : none", Feature.NEW_TIMERS, Feature.NONE),
+            ratio("outputs", "each publishes an event : none", Feature.OUTPUTS, Feature.NONE, 0.5, 0.8),
+            time("timers", "A timer's lateness on idle topics, p99 ms", Feature.DUE_TIMERS, "p99_ms"),
+            time("compare", f"The longest pause while {rows} rows are hashed, ms", Feature.COMPARISON, "pause_ms"),
+        ]
+
     def _http_rows(self) -> list[Row]:
         funds = Backlog(prefix="http.", accounts=self.few, events=self.few)
         service = Contender(Program.SERVICE, funds, clients=64)
@@ -130,8 +169,9 @@ class Plan:
 
 
 _FULL = Plan(trials=3, seconds=5, events=200_000, handler_events=2_000, memory_events=1_000_000)
+_SMOKE = Plan(trials=1, seconds=2, events=12_000, handler_events=250, memory_events=11_000)
 PLANS = {
-    Size.SMOKE: Plan(trials=1, seconds=2, events=12_000, handler_events=250, memory_events=11_000, few=100, many=6_000),
+    Size.SMOKE: replace(_SMOKE, few=100, many=6_000, idle_rows=5_000, due_timers=5),
     Size.QUICK: replace(_FULL, trials=1, memory_events=200_000),
     Size.FULL: _FULL,
 }

@@ -17,11 +17,12 @@ import psycopg
 import totalorder as to
 from totalorder.bench.harness.deployment import Deployment
 from totalorder.bench.harness.lifecycle import wait_until
+from totalorder.bench.harness.topics import create_topics
 from totalorder.bench.harness.usage import peak_mb
-from totalorder.bench.replicas import quix, wrk
+from totalorder.bench.replicas import features, quix, wrk
 from totalorder.bench.replicas.backlogs import FUNDS, Backlog
 from totalorder.bench.replicas.models import SCHEMA
-from totalorder.bench.replicas.plan import Contender, Plan, Program
+from totalorder.bench.replicas.plan import Contender, Feature, Plan, Program
 from totalorder.bench.services.bank import Payment, replay
 from totalorder.bench.services.plan import Figures
 from totalorder.bench.services.stores import Stores, database_of
@@ -36,6 +37,7 @@ _WORKERS = {
     Program.SERVICE: "totalorder.bench.replicas.bank",
     Program.CONSUMER: "totalorder.bench.replicas.plain_consumer",
 }
+_FEATURED = "totalorder.bench.replicas.featured_bank"
 _APPLICATIONS = {
     Program.SERVICE: "totalorder.bench.replicas.bank:app",
     Program.HANDLER: "totalorder.bench.services.handler_bank:app",
@@ -85,20 +87,28 @@ class Trials:
             return self._serve(contender)
         if contender.program is Program.QUIX:
             return self._apply_with_quix(contender)
+        if contender.feature in (Feature.DUE_TIMERS, Feature.COMPARISON):
+            return self._watch(contender)
         return self._apply(contender)
 
     # --- backlogs -----------------------------------------------------------------------------------------------------
 
     def _apply(self, contender: Contender) -> Figures:
         expected = _summary_after(contender.backlog)
-        with self._started(contender) as running:
+        service = self._new_service(contender)
+        published_s = 0.0
+        with self._started(contender, service) as running:
             self._wait_for_backlog(running.database, contender.backlog)
+            if contender.feature is Feature.OUTPUTS:
+                outputs = contender.backlog.events
+                published_s = features.published_s(self._deployment, service, outputs, self._processes.check)
             figures = {"peak_mb": peak_mb(running.process.pid)}
 
         postgres = self._stores.postgres
         with postgres.connect(running.database) as connection:
             _check(contender, _summary_in(connection) == expected)
-        figures |= rate_of(postgres.sql(running.database, _COMMITS))
+        *commits, (last_s, payments) = postgres.sql(running.database, _COMMITS)
+        figures |= rate_of([*commits, (max(last_s, published_s), payments)])
         postgres.sql("postgres", f"DROP DATABASE {running.database} WITH (FORCE)")  # No vacuum disturbs later trials.
         return figures
 
@@ -129,6 +139,34 @@ class Trials:
             self._processes.crash(process)
         _check(contender, quix.balances(servers, name, backlog) == _summary_after(backlog)[0])
         return rate_of(commits)
+
+    # --- timers and comparisons ---------------------------------------------------------------------------------------
+
+    def _watch(self, contender: Contender) -> Figures:
+        """Measures a delay of replicas that have caught up."""
+        service, backlog, postgres = self._new_service(contender), contender.backlog, self._stores.postgres
+        is_compared = contender.feature is Feature.COMPARISON
+        with ExitStack() as stack:
+            databases = [
+                stack.enter_context(self._started(contender, service)).database for _ in range(1 + is_compared)
+            ]
+            for database in databases:
+                features.wait_until_ready(self._deployment, postgres, database, backlog)
+            if is_compared:
+                figures = features.pause(self._deployment, postgres, service, databases, backlog.topics[0])
+            else:
+                figures = features.lateness(self._deployment, postgres, databases[0], backlog, self._plan.due_timers)
+
+        for database in databases:
+            postgres.sql("postgres", f"DROP DATABASE {database} WITH (FORCE)")
+        return figures
+
+    def _new_service(self, contender: Contender) -> str:
+        """Returns a name whose progress and ticks no other trial has."""
+        service = f"ledger{next(self._numbers)}"
+        if contender.feature is Feature.OUTPUTS:
+            create_topics(self._deployment.servers, [f"{service}.paid"])
+        return service
 
     # --- HTTP ---------------------------------------------------------------------------------------------------------
 
@@ -175,18 +213,19 @@ class Trials:
     # --- processes ----------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _started(self, contender: Contender) -> Iterator[_Running]:
+    def _started(self, contender: Contender, service: str = "") -> Iterator[_Running]:
         """Runs a contender on a new database, under a new replica name."""
         program = contender.program
-        url = self._stores.create_database(_schema_of(contender))
+        url = self._stores.create_database(_schema_of(contender, service, self._plan))
         name = database_of(url)
         port = free_port()
         if contender.clients or program not in _WORKERS:
             command = ["uvicorn", _APPLICATIONS[program], "--host", HOST, "--port", str(port), "--no-access-log"]
         else:
-            command = [_WORKERS[program]]
+            command = [_WORKERS[program] if contender.feature is None else _FEATURED]
 
         environment = self._environment(contender, name) | {"DATABASE_URL": url}
+        environment |= {"SERVICE": service, "FEATURE": contender.feature or ""}
         process = self._processes.start_program(name, sys.executable, "-m", *command, environment=environment)
         try:
             yield _Running(process=process, database=name, port=port)
@@ -213,10 +252,11 @@ def rate_of(commits: Sequence[tuple[float, int]]) -> Figures:
     return {"events_per_s": (last - first) / (last_s - first_s), "seconds": last_s - first_s, "commits": len(commits)}
 
 
-def _schema_of(contender: Contender) -> str:
+def _schema_of(contender: Contender, service: str, plan: Plan) -> str:
     """The services without Kafka get the effect of their backlog's deposits. The others create their own tables."""
     if contender.program not in (Program.ORM, Program.SQL):
-        return ""
+        idle = {Feature.IDLE_TIMERS: features.IDLE_TIMERS, Feature.COMPARISON: features.IDLE_ROWS, None: ""}
+        return idle.get(contender.feature, "").format(service=service, rows=plan.idle_rows)
     deposits = ", ".join(f"('{payment['id']}', 'accepted')" for payment in contender.backlog.payments())
     accounts = _FUND.format(funds=FUNDS, accounts=contender.backlog.accounts)
     return f"{SCHEMA} INSERT INTO payments VALUES {deposits}; {accounts}"  # noqa: S608 - the values are our own

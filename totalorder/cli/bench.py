@@ -284,8 +284,8 @@ def _replicas(
         typer.Option(
             "--only",
             metavar="PART",
-            help="Run only this part: backlog, bulk, hot, http, latency, memory or quix. Repeatable. "
-            "The part memory runs only if you name it.",
+            help="Run only this part: backlog, bulk, hot, http, latency, digests, timers, outputs, compare, memory or "
+            "quix. Repeatable. The part memory runs only if you name it.",
         ),
     ] = None,
     trials: Annotated[
