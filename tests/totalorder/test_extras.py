@@ -51,6 +51,13 @@ COMMANDS = [
     ("", "parked drop extras-none --all -b {servers}", "There is no topic"),
     ("", "subscriptions end nobody {kafka}", "Unknown subscription"),
     ("", "subscriptions reset nobody --to earliest {kafka}", "Unknown subscription"),
+    ("sqlalchemy", "service compare nobody --topic extras-own {kafka}", "Unknown topic"),
+    ("sqlalchemy", "service switch nobody --to 2 --topic extras-own {kafka}", "Unknown topic"),
+    (
+        "sqlalchemy",
+        "service check-backup nobody --replica us --database sqlite:///us.db --topic extras-own {kafka}",
+        "Unknown topic",
+    ),
     ("", "topics -b {servers}", "extras.stamps"),
     ("", "topics retire extras-none {kafka}", "There is no topic"),
     ("spark", "topics repair --check {job}", "totalorder: "),
