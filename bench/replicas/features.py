@@ -22,7 +22,7 @@ from totalorder.demo.cdc.postgres import Postgres
 from totalorder.errors import Error
 from totalorder.kafka.producing.inspector import TopicInspector
 from totalorder.service.comparison.commands import compare
-from totalorder.service.settings import progress_topic
+from totalorder.service.progress import progress_topic
 
 IDLE_TIMERS = """
 CREATE TABLE totalorder_{service}_timers (id varchar(500) PRIMARY KEY, due_ms bigint NOT NULL, number bigint NOT NULL);

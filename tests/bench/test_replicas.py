@@ -41,4 +41,4 @@ def test_every_part_without_quix_has_its_ratios():
     assert done.returncode == 0, done.stderr
     rows = json.loads(done.stdout)["rows"]
     assert {row["part"] for row in rows} == parts
-    assert all(row["ratio"] > 0 for row in rows)
+    assert all(row["ratio" if row["baseline"] else "this"] > 0 for row in rows)

@@ -24,8 +24,8 @@ from typing import Any, NoReturn
 import numpy as np
 
 from totalorder.errors import Error, EventRejected
-from totalorder.service import digests
-from totalorder.service.handlers import Handler, encode_result, rejection_of, to_json
+from totalorder.service.digests import mix, of_event, of_rejection, of_value
+from totalorder.service.handlers import Handler, encode_result, rejection_of
 from totalorder.service.outbox import Outbox
 from totalorder.service.own_tables import DIGEST, LAST_ID, RULES, Counters, OwnTables
 from totalorder.service.prefetch import Prefetcher
@@ -49,7 +49,6 @@ _MAX_ROUNDS = 8
 _MIN_DRY_EVENTS = 2
 _DRY_RUNS_PER_QUERY = 30
 """They cost about the same."""
-_SCALARS = frozenset((type(None), str, int, bool))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -182,7 +181,7 @@ class Batch(Run):
 
     def _add_digests(self, count: int) -> None:
         for index, rejection in self.rejections.items():
-            self._digests[index] = digests.of_rejection(rejection.kind)
+            self._digests[index] = of_rejection(rejection.kind)
         sums = np.array([self.counters.values[DIGEST], *self._digests[:count]], np.int64).cumsum()
         self.sums.frombytes(sums.astype(np.uintc).tobytes())  # modulo 2**32
         self.counters.values[DIGEST] = self.sums[-1]
@@ -305,7 +304,7 @@ class Batch(Run):
         try:
             result = handler.function(payload, state)
             if has_caller:
-                result = outcome = encode_result(result)
+                outcome = encode_result(result)
             changes = state._changes()
         except Interrupt:
             pass
@@ -319,10 +318,7 @@ class Batch(Run):
             raise self._failure
         if changes is not None:
             if self._has_digests:
-                net = state._net(changes) if state._written else changes
-                self._digests[self.index] += digests.of_event(
-                    net, result if type(result) in _SCALARS else _shown(result)
-                )
+                self._digests[self.index] += of_event(state._net(changes) if state._written else changes, result)
             if state._effects:
                 self._keep(state._effects)
         state._end(changes)
@@ -334,15 +330,16 @@ class Batch(Run):
             self._postponed += effects
             return
 
-        digest = 0
+        of_outputs = of_timers = 0
         for effect in effects:
             if isinstance(effect, bytes):
                 self._outbox.add(effect, self.time_ms())
-                digest = digests.mix(digest, digests.of_value(effect))
+                of_outputs = mix(of_outputs, of_value(effect))
             else:
-                self.timers.put(*effect)
-                self._digests[self.index] += digests.mix(digests.of_value(effect[0]), digests.of_value(effect[1]))
-        self._digests[self.index] += digest
+                timer, due_ms = effect
+                self.timers.put(timer, due_ms)
+                of_timers += mix(of_value(timer), of_value(due_ms))
+        self._digests[self.index] += of_outputs + of_timers
 
     def _call_traced(self, handler: Handler, payload: Any, has_caller: bool) -> bytes | EventRejected | None:
         traced: AbstractContextManager[Any] = handler_span(self._event_at(self.index), id=self._program.settings.id)
@@ -459,14 +456,6 @@ class Batch(Run):
         self._is_interrupted = True
         self._failure = self._failure or error
         raise Interrupt
-
-
-def _shown(result: object) -> bytes | None:
-    """Return a result as a caller would get it. One that has no caller need not be JSON."""
-    try:
-        return result if type(result) is bytes else to_json(result)
-    except Exception:
-        return None
 
 
 @contextmanager

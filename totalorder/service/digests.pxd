@@ -3,10 +3,13 @@
 cimport cython
 from libc.stdint cimport int64_t as i64
 
-cdef i64 _MASK, _SHORT, _INSERTED, _DELETED, _NULL, _REJECTED
+cdef i64 _MASK, _SHORT, _MAX_DEPTH, _INSERTED, _DELETED, _NULL, _REJECTED
 
 @cython.locals(total=i64)
 cpdef i64 of_event(list changes, result) except -1
+
+@cython.locals(total=i64, fields=dict)
+cdef i64 _of_result(result, i64 depth) except -1
 
 @cython.locals(row=dict, key=i64, values=i64, seed=i64, is_key=bint)
 cdef i64 _of_change(list seeds, dict before, dict after) except -1

@@ -8,15 +8,19 @@ null does not.
 from typing import Any
 from zlib import crc32
 
+from pydantic_core import to_json
+
 _MASK = 0xFFFF_FFFF
 _SHORT = 32
 """Up to this many characters, a compiled loop is faster than a call of crc32."""
+_MAX_DEPTH = 16
+_FIELD_LISTINGS = ("__dataclass_fields__", "__struct_fields__", "model_fields")
 _INSERTED, _DELETED, _NULL, _REJECTED = 1, 2, 3, 4
 
 
 def of_event(changes: list[Any], result: object) -> int:
     """Return the digest of an event that is applied. `changes` are those of a Workspace."""
-    total = of_value(result)
+    total = _of_result(result, _MAX_DEPTH)
     for rows, _, before, after in changes:
         total += _of_change(rows.table.seeds, before, after)
     return total & _MASK
@@ -25,6 +29,42 @@ def of_event(changes: list[Any], result: object) -> int:
 def of_rejection(kind: str) -> int:
     """Return the digest of an event that is rejected. A deploy may reword the reason, so that does not count."""
     return mix(_REJECTED, of_value(kind))
+
+
+def _of_result(result: Any, depth: int) -> int:
+    """A null field does not count, because the result may be a row. What is not JSON counts as None."""
+    if result is None or type(result) is str or type(result) is bytes:
+        return of_value(result)
+    if type(result) is int and result.bit_length() < 64:
+        return of_value(result)
+    if not depth:
+        return _NULL
+
+    total = 0
+    try:
+        if type(result) is list or type(result) is tuple:
+            for value in result:
+                total = mix(total, _of_result(value, depth - 1))
+            return total
+
+        fields = result if type(result) is dict else _fields_of(result)
+        if fields is None:
+            return of_value(to_json(result))
+        for name, value in fields.items():
+            if value is not None:
+                total += mix(_of_result(name, 1), _of_result(value, depth - 1))
+        return total & _MASK
+    except Exception:
+        return _NULL
+
+
+def _fields_of(result: object) -> dict[str, Any] | None:
+    """Return the fields of a pydantic model, a dataclass or a msgspec.Struct."""
+    for listing in _FIELD_LISTINGS:
+        names = getattr(type(result), listing, None)
+        if names is not None:
+            return {name: getattr(result, name) for name in names}
+    return None
 
 
 def _of_change(seeds: list[tuple[str, int, bool]], before: dict[str, Any] | None, after: dict[str, Any] | None) -> int:
@@ -46,16 +86,16 @@ def _of_change(seeds: list[tuple[str, int, bool]], before: dict[str, Any] | None
 
 
 def of_value(value: Any) -> int:
-    """Return the digest of a stored value. Other types than None, int, str and bytes count as their text."""
+    """Return the digest of a stored value. An integer has at most 64 bits. Other types count as their text."""
     if value is None:
         return _NULL
-    if type(value) is int and -0x8000_0000_0000_0000 <= value <= 0x7FFF_FFFF_FFFF_FFFF:
+    if type(value) is int:
         number = value
         return mix(mix((number >> 32) & _MASK, 1), number & _MASK)
     if type(value) is bytes:
         return crc32(value)
 
-    text = str(value)
+    text = value if type(value) is str else str(value)
     if len(text) > _SHORT:
         return crc32(text.encode("utf-8", "surrogatepass"))
     digest = 0x811C_9DC5  # FNV-1a, by code point

@@ -105,7 +105,7 @@ def source_version(handlers: Iterable[Handler]) -> str:
 
 def to_json(value: object) -> bytes:
     """Encode a payload or a result. Raises ValueError."""
-    if _is_struct(type(value)):
+    if "msgspec" in sys.modules and _is_struct(type(value)):
         encoded: bytes = sys.modules["msgspec"].json.encode(value)
         return encoded
     return pydantic_core.to_json(value, by_alias=True)

@@ -11,6 +11,7 @@ from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
 from totalorder.sequencer.wire.names import FEDERATION_PREFIX
 from totalorder.service.own_topic import MAX_RULES
+from totalorder.service.progress import progress_topic
 from totalorder.service.requests import MAX_KEEP_S
 from totalorder.sites.federation import Federation, Site
 from totalorder.subscriber import Subscriber
@@ -141,8 +142,3 @@ class Settings:
         arguments.apply_defaults()
         Options(**{name: value for name, value in arguments.arguments.items() if name not in ("self", "nonce")})
         return options
-
-
-def progress_topic(domain: str, service: str) -> str:
-    """Return the topic that records the last output that a service has published."""
-    return f"{domain}.{service}.outbox"

@@ -20,7 +20,6 @@ from totalorder.subscriber.event import Event
 Row = TypeVar("Row")
 T = TypeVar("T")
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_MILLISECOND = timedelta(milliseconds=1)
 _MAX_TIME_MS = 253_370_764_799_999
 """The end of the year 9998. A producer can give a record any timestamp."""
 _UNKNOWN: Any = object()
@@ -65,7 +64,11 @@ class State:
     @property
     def time(self) -> datetime:
         """The timestamp of the event's record, in UTC. Use it instead of the clock. A later event's can be earlier."""
-        return EPOCH + timedelta(milliseconds=min(max(self._run.time_ms(), 0), _MAX_TIME_MS))
+        return EPOCH + timedelta(milliseconds=self._time_ms())
+
+    def _time_ms(self) -> int:
+        time_ms = self._run.time_ms()
+        return 0 if time_ms < 0 else time_ms if time_ms < _MAX_TIME_MS else _MAX_TIME_MS
 
     @property
     def rules(self) -> int:
@@ -176,12 +179,12 @@ class State:
             EventRejected: The key is too long, or does not have the type that the handler takes.
         """
         if isinstance(at, timedelta):
-            after_epoch = self.time - EPOCH + at
+            due_ms = self._time_ms() + _rounded_up_ms(at)
         elif isinstance(at, datetime):
-            after_epoch = (at if at.utcoffset() is not None else at.replace(tzinfo=UTC)) - EPOCH
+            due_ms = _rounded_up_ms((at if at.utcoffset() is not None else at.replace(tzinfo=UTC)) - EPOCH)
         else:
             raise Error(f"Invalid time of a timer: {at!r:.100}", remedy="Pass a datetime or a timedelta")
-        self._effects.append((self._timer_id(name, key), -(-after_epoch // _MILLISECOND)))
+        self._effects.append((self._timer_id(name, key), due_ms))
 
     def cancel_timer(self, name: str, key: object) -> None:
         """Remove the timer with this name and key, if there is one. It has the errors of `set_timer`."""
@@ -330,6 +333,10 @@ class Run(ABC):
     @abstractmethod
     def interrupt(self, error: Exception | None = None) -> NoReturn:
         """End the call, because it is dry or because the database has failed."""
+
+
+def _rounded_up_ms(duration: timedelta) -> int:
+    return (duration.days * 86_400 + duration.seconds) * 1_000 + (duration.microseconds + 999) // 1_000
 
 
 def _as_bytes(text: object) -> bytes | None:

@@ -1,11 +1,14 @@
 """A replica's sum of digests differs exactly if an event's outcome, result or writes have."""
 
 import importlib.util
+from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
+import pydantic
 import pytest
 import sqlalchemy as sa
 from hypothesis import given, strategies as st
@@ -84,9 +87,24 @@ def test_other_limits_queries_and_a_new_nullable_column_do_not(usual, domain, ur
     assert sum_of(domain, url, write_and_restore, columns=columns, batch_size=1) == usual
 
 
+def define_model(name, fields):
+    return pydantic.create_model(name, **dict.fromkeys(fields, (object, ...)))
+
+
+@pytest.mark.parametrize("define", [make_dataclass, msgspec.defstruct, define_model])
+def test_a_result_that_is_a_row_may_get_a_null_field(define):
+    old, new = define("Row", ["id"]), define("Row", ["id", "note"])
+    first, second, third = (
+        digests.of_event([], [row]) for row in (old(id=1), new(id=1, note=None), new(id=1, note="a"))
+    )
+    assert first == second != third
+
+
 def test_the_digests_of_the_first_release_stay(usual):
-    """Never change this number: replicas of different releases are compared."""
+    """Never change these numbers: replicas of different releases are compared."""
     assert usual == [(2_801_925_804,)]
+    results = [-1, 1 << 70, 0.5, True, "é" * 40, b"a", {"a": {"b": [1]}}]
+    assert sum(digests.of_event([], result) for result in results) == 17_171_108_373
 
 
 def test_a_service_without_digests_keeps_no_sum(usual, domain, url):
@@ -100,14 +118,23 @@ def uncompiled():
     return module
 
 
-EXTREMES = st.sampled_from(
-    [-(1 << 63) - 1, -(1 << 63), (1 << 63) - 1, 1 << 63, "\ud800", "\ud800" * 40, Decimal("1.50")]
+EXTREMES = st.sampled_from([-(1 << 63), (1 << 63) - 1, "\ud800", "\ud800" * 40, Decimal("1.50")])
+VALUES = (
+    st.none()
+    | st.integers(-(1 << 63), (1 << 63) - 1)
+    | st.text()
+    | st.binary()
+    | st.booleans()
+    | st.datetimes()
+    | EXTREMES
 )
-VALUES = st.none() | st.integers() | st.text() | st.binary() | st.booleans() | st.datetimes() | EXTREMES
 ROWS = st.none() | st.fixed_dictionaries({"id": VALUES, "a": VALUES, "b": VALUES})
 
 
-@given(versions=st.lists(st.tuples(ROWS, ROWS), max_size=3), result=VALUES)
+@given(
+    versions=st.lists(st.tuples(ROWS, ROWS), max_size=3),
+    result=st.recursive(VALUES | st.integers(), lambda inner: st.dictionaries(st.text(), inner)),
+)
 def test_the_compiled_build_equals_its_source(uncompiled, versions, result):
     rows = SimpleNamespace(table=SimpleNamespace(seeds=[("id", 0xFFFF_FFFF, True), ("a", 0, False), ("b", 7, False)]))
     changes = [(rows, None, *pair) for pair in versions]

@@ -149,6 +149,37 @@ def test_a_topic_that_is_not_declared_holds_the_replica(domain, url, caplog):
         wait_until(lambda: is_held(caplog, "'out' is not among the service's outputs"), "the replica is held")
 
 
+_RECORDS = bytes.fromhex(
+    "0000000000000006 03 ffffffff 00000001 00000000 6f7574 32"
+    "0000000000000007 03 00000001 00000001 00000005 6f7574 6b 33 0202680276"
+)
+TABLES_OF_0_11_0 = (
+    "CREATE TABLE totalorder_ledger_counters (name VARCHAR(100) PRIMARY KEY, value BIGINT NOT NULL)",
+    """CREATE TABLE totalorder_ledger_requests (id VARCHAR(200) PRIMARY KEY, digest VARCHAR(32) NOT NULL,
+    expires_ms BIGINT NOT NULL, rejection VARCHAR(100), result BLOB NOT NULL)""",
+    """CREATE TABLE totalorder_ledger_timers (id VARCHAR(500) PRIMARY KEY, due_ms BIGINT NOT NULL,
+    number BIGINT NOT NULL)""",
+    """CREATE TABLE totalorder_ledger_outbox (last_number BIGINT PRIMARY KEY, first_number BIGINT NOT NULL,
+    checksum BIGINT NOT NULL, records BLOB NOT NULL)""",
+    """INSERT INTO totalorder_ledger_counters VALUES ('rules', 2), ('last_timer', 1), ('last_output', 3),
+    ('first_output_ms', 5), ('output_checksum', 18)""",
+    """INSERT INTO totalorder_ledger_timers VALUES ('due:"ann"', 9, 1)""",
+    f"INSERT INTO totalorder_ledger_outbox VALUES (3, 2, 5, x'{_RECORDS.hex()}')",
+)
+"""Never change these: later releases must continue them."""
+
+
+def test_the_timers_outbox_and_progress_of_their_first_release_are_continued(domain, url):
+    sql(url, *TABLES_OF_0_11_0)
+    progress = {"number": 2, "checksum": 11, "first_ms": 5, "by": "ledger.other"}
+    BROKERS[domain.bootstrap_servers].states["shop.ledger.outbox"] = progress
+    service = publishing(domain, url, own_topic="own", rules=2)
+    service.on_timer("due")(lambda name, state: state.publish("out", [name, state.rules]))
+    domain.run_until_idle(service.run)
+    assert published(domain) == [3, ["ann", 2]]
+    assert (domain.records("out")[0].key, list(domain.records("out")[0].headers)) == (b"k", [("h", b"v")])
+
+
 # --- random lives -----------------------------------------------------------------------------------------------------
 
 

@@ -9,7 +9,7 @@ import random
 import time
 from contextlib import closing, suppress
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import Any
 
 from sqlalchemy import Connection, func, select
 from sqlalchemy.exc import SQLAlchemyError
@@ -18,6 +18,7 @@ from totalorder.errors import Error, StateError
 from totalorder.kafka.producing.state import State, StateWriter
 from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.service.outbox import CHECKSUM_MASK, outputs_in
+from totalorder.service.progress import Progress
 from totalorder.service.settings import Settings
 from totalorder.service.worker.chore import LOG, Chore
 from totalorder.service.worker.database import Database
@@ -38,23 +39,6 @@ _TRANSACTION_MS = 15_000
 
 class OutboxFull(Error):
     """The replica waits until outputs are published."""
-
-
-class Progress(NamedTuple):
-    """The saved state. `checksum` and `first_ms` are those of `outbox`, or None if an operator has set the number."""
-
-    number: int = 0
-    checksum: int | None = None
-    first_ms: int | None = None
-    by: str | None = None
-
-    @classmethod
-    def read(cls, state: State | None, topic: str) -> "Progress":
-        """Convert a state. Raises StateError."""
-        if state is not None and type(state.get("number")) is not int:
-            remedy = "Nothing else may write to that topic. Give the service or the other program another name"
-            raise StateError(f"Invalid progress: {topic} does not belong to a service's outbox", remedy=remedy)
-        return cls(**{name: value for name, value in (state or {}).items() if name in cls._fields})
 
 
 class OutputPublisher(Chore):
@@ -112,7 +96,7 @@ class OutputPublisher(Chore):
     def trim(self) -> None:
         """Delete the published outputs, now and then. On SQLite, another thread would not get the lock."""
         published = min(self._published, self._last)
-        if published == self._trimmed or time.monotonic() < self._trim_at:
+        if published <= self._trimmed or time.monotonic() < self._trim_at:
             return
         self._trim_at = time.monotonic() + _TRIM_S
         with suppress(SQLAlchemyError, OSError), closing(self._connections.connect()) as connection:
@@ -173,7 +157,7 @@ class OutputPublisher(Chore):
         """Take note of the saved progress. Returns whether it has moved."""
         progress = Progress.read(state, self._topic)
         if progress.first_ms not in (None, self._first_ms):
-            raise self._cannot_continue(progress, "began with another event than this replica's")
+            raise self._cannot_continue(progress, "those outputs began with another event than this replica's")
         has_moved = progress.number != self._progress.number
         self._progress = progress
         self._published = progress.number
@@ -199,13 +183,14 @@ class OutputPublisher(Chore):
             rows = self._rows_after(connection, saved.number)
         numbers = [saved.number, *(row.last_number for row in rows)]
         if not rows or any(row.first_number > before + 1 for row, before in zip(rows, numbers, strict=False)):
-            raise self._cannot_continue(saved, "continue with one that this replica no longer has")
+            why = f"this replica no longer has the next output. It has those after {self._trimmed}"
+            raise self._cannot_continue(saved, why)
 
         outputs = [output for row in rows for output in outputs_in(bytes(row.records))]
         skipped = saved.number + 1 - rows[0].first_number
         checksum = (rows[0].checksum + sum(output.cause_ms for output in outputs[:skipped])) & CHECKSUM_MASK
         if saved.checksum not in (None, checksum):
-            raise self._cannot_continue(saved, "came from other events than this replica's")
+            raise self._cannot_continue(saved, "those outputs came from other events than this replica's")
 
         outputs = outputs[skipped:]
         checksum = (checksum + sum(output.cause_ms for output in outputs)) & CHECKSUM_MASK
@@ -221,8 +206,9 @@ class OutputPublisher(Chore):
 
     def _cannot_continue(self, progress: Progress, why: str) -> StateError:
         return StateError(
-            f"The {progress.number:,} outputs that {self._topic} counts {why}",
-            remedy="Compare the replicas, and repair this one. If it is right, run `totalorder service resume-outputs`",
+            f"The progress in {self._topic} is {progress.number}, but {why}",
+            remedy="Compare the replicas. If this one is right, run `totalorder service resume-outputs` "
+            "(docs/reference/services.md#outputs)",
         )
 
     def _disconnect(self) -> None:
