@@ -5,12 +5,20 @@ crashes, takeovers, the machine or the date.
 
 | Module | Job |
 |---|---|
-| `service` | The public `Service`: its settings, lifespan, `submit` and `sync` |
-| `worker/` | The threads of one process: restarts, transactions, publishing, and the callers that wait |
+| `service`, `settings` | The public `Service`: its arguments, lifespan, `submit` and `sync` |
+| `worker/` | The threads of one process: restarts, transactions, publishing, ticks, outputs and waiting callers |
 | `batch`, `prefetch` | Apply a batch's events in memory, and guess which rows they need |
 | `handlers`, `requests` | A handler's payload and result, and the ids that make a request take effect once |
-| `state` | What a handler sees: the changes of one event |
+| `state`, `scratch` | What a handler sees: the changes of one event. `scratch` is a State for tests, without a database. |
 | `rows/` | The application's models, and the rows of one transaction |
+| `own_tables` | The service's tables for requests, counters, timers and the outbox |
+| `own_topic`, `messages` | The messages that all replicas get at one place, and the batch that applies ticks and switches |
+| `timers` | The timers that handlers set, as rows |
+| `outbox`, `progress` | The outputs that handlers publish, and the number of the last one that is in Kafka |
+| `digests` | The 32 bits for each event by which the audits compare replicas |
+| `comparison/` | Compares the replicas' tables at one point of the order, and has the operator's commands |
+
+docs/adr/0093 explains the last five rows. docs/internals/architecture.md follows a request through these modules.
 """
 
 from totalorder.extras import require
