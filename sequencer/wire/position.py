@@ -46,7 +46,7 @@ class StampsMark:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Progress:
+class AcknowledgedProgress:
     """A delivery position: everything up to it is delivered and acknowledged, and nothing after it is.
 
     `topics` (id → name) is the topic set in effect since `switched_g`, and `clock` holds the last delivered sequence
@@ -86,7 +86,7 @@ class Progress:
         return next((g for g in self.patterns if not self.pending or g < self.pending[0].g), None)
 
     @classmethod
-    def at(cls, grant: Grant, pattern: str | None = None) -> "Progress":
+    def at(cls, grant: Grant, pattern: str | None = None) -> "AcknowledgedProgress":
         """Returns the initial position of a subscription that starts at its grant."""
         needed = partitions_of(grant.topics, grant.stamps_partitions)
         if pattern is not None and grant.min_subscriptions == 1:
@@ -107,7 +107,7 @@ class Progress:
         )
 
 
-def before_subscription(position: Progress | None, grant: Grant | None) -> int:
+def before_subscription(position: AcknowledgedProgress | None, grant: Grant | None) -> int:
     """Returns the g up to which events after `position` predate the subscription, or 0 if none do.
 
     A subscriber that starts in the past already has the generation of its grant, which is the first pending change or
@@ -153,7 +153,7 @@ class SavedPosition:
     generation: int
     nonce: str
     delivered_through: int
-    position: Progress
+    position: AcknowledgedProgress
     stored: bool = False
     anew: bool = False
     witness: str = ""
@@ -278,7 +278,7 @@ def _saved(record: Mapping[str, Any]) -> SavedPosition:
     changes = [number(record["switched_g"]), *(answer.g for answer in pending)]
     if any(after <= before for before, after in pairwise(changes)):
         raise ValueError("its subscription changes are out of order")
-    position = Progress(
+    position = AcknowledgedProgress(
         generation=number(record["in_force"]),
         switched_g=number(record["switched_g"]),
         g=number(record["g"]),

@@ -13,7 +13,7 @@ from totalorder.sinks.audit import boundary, proofs
 from totalorder.sinks.audit.commits import changes_since
 from totalorder.sinks.audit.definitions import Audit, choose, of_replicas
 from totalorder.sinks.audit.evidence import Evidence
-from totalorder.sinks.audit.progress import Checkpoint, Progress
+from totalorder.sinks.audit.progress import AuditProgress, Checkpoint
 from totalorder.sinks.audit.verdicts import AuditRunner, Result, violated
 
 NO_POSITION = 1 << 62
@@ -96,7 +96,7 @@ def audit_incrementally(
     return outcome
 
 
-def _without_changed(evidence: Evidence, audits: Sequence[str]) -> Progress:
+def _without_changed(evidence: Evidence, audits: Sequence[str]) -> AuditProgress:
     """Returns the progress without the checkpoints that later commits, or audits of a later release, have outdated.
 
     The commits are read before any rows. A row that arrives in between is thus checked by the next run, if not by both.
@@ -116,7 +116,7 @@ def _without_changed(evidence: Evidence, audits: Sequence[str]) -> Progress:
 
 @contextlib.contextmanager
 def _opened(
-    evidence: Evidence, progress: Progress
+    evidence: Evidence, progress: AuditProgress
 ) -> Iterator[tuple[AuditRunner, Checkpoint | None, list[boundary.Crossing]]]:
     """Opens the shortest window whose start nothing crosses. Only at the floor can crossings remain."""
     starts = list(progress.checkpoints)
@@ -137,7 +137,7 @@ def _all_sql() -> list[str]:
     return [audit.sql for audit in (*judging(), *of_replicas())]
 
 
-def _advanced(evidence: Evidence, auditor: AuditRunner, progress: Progress) -> Progress:
+def _advanced(evidence: Evidence, auditor: AuditRunner, progress: AuditProgress) -> AuditProgress:
     """Returns the progress with a checkpoint in the auditor's window, which has passed."""
     checkpoints = {one.at: one for one in progress.checkpoints}
     at = boundary.settled(auditor)

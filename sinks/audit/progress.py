@@ -31,7 +31,7 @@ class Checkpoint:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Progress:
+class AuditProgress:
     """The state that one incremental audit leaves for the next."""
 
     audits: tuple[str, ...] = ()
@@ -52,12 +52,12 @@ class ProgressFiles:
     def __init__(self, files: FileStore) -> None:
         self._files = files
 
-    def read(self) -> Progress:
+    def read(self) -> AuditProgress:
         """Returns the stored progress, or an empty one."""
         try:
             text = self._files.read(_PROGRESS)
             if text is None:
-                return Progress()
+                return AuditProgress()
             stored = json.loads(text)
             if stored["version"] != VERSION:
                 raise StateError(
@@ -68,7 +68,7 @@ class ProgressFiles:
                 one and Checkpoint(at=Boundary(**one["at"]), file=one["file"])
                 for one in (stored["floor"], *stored["checkpoints"])
             ]
-            return Progress(
+            return AuditProgress(
                 audits=tuple(stored["audits"]),
                 commits={name: (version, checksum) for name, (version, checksum) in stored["commits"].items()},
                 checkpoints=tuple(checkpoints[1:]),
@@ -78,7 +78,7 @@ class ProgressFiles:
         except (ValueError, KeyError, TypeError, AttributeError, OSError) as error:
             raise _unreadable(_PROGRESS, error) from error
 
-    def write(self, progress: Progress) -> None:
+    def write(self, progress: AuditProgress) -> None:
         """Replaces the progress, and removes the baselines that it does not name."""
         self._files.write(_PROGRESS, json.dumps({"version": VERSION} | asdict(progress)))
         named = {one.file for one in (progress.floor, *progress.checkpoints) if one is not None}

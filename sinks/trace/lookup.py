@@ -13,7 +13,7 @@ from totalorder.sinks.trace.timeline import (
     Coverage,
     Delivery,
     EventTrace,
-    Progress,
+    SubscriberProgress,
     Subscribers,
     Trace,
     differing_services,
@@ -113,12 +113,12 @@ def _changes(engine: Engine) -> list[Change]:
     return [Change(**row | {"topics": frozenset(row["topics"] or ())}) for row in _rows(engine, _CHANGES)]
 
 
-def _progress(engine: Engine) -> dict[str, Progress]:
+def _progress(engine: Engine) -> dict[str, SubscriberProgress]:
     by_subscriber = defaultdict(list)
     for row in _rows(engine, _PROGRESS):
         by_subscriber[row["subscriber"]].append(row)
     return {
-        name: Progress(
+        name: SubscriberProgress(
             finished_g={row["topic"]: row["g"] for row in rows},
             receipt_ms=max(row["receipt_ms"] for row in rows),
             first_g=min(row["first_g"] for row in rows),
@@ -129,7 +129,9 @@ def _progress(engine: Engine) -> dict[str, Progress]:
     }
 
 
-def _coverage(engine: Engine, search: Search, stamped_ms: int | None, progress: Iterable[Progress]) -> Coverage:
+def _coverage(
+    engine: Engine, search: Search, stamped_ms: int | None, progress: Iterable[SubscriberProgress]
+) -> Coverage:
     nulls = "".join(f", count(*) - count({column}) AS {column}" for column in search.optional_columns)
     (counts,) = _rows(engine, _COUNTS.format(nulls=nulls))
     return Coverage(

@@ -58,7 +58,7 @@ class Change:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Progress:
+class SubscriberProgress:
     """The highest position that a subscriber has finished in each topic, and the time of its last receipt.
 
     `first_g` is its lowest reported position, and `generation` its highest generation.
@@ -192,7 +192,9 @@ class Subscribers:
         has_one_order: False with `min_subscriptions = 2`, where only the order within a topic is common to all.
     """
 
-    def __init__(self, changes: Iterable[Change], progress: Mapping[str, Progress], *, has_one_order: bool) -> None:
+    def __init__(
+        self, changes: Iterable[Change], progress: Mapping[str, SubscriberProgress], *, has_one_order: bool
+    ) -> None:
         self._progress = progress
         self._has_one_order = has_one_order
         self._changes: dict[str, list[Change]] = defaultdict(list)

@@ -9,7 +9,7 @@ from builders.lineage_log import MemoryLog, MemoryTables, busy_world, run_once
 from models.reference import Change
 
 from totalorder.errors import StateError
-from totalorder.sinks.audit.progress import Checkpoint, Progress, ProgressFiles
+from totalorder.sinks.audit.progress import AuditProgress, Checkpoint, ProgressFiles
 from totalorder.sinks.audit.window import Boundary
 from totalorder.sinks.reading.history import HistoryGuard, check_floor
 
@@ -68,7 +68,7 @@ def test_duplicates_retention_compaction_and_copied_records_are_no_restore():
 
 def test_audit_state_from_after_the_end_of_the_tables_is_refused():
     files, tables = ProgressFiles(MemoryFiles()), MemoryTables()
-    files.write(Progress(floor=Checkpoint(at=Boundary(batch=4, g=13, cut=4), file="baseline-4")))
+    files.write(AuditProgress(floor=Checkpoint(at=Boundary(batch=4, g=13, cut=4), file="baseline-4")))
     run_once(busy_world(), tables, limit=6)
     with pytest.raises(StateError, match=r"they end at batch 3, .* start after batch 4"):
         check_floor(files, tables.marks())

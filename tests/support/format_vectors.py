@@ -57,7 +57,7 @@ from totalorder.sequencer.wire.control import (
 )
 from totalorder.sequencer.wire.cuts import Cut, CutEncoder
 from totalorder.sequencer.wire.names import stamps_partition
-from totalorder.sequencer.wire.position import Progress, SavedPosition, StampsMark, encode_saved
+from totalorder.sequencer.wire.position import AcknowledgedProgress, SavedPosition, StampsMark, encode_saved
 from totalorder.sequencer.wire.receipts import DIGESTS, FLAGS, LABELS, Receipts, encode_receipts
 from totalorder.sequencer.wire.signing import Signatures
 from totalorder.sequencer.wire.slices import records as slices
@@ -550,7 +550,7 @@ def positions_vectors() -> list[Vector]:
     ]
 
 
-def _odd_position(at: Progress) -> Progress:
+def _odd_position(at: AcknowledgedProgress) -> AcknowledgedProgress:
     names = {3: "été", 5: "😀"}
     mark = StampsMark(offset=2**62 - 1, batch=2**40)
     return replace(
@@ -723,7 +723,7 @@ def history_vectors() -> list[Vector]:
         batch=after.states[0].hot.batch + 1,
     )
     first = DeliveryMachine(id=BILLING, nonce="billing-1", domain=DOMAIN)
-    second = DeliveryMachine(id=BILLING, nonce="billing-2", domain=DOMAIN, position=Progress.at(grants[0]))
+    second = DeliveryMachine(id=BILLING, nonce="billing-2", domain=DOMAIN, position=AcknowledgedProgress.at(grants[0]))
     return [
         {
             "name": "the last batch",

@@ -266,7 +266,7 @@ def _fetch(jar_set: str, jars: Sequence[Jar], folder: Path) -> None:
         aside = Path(aside_name)
         coordinates = [(jar.organisation, jar.name, jar.version) for jar in jars]
         home = cache_dir() / "ivy"
-        with _Progress(jar_set, jars) as progress:
+        with _DownloadProgress(jar_set, jars) as progress:
             run_ivy(coordinates, aside, home=home, on_line=progress.line)
         for jar in jars:
             fetched = aside / jar.file_name
@@ -380,7 +380,7 @@ def _run_watched(command: list[str], on_line: LineSink) -> tuple[int, list[str]]
     return process.returncode, list(tail)
 
 
-class _Progress:
+class _DownloadProgress:
     """Shows download progress on one line: a count on a terminal, or otherwise a dot for each jar."""
 
     def __init__(self, jar_set: str, jars: Sequence[Jar]) -> None:

@@ -9,7 +9,7 @@ from totalorder.kafka.kafka_python.probe import KafkaProbe, Offsets, Span, Topic
 from totalorder.kafka.topic_ids import NamedPartition
 from totalorder.monitoring.observation import Backlog, DamageSign
 from totalorder.sequencer.wire.damage import RESTORED, Damage, repair_command
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.sequencer.wire.stamps import Source
 
 _SCAN_OFFSETS, _SCAN_S = 1_000, 2.0
@@ -40,7 +40,7 @@ def truncations(stamped: Offsets, highs: Offsets, topics: Collection[str]) -> It
             )
 
 
-def lost_histories(positions: Mapping[str, Progress], stamps_ends: Offsets) -> Iterator[DamageSign]:
+def lost_histories(positions: Mapping[str, AcknowledgedProgress], stamps_ends: Offsets) -> Iterator[DamageSign]:
     """Yields the subscriptions that have read stamps which Kafka lacks. `stamps_ends` must be newer than they are."""
     for id_, progress in positions.items():
         marks = progress.stamps

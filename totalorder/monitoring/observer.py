@@ -39,7 +39,7 @@ from totalorder.monitoring.subscriptions import SubscriptionTable
 from totalorder.sequencer.wire.control import claim_in
 from totalorder.sequencer.wire.cuts import KEY_EVERY, Cut, CutsAssembler, is_key_cut
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.sequencer.wire.slices.records import Layout, decode_record
 from totalorder.sequencer.wire.stamps import KafkaTopic
 from totalorder.sequencer.wire.stamps_codec import decode_part
@@ -384,7 +384,7 @@ class DomainObserver:
         by_id |= self._live_lag.measure(by_id, finished, domain, slices)
         return tuple(replace(each, backlog=by_id.get(each.id)) for each, _, _ in listed)
 
-    def _has_expired_stamps(self, progress: Progress) -> bool:
+    def _has_expired_stamps(self, progress: AcknowledgedProgress) -> bool:
         stamps, marks = self._names.stamps, progress.stamps.items()
         return any(mark.offset < self._starts.get(NamedPartition(stamps, number), 0) for number, mark in marks)
 

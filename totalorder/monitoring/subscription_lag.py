@@ -10,7 +10,7 @@ from totalorder.monitoring.backlog import backlogs, first_pending, not_before
 from totalorder.monitoring.observation import Backlog
 from totalorder.monitoring.slice_search import SliceSearch
 from totalorder.monitoring.unread import MAX_RECORDS, UnreadStamps
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 from totalorder.sequencer.wire.stamps_codec import decode_part
 
@@ -47,7 +47,7 @@ class SubscriptionLag:
         self._probe = probe
         self._unread: dict[str, UnreadStamps] = {}
 
-    def measure(self, live: Mapping[str, Progress], domain: DomainOffsets) -> dict[str, Backlog]:
+    def measure(self, live: Mapping[str, AcknowledgedProgress], domain: DomainOffsets) -> dict[str, Backlog]:
         """Returns the backlog of each subscription, given its saved position."""
         found = backlogs(self._probe, [_reader(progress, domain) for progress in live.values()], domain.time_ms)
         by_id, kept = dict(zip(live, found, strict=True)), self._unread
@@ -153,7 +153,7 @@ def _live_reader(
     return offsets, targets
 
 
-def _lacks_a_topic(progress: Progress, topics: Mapping[str, TopicInfo]) -> bool:
+def _lacks_a_topic(progress: AcknowledgedProgress, topics: Mapping[str, TopicInfo]) -> bool:
     is_unknown = progress.topic_by == "topic" and any(name not in topics for name in progress.topics.values())
     return is_unknown or not all(_exists(source, topics) for source in progress.sources)
 
@@ -162,7 +162,7 @@ def _exists(source: Source, topics: Mapping[str, TopicInfo]) -> bool:
     return source.topic in topics and topics[source.topic].topic_id == source.topic_id
 
 
-def _reader(progress: Progress, domain: DomainOffsets) -> tuple[Offsets, Offsets]:
+def _reader(progress: AcknowledgedProgress, domain: DomainOffsets) -> tuple[Offsets, Offsets]:
     topics = domain.topics
     names = topics.keys() & progress.topics.values() if progress.topic_by == "topic" else topics.keys()
     saved = by_partition(progress.sources, topics)

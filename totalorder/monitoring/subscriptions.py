@@ -9,7 +9,7 @@ from totalorder.monitoring.observation import Subscription
 from totalorder.sequencer.wire.control import Ended, Grant, Link, Renewed, Retired, Skipped, decode_answer
 from totalorder.sequencer.wire.damage import Damage, damage_in
 from totalorder.sequencer.wire.names import is_live_nonce
-from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved
+from totalorder.sequencer.wire.position import AcknowledgedProgress, SavedPosition, decode_saved
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source
 
 
@@ -17,7 +17,7 @@ class Listed(NamedTuple):
     """A subscription, the position from which a process would resume, and what a live one has finished after that."""
 
     subscription: Subscription
-    progress: Progress | None
+    progress: AcknowledgedProgress | None
     finished: Mapping[Source, int] | None
 
 
@@ -83,7 +83,7 @@ class SubscriptionTable:
             if isinstance(link, Ended) and link.reason != "expired":
                 continue
             saved, saved_ms = saves.get(id_, (None, None))
-            progress = saved.position if saved else Progress.at(link) if isinstance(link, Grant) else None
+            progress = saved.position if saved else AcknowledgedProgress.at(link) if isinstance(link, Grant) else None
             found = Subscription(
                 id=id_,
                 generation=link.generation,

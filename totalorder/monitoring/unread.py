@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 
 import numpy as np
 
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 
 MAX_RECORDS = 2_000
@@ -24,7 +24,7 @@ class UnreadStamps:
         has_gap: Whether Kafka has deleted stamps after the saved position.
     """
 
-    def __init__(self, progress: Progress, starts: Mapping[int, int]) -> None:
+    def __init__(self, progress: AcknowledgedProgress, starts: Mapping[int, int]) -> None:
         """`starts` has the oldest offset that Kafka still has in each stamps partition."""
         self.progress, self._starts = progress, starts
         saved = {number: mark.offset for number, mark in progress.stamps.items() if number in starts}
@@ -38,7 +38,7 @@ class UnreadStamps:
         self._first_ms: dict[Source, int] = {}
         self._last_ms: dict[int, int] = {}
 
-    def is_current(self, progress: Progress, starts: Mapping[int, int]) -> bool:
+    def is_current(self, progress: AcknowledgedProgress, starts: Mapping[int, int]) -> bool:
         """Whether the position is the same, and Kafka has not deleted stamps after it since."""
         if progress != self.progress or starts.keys() != self._starts.keys():
             return False

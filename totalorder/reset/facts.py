@@ -7,7 +7,7 @@ from typing import NamedTuple
 from totalorder.errors import Contradiction, Error, EventsLost, SequencerUnavailable, SettingsError, StateError
 from totalorder.reset.logs import START_THE_JOB, DomainLogs
 from totalorder.sequencer.wire.control import Ended, Grant, Link
-from totalorder.sequencer.wire.position import Progress, SavedPosition
+from totalorder.sequencer.wire.position import AcknowledgedProgress, SavedPosition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.topic_set_change import if_all_match
 from totalorder.subscriber.fetch.ahead import unstamped_part
@@ -125,7 +125,7 @@ def _check_kind(logs: DomainLogs, saved: SavedPosition) -> None:
         )
 
 
-def _sets_of(position: Progress, links: Sequence[Link]) -> dict[int, TopicFilter]:
+def _sets_of(position: AcknowledgedProgress, links: Sequence[Link]) -> dict[int, TopicFilter]:
     """Return the sets as the delivery machine would chain them. A grant that keeps the set adds none."""
     pattern = None if position.pattern_g is None else position.patterns[position.pattern_g]
     sets = {0: _filter_of(tuple(position.topics.values()), pattern)}

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from totalorder.errors import WireError
 from totalorder.monitoring.observation import FederationId, FederationProgress
 from totalorder.sequencer.wire.names import log_digest
-from totalorder.sites.core.saved import KEY_PREFIX, Progress, Saved, decode_saved
+from totalorder.sites.core.saved import KEY_PREFIX, MergeProgress, Saved, decode_saved
 from totalorder.sites.core.schedule import all_topics, topic_names
 
 
@@ -63,7 +63,7 @@ def _newest_progress(records: list[tuple[Saved, int]], digest: str) -> Federatio
     )
 
 
-def _is_kept_current(saved: Saved, progress: Progress, digest: str) -> bool:
+def _is_kept_current(saved: Saved, progress: MergeProgress, digest: str) -> bool:
     """Return whether a running process would go on writing the record at the site with this digest."""
     sites = progress.schedule[-1].topics.keys()
     if not sites:

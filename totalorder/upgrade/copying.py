@@ -25,7 +25,7 @@ from totalorder.upgrade.formats import OldRecord
 from totalorder.upgrade.journal import Journal
 from totalorder.upgrade.logs import Checksum, Logs
 
-Progress = Callable[[str, int, int], None]
+ProgressCallback = Callable[[str, int, int], None]
 """Receives the name of the current step, and the amount of its work that is done and that there is in all."""
 _REPORT_EVERY = 200
 
@@ -34,7 +34,14 @@ class Copy:
     """One attempt to convert the domain's topics. With `check`, it converts everything and writes nothing."""
 
     def __init__(
-        self, settings: Settings, record: OldRecord, final: FinalState, logs: Logs, progress: Progress, *, check: bool
+        self,
+        settings: Settings,
+        record: OldRecord,
+        final: FinalState,
+        logs: Logs,
+        progress: ProgressCallback,
+        *,
+        check: bool,
     ) -> None:
         self._settings, self._names, self._record, self._final = settings, settings.own_topics, record, final
         self._logs, self._progress, self._check = logs, progress, check

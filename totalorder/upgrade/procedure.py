@@ -32,7 +32,7 @@ from totalorder.streaming.recover import SETTLE_S
 from totalorder.upgrade import formats
 from totalorder.upgrade.checkpoint import Checkpoint
 from totalorder.upgrade.conversion import NewRecord
-from totalorder.upgrade.copying import Copy, Progress, converted_topics
+from totalorder.upgrade.copying import Copy, ProgressCallback, converted_topics
 from totalorder.upgrade.formats import OldRecord
 from totalorder.upgrade.journal import Journal
 from totalorder.upgrade.logs import Logs
@@ -71,7 +71,7 @@ def upgrade(
     *,
     tables: str | None = None,
     check: bool = False,
-    progress: Progress = lambda *_: None,
+    progress: ProgressCallback = lambda *_: None,
     spark: SparkSession | None = None,
     settle_s: float = SETTLE_S,
 ) -> Report:
@@ -130,7 +130,7 @@ def upgrade(
 
 
 def _upgrade_domain(
-    given: Settings, checkpoint: Checkpoint, progress: Progress, *, check: bool, settle_s: float
+    given: Settings, checkpoint: Checkpoint, progress: ProgressCallback, *, check: bool, settle_s: float
 ) -> Journal:
     record = checkpoint.old_record()
     topics = tuple(sorted(record.topic_ids.keys() - given.own_topics.own()))
@@ -163,7 +163,7 @@ def _copy(
     record: OldRecord,
     checkpoint: Checkpoint,
     logs: Logs,
-    progress: Progress,
+    progress: ProgressCallback,
     *,
     check: bool,
     settle_s: float,

@@ -25,7 +25,7 @@ from totalorder.sinks.schema import DOMAIN_PROPERTY, TABLES, VERSION, VERSION_PR
 from totalorder.sinks.tables import LineageTables, absent
 from totalorder.upgrade.checkpoint import Checkpoint
 from totalorder.upgrade.conversion import OffsetMap
-from totalorder.upgrade.copying import Progress
+from totalorder.upgrade.copying import ProgressCallback
 from totalorder.upgrade.journal import FOLDER, Journal
 from totalorder.upgrade.logs import Logs
 
@@ -63,7 +63,7 @@ class TablesUpgrade:
         check_version(path, properties.get(VERSION_PROPERTY))
         return properties
 
-    def run(self, checkpoint: Checkpoint, progress: Progress) -> None:
+    def run(self, checkpoint: Checkpoint, progress: ProgressCallback) -> None:
         """Upgrades the tables. The domain's topics must already be converted."""
         existing = [name for name in self.outdated if name in self._properties]
         for done, name in enumerate(existing):

@@ -8,7 +8,7 @@ from builders.deliveries import Deliver, each, event_block
 from builders.sources import src
 
 from totalorder.sequencer.wire.control import Answer, Ended, Grant
-from totalorder.sequencer.wire.position import Progress, StampsMark
+from totalorder.sequencer.wire.position import AcknowledgedProgress, StampsMark
 from totalorder.sequencer.wire.stamps import Source, StampedBatch, StampRows
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Effect
 from totalorder.subscriber.delivery.machine import DeliveryMachine
@@ -131,9 +131,9 @@ def ended(reason: str, *, generation: int, g: int, clock: Mapping[str, int], non
     )
 
 
-def positioned(topics: Sequence[str], *, partitions: int = 1, m: int = 1) -> Progress:
+def positioned(topics: Sequence[str], *, partitions: int = 1, m: int = 1) -> AcknowledgedProgress:
     """Return the initial position of a subscription granted at g = 1 with generation 1."""
-    return Progress(
+    return AcknowledgedProgress(
         generation=1,
         switched_g=1,
         g=1,

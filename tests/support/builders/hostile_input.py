@@ -55,7 +55,7 @@ from totalorder.sequencer.wire.control import (
 )
 from totalorder.sequencer.wire.cuts import Cut, CutsAssembler, encode_cut
 from totalorder.sequencer.wire.key_pairs import SecretKey
-from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved, encode_saved
+from totalorder.sequencer.wire.position import AcknowledgedProgress, SavedPosition, decode_saved, encode_saved
 from totalorder.sequencer.wire.receipts import HEADERS, Receipts, encode_receipts
 from totalorder.sequencer.wire.receipts_decoder import decode_receipts
 from totalorder.sequencer.wire.safe_json import parse_json
@@ -281,7 +281,7 @@ def _answers() -> Target:
         answer = decode_answer(value)
         assert decode_answer(encode_answer(answer)) == answer
         if isinstance(answer, Grant):
-            Progress.at(answer)
+            AcknowledgedProgress.at(answer)
 
     return Target("answers", tuple(map(encode_answer, _ANSWERS)), decode, is_json=True)
 
@@ -292,10 +292,10 @@ def _positions() -> Target:
         assert decode_saved(encode_saved(saved)) == saved
 
     first, *others = _GRANTS
-    values = dict(vars(Progress.at(first))) | {"pending": tuple(others)}
+    values = dict(vars(AcknowledgedProgress.at(first))) | {"pending": tuple(others)}
     saves = [
         SavedPosition(id="r", generation=1, nonce="n", delivered_through=3, position=position)
-        for position in (Progress.at(first), Progress(**values))
+        for position in (AcknowledgedProgress.at(first), AcknowledgedProgress(**values))
     ]
     return Target("positions", tuple(map(encode_saved, saves)), decode, is_json=True)
 

@@ -18,7 +18,7 @@ from builders.deliveries import Deliver
 from totalorder.errors import USE_STANDBY, Contradiction, EventsLost, Fenced, LimitExceeded
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Retired, Skipped
 from totalorder.sequencer.wire.names import stamps_partition
-from totalorder.sequencer.wire.position import Progress, StampsMark, partitions_of
+from totalorder.sequencer.wire.position import AcknowledgedProgress, StampsMark, partitions_of
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, Stamp, StampedBatch
 from totalorder.subscriber.delivery.effects import (
     DeliverLost,
@@ -111,7 +111,7 @@ class PlainDelivery:
         id: str,  # noqa: A002
         nonce: str,
         domain: str,
-        position: Progress | None = None,
+        position: AcknowledgedProgress | None = None,
         delivered_through: int = 0,
         max_buffered: int = 1_000,
         max_waiting: int = 50_000,
@@ -299,12 +299,12 @@ class PlainDelivery:
             repeated_batches=sum(part.repeated for part in self._parts.values()),
         )
 
-    def position(self) -> Progress:
+    def position(self) -> AcknowledgedProgress:
         """The position as acknowledged."""
         acked = self._acked
         switches = [*self._passed, *self._switches]
         needed = self._partitions_of(acked.topics, *(switch.topics for switch in switches))
-        return Progress(
+        return AcknowledgedProgress(
             generation=acked.generation,
             switched_g=acked.switched_g,
             g=acked.g,
@@ -335,7 +335,7 @@ class PlainDelivery:
 
     # --- the chain of sets --------------------------------------------------------------------------------------------
 
-    def _begin(self, position: Progress) -> None:
+    def _begin(self, position: AcknowledgedProgress) -> None:
         self._stamps_partitions = position.stamps_partitions
         self._min_subscriptions, self._topic_by = position.min_subscriptions, position.topic_by
         self._generation, self._chain_g = position.generation, position.switched_g
@@ -378,7 +378,7 @@ class PlainDelivery:
         if self._generation:
             self._link(answer)
         elif isinstance(answer, Grant) and own:
-            self._begin(Progress.at(answer))
+            self._begin(AcknowledgedProgress.at(answer))
         if own and isinstance(answer, Grant):
             self._live = True
             self._effects.append(Granted(generation=answer.generation, g=answer.g, lease_s=answer.lease_s))

@@ -3,11 +3,11 @@
 import pytest
 
 from totalorder.monitoring.unread import UnreadStamps
-from totalorder.sequencer.wire.position import Progress, StampsMark
+from totalorder.sequencer.wire.position import AcknowledgedProgress, StampsMark
 from totalorder.sequencer.wire.stamps import Source
 
 ORDERS = Source("orders", "id", 0)
-PROGRESS = Progress(
+PROGRESS = AcknowledgedProgress(
     generation=1,
     switched_g=1,
     g=1,

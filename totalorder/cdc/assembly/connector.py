@@ -7,7 +7,7 @@ from totalorder.cdc.assembly import problems
 from totalorder.cdc.assembly.backlog import Backlog
 from totalorder.cdc.assembly.choice import Choice
 from totalorder.cdc.assembly.pending import Pending
-from totalorder.cdc.assembly.progress import Progress
+from totalorder.cdc.assembly.progress import ConnectorProgress
 from totalorder.cdc.assembly.records import Boundary, Notification, topic_of
 from totalorder.cdc.assembly.rows import Rows
 from totalorder.cdc.assembly.snapshot import CLOCK_SKEW_MS, Scan, Snapshot
@@ -39,7 +39,7 @@ class Connector:
 
     def __init__(self, prefix: str, choice: Choice, backlog: Backlog, *, skip: Collection[str]) -> None:
         self.prefix, self.choice, self._backlog, self.skip = prefix, choice, backlog, skip
-        self.progress = Progress(prefix, backlog)
+        self.progress = ConnectorProgress(prefix, backlog)
         self.open: dict[str, Pending] = {}
         self.latest: dict[str, Latest] = {table: {} for table in choice.listed}
         self._ignored: set[str] = set()

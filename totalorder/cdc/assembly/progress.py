@@ -9,7 +9,7 @@ ANY_TIME = 1
 """The mark `awaits` of a new id, for which a snapshot of any age will do."""
 
 
-class Progress:
+class ConnectorProgress:
     """Reads and writes the marks of one connector. Index it with a mark's name; a missing one is 0.
 
     Attributes:

@@ -26,7 +26,7 @@ _AT_REST = "If the source is idle and the replica has caught up, give --caught-u
 _LAGS = "The replica lags, or the rows change too often. Check that `cdc apply` runs, and raise --timeout"
 
 
-class Progress:
+class ReplicaProgress:
     """Reads the replica's cursor, and the source's log after it if the cursor stays where it is.
 
     Args:

@@ -11,7 +11,7 @@ from itertools import zip_longest
 from typing import Any
 
 from totalorder.cdc.verify.pairs import Pair
-from totalorder.cdc.verify.progress import Progress
+from totalorder.cdc.verify.progress import ReplicaProgress
 from totalorder.cdc.verify.readers import Key, Reader, Rows, SqliteReader, Unreadable
 from totalorder.cdc.verify.values import normalizer
 from totalorder.cdc.verify.verdicts import State, Verdict, judge
@@ -85,7 +85,7 @@ class Comparison:
         [(self.rows,)] = self._scratch.execute("SELECT count(*) FROM scanned WHERE side = ?", (_SOURCE,))
         self.suspects = self._scratch.execute(_SUSPECT, (self._number,)).rowcount
 
-    def recheck(self, progress: Progress) -> Iterator[str]:
+    def recheck(self, progress: ReplicaProgress) -> Iterator[str]:
         """Runs one round, and describes each row that it proves to be different. Raises Unreadable."""
         execute, reached = self._scratch.execute, progress.reached()
         try:

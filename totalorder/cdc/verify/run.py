@@ -9,7 +9,7 @@ from totalorder.cdc.replica.database import connected
 from totalorder.cdc.source.catalog import read_tables
 from totalorder.cdc.source.selection import Selection
 from totalorder.cdc.verify.pairs import Plan
-from totalorder.cdc.verify.progress import Progress
+from totalorder.cdc.verify.progress import ReplicaProgress
 from totalorder.cdc.verify.readers import PostgresReader, Reader, Unreadable, reader_of
 from totalorder.cdc.verify.rows import Comparison, scratch_file
 from totalorder.cdc.verify.verdicts import Verdict
@@ -68,7 +68,7 @@ def verify(
             plan = Plan({name: each.table for name, each in originals.items()}, copies, selection)
             oids = [originals[name].oid for name in plan.published]
             cursors = next((table for table in copies.values() if table.path[-1] == CURSORS_TABLE), None)
-            progress = Progress(source, replica, oids, cursors=cursors, id=id, caught_up=caught_up)
+            progress = ReplicaProgress(source, replica, oids, cursors=cursors, id=id, caught_up=caught_up)
             for text in plan.differences:
                 report.add(Verdict.DIFFERENT, "", text)
             compared = [Comparison(pair, number, source, replica, scratch) for number, pair in enumerate(plan.pairs)]
@@ -90,7 +90,7 @@ def _check_servers(source: Reader, replica: Reader) -> None:
         raise SettingsError("--source and --to are the same database", remedy="Give the replica's URL as --to")
 
 
-def _compare(tables: list[Comparison], progress: Progress, report: Report, wait_s: float) -> None:
+def _compare(tables: list[Comparison], progress: ReplicaProgress, report: Report, wait_s: float) -> None:
     """Scans the tables and rechecks their suspects. It removes the tables that cannot be read."""
 
     @contextmanager

@@ -360,7 +360,7 @@ def read_metadata(answer: bytes, version: int) -> Cluster:
     return Cluster(brokers=brokers, topics=topics, errors=errors, is_redpanda=is_redpanda)
 
 
-def _broker(at: "Cursor") -> tuple[int, Address]:
+def _broker(at: "ResponseCursor") -> tuple[int, Address]:
     number, host, port = at.number(">i"), at.text(), at.number(">i")
     at.text()  # rack
     at.tags()
@@ -369,7 +369,7 @@ def _broker(at: "Cursor") -> tuple[int, Address]:
     return number, Address(host, port)
 
 
-def _topic(at: "Cursor") -> tuple[int, str, TopicMetadata]:
+def _topic(at: "ResponseCursor") -> tuple[int, str, TopicMetadata]:
     code, name = at.number(">h"), at.text()
     topic_id = str(UUID(bytes=at.bytes(16)))
     at.skip(1)  # is_internal
@@ -382,7 +382,7 @@ def _topic(at: "Cursor") -> tuple[int, str, TopicMetadata]:
     return code, name, TopicMetadata(topic_id, tuple(each[0] for each in ordered), tuple(each[1] for each in ordered))
 
 
-def _leader(at: "Cursor") -> tuple[int, tuple[int, int]]:
+def _leader(at: "ResponseCursor") -> tuple[int, tuple[int, int]]:
     at.skip(2)  # error code: the partition has no leader, or a replica is unavailable
     partition, leader, epoch = at.number(">i"), at.number(">i"), at.number(">i")
     for _ in range(3):  # replicas, in-sync replicas, offline replicas
@@ -449,9 +449,9 @@ class Form:
         )
         return struct.pack(">i", len(whole)) + whole
 
-    def cursor(self, answer: bytes) -> "Cursor":
+    def cursor(self, answer: bytes) -> "ResponseCursor":
         """Returns a cursor after the response's header."""
-        at = Cursor(answer) if self.tags else FixedCursor(answer)
+        at = ResponseCursor(answer) if self.tags else FixedCursor(answer)
         at.header(self._key)
         return at
 
@@ -467,7 +467,7 @@ def uvarint(number: int) -> bytes:
     return bytes([*out, number])
 
 
-class Cursor:
+class ResponseCursor:
     """Reads a response from front to back. Reading past the end raises ResponseError."""
 
     def __init__(self, data: bytes | memoryview) -> None:
@@ -535,7 +535,7 @@ class Cursor:
             raise ResponseError("it is longer than it should be")
 
 
-class FixedCursor(Cursor):
+class FixedCursor(ResponseCursor):
     """Reads the versions that have lengths of a fixed size and no tagged fields."""
 
     def count(self) -> int:

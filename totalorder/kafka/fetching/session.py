@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from totalorder.kafka.connection.protocol import FETCH, Cursor, FixedCursor, ResponseError, uvarint
+from totalorder.kafka.connection.protocol import FETCH, FixedCursor, ResponseCursor, ResponseError, uvarint
 from totalorder.kafka.topic_ids import NamedPartition
 
 BY_NAME, BY_ID = 11, 13
@@ -151,7 +151,7 @@ class FetchSession:
 
     def _read_any(self, answer: bytes | memoryview) -> tuple[int, Response]:
         """Returns the session's id and the response."""
-        at = Cursor(answer) if self.version == BY_ID else FixedCursor(answer)
+        at = ResponseCursor(answer) if self.version == BY_ID else FixedCursor(answer)
         at.header(FETCH)
         throttle_ms, error, session_id = _RESPONSE.unpack_from(answer, at.skip(_RESPONSE.size))
         replies = {}
@@ -202,7 +202,7 @@ def _framing(version: int, client_id: bytes, rack: bytes) -> tuple[bytes, bytes,
     return head, tags, rack_length + rack + tags
 
 
-def _read_partition(answer: bytes | memoryview, at: Cursor) -> tuple[Any, ...]:
+def _read_partition(answer: bytes | memoryview, at: ResponseCursor) -> tuple[Any, ...]:
     """Returns a partition's number, and its Reply from `error` on."""
     partition, code, stable = _PARTITION.unpack_from(answer, at.skip(_PARTITION.size))
     aborted = []
@@ -222,6 +222,6 @@ def _length_at(answer: bytes | memoryview, at: int) -> tuple[int, int]:
         return low - 1, at + 1
     if low and 0 < high < 0x80:
         return (high << 7) + (low & 0x7F) - 1, at + 2
-    cursor = Cursor(answer)
+    cursor = ResponseCursor(answer)
     cursor.skip(at)
     return cursor.count(), cursor.at

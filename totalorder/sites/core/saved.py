@@ -47,7 +47,7 @@ class SiteRead(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Progress:
+class MergeProgress:
     """What a successor needs to resume.
 
     `history` is the nonce of the id's first process. `passed_ms` is None unless the id uses the unreliable service.
@@ -78,7 +78,7 @@ class Saved:
     counter: int
     home: str
     sites: tuple[str, ...]
-    progress: Progress | None
+    progress: MergeProgress | None
     fixed: bool = False
 
     @property
@@ -143,7 +143,7 @@ def decode_saved(value: bytes) -> Saved:
         ) from None
 
 
-def _progress(found: Any) -> Progress:
+def _progress(found: Any) -> MergeProgress:
     schedule = []
     for phase in found["schedule"]:
         start = FederationPosition.parse(phase["start"])
@@ -151,7 +151,7 @@ def _progress(found: Any) -> Progress:
         schedule.append(Phase(start.time_ms, topics, start.cursors))
     if not schedule:
         raise ValueError("its schedule is empty")
-    return Progress(
+    return MergeProgress(
         history=text(found["history"]),
         position=FederationPosition.parse(found["position"]),
         schedule=tuple(schedule),

@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 
 from totalorder.sites.core.membership import Entry, Membership, Seal
 from totalorder.sites.core.position import Cursor
-from totalorder.sites.core.saved import Process, Progress, Saved, SiteRead, decode_saved, key_prefix
+from totalorder.sites.core.saved import MergeProgress, Process, Saved, SiteRead, decode_saved, key_prefix
 from totalorder.sites.core.schedule import all_topics
 
 RUNNING_MS = 15_000
@@ -30,7 +30,7 @@ class IdState(NamedTuple):
 
     home: str
     is_fixed: bool
-    progress: Progress | None
+    progress: MergeProgress | None
     age: tuple[Process, int] | None = None
     """The age of the record with `progress`."""
     has_stopped: bool = False

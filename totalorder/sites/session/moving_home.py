@@ -6,7 +6,7 @@ from functools import partial
 
 from totalorder.errors import Fenced, SettingsError
 from totalorder.sites.core.moving_home import forked
-from totalorder.sites.core.saved import Progress, Saved, current
+from totalorder.sites.core.saved import MergeProgress, Saved, current
 from totalorder.sites.session.directory import SiteDirectory
 from totalorder.sites.session.ownership import Ownership
 
@@ -93,7 +93,7 @@ class MovingOwnership(Ownership):
         found = {**found, **self._gather(self._added - copied, partial(self._exchange, self._record(None)), timeout_s)}
         self.check(saved for records in found.values() for saved in records)
 
-    def publish(self, progress: Progress, timeout_s: float) -> None:
+    def publish(self, progress: MergeProgress, timeout_s: float) -> None:
         """See Ownership. The home gets the record first."""
         self.save(progress, timeout_s, confirms=True)
         if self._added:
@@ -102,7 +102,7 @@ class MovingOwnership(Ownership):
         self._informed |= {site for site in self.sites if not self._directory.is_skipped(site)}
         self._former = {}
 
-    def copy(self, progress: Progress) -> None:
+    def copy(self, progress: MergeProgress) -> None:
         """Start writing the record at the other sites, except those that are sealed or still busy with a copy."""
         value = self._record(progress)
         for site in sorted(self.sites - self._added - {self.home}):

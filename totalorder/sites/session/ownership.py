@@ -15,8 +15,8 @@ from functools import partial
 from totalorder.errors import BrokerUnavailable, Fenced, SettingsError, StateError
 from totalorder.sites.core.moving_home import later_elsewhere, predecessor
 from totalorder.sites.core.saved import (
+    MergeProgress,
     Process,
-    Progress,
     Saved,
     current,
     decode_saved,
@@ -76,7 +76,7 @@ class Ownership(ABC):
     def extend(self, sites: Collection[str], history: str, timeout_s: float) -> None:  # noqa: B027
         """Prepare to read further sites. Raises StateError if the id has a position of its own at one of them."""
 
-    def copy(self, progress: Progress) -> None:  # noqa: B027
+    def copy(self, progress: MergeProgress) -> None:  # noqa: B027
         """Start writing the record at the sites that could become the home."""
 
     # --- taking over --------------------------------------------------------------------------------------------------
@@ -161,10 +161,10 @@ class Ownership(ABC):
     # --- saving -------------------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def publish(self, progress: Progress, timeout_s: float) -> None:
+    def publish(self, progress: MergeProgress, timeout_s: float) -> None:
         """Write the record wherever a successor may search for it, and delete the records of earlier processes."""
 
-    def save(self, progress: Progress, timeout_s: float, *, confirms: bool = False) -> None:
+    def save(self, progress: MergeProgress, timeout_s: float, *, confirms: bool = False) -> None:
         """Write the record at the home and wait. With `confirms`, also check for a successor."""
         links = self._directory.links
         deadline, copy_at = links.now() + timeout_s, links.now() + RETRY_S
@@ -184,7 +184,7 @@ class Ownership(ABC):
             links.wait(WAIT_S)
             self._directory.poll()
 
-    def submit(self, progress: Progress | None, *, confirms: bool) -> "Future[list[Saved]]":
+    def submit(self, progress: MergeProgress | None, *, confirms: bool) -> "Future[list[Saved]]":
         """Start writing the record at the home. With `confirms`, the result has the records to pass to `check`."""
         home, value = self.home, None if progress is None else self._record(progress)
         return self._directory.links.call(home, partial(self._exchange if confirms else self._write, value, home))
@@ -198,7 +198,7 @@ class Ownership(ABC):
                 "(--standby). Use separate ids for separate applications or databases",
             )
 
-    def _record(self, progress: Progress | None) -> bytes:
+    def _record(self, progress: MergeProgress | None) -> bytes:
         self._counter += 1
         sites = tuple(sorted(self.sites))
         saved = Saved(process=self.process, counter=self._counter, home=self.home, sites=sites, progress=progress)
@@ -256,7 +256,7 @@ class FixedOwnership(Ownership):
     def _gather(self, sites: Iterable[str], request: Request, timeout_s: float) -> Found:
         return self._directory.gather(sites, request, timeout_s, needs=self._home)
 
-    def publish(self, progress: Progress, timeout_s: float) -> None:
+    def publish(self, progress: MergeProgress, timeout_s: float) -> None:
         """See Ownership."""
         self.is_fixed, self.sites = True, {self._home}
         self._replace_former([self._home], self._record(progress), timeout_s)

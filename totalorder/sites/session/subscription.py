@@ -19,7 +19,7 @@ from totalorder.sites.core.lane import Lane
 from totalorder.sites.core.membership import NEVER
 from totalorder.sites.core.merge import Delivery
 from totalorder.sites.core.position import AFTER_ALL, FederationPosition
-from totalorder.sites.core.saved import Progress, Reservation, Saved, SiteRead, current, position_unknown
+from totalorder.sites.core.saved import MergeProgress, Reservation, Saved, SiteRead, current, position_unknown
 from totalorder.sites.core.schedule import Phase, Schedule, Topics, all_topics, remaining
 from totalorder.sites.session.directory import RETRY_S, WAIT_S
 from totalorder.sites.session.first_start import locate_start
@@ -73,7 +73,7 @@ class Subscription:
         self.last_delivered = self.acknowledged = 0
         """The numbers of the last delivery to the application and of the last acknowledged one."""
         self.restart = 0
-        """See Progress."""
+        """See MergeProgress."""
         self.stores_frontier = False
         """Whether acknowledging the last delivery stores the merge's position instead of the event's.
 
@@ -91,7 +91,7 @@ class Subscription:
         self._allowed_ms = 0
         """`_allowed` and `_allowed_ms` are the values of `_reserved` and `_passed_ms` that are confirmed."""
         self._request: _Request | None = None
-        self._saved: Progress | None = None
+        self._saved: MergeProgress | None = None
         self._is_tolerant = bool(options.late_limits)
         self._check_at = self._save_at = self._copy_at = self._retry_at = 0.0
         self._active_until = -math.inf
@@ -190,7 +190,7 @@ class Subscription:
                 pass
         return False
 
-    def _report_stored(self, former: Progress, position: FederationPosition) -> None:
+    def _report_stored(self, former: MergeProgress, position: FederationPosition) -> None:
         """Replace what the dead process had read with the stored position, from which a seal takes its time."""
         assert self.stored is not None, "only a store can be ahead of the record"
         if self.stored.has_marks():
@@ -219,7 +219,7 @@ class Subscription:
                     _LOG.warning("waiting for site %s: the stored position is at slice time %d", cursor.site, time_ms)
 
     def _with_new_sites(
-        self, position: FederationPosition, topics: Topics, former: Progress | None
+        self, position: FederationPosition, topics: Topics, former: MergeProgress | None
     ) -> FederationPosition:
         """Add the sites that have joined since the position. Raises SettingsError if events would be missed."""
         membership = self._directory.membership
@@ -234,7 +234,7 @@ class Subscription:
         self._known_entries = len(directory.membership.entries)
         growth.check_no_unlisted_site(directory.federation.ranks, topics, bare, directory.membership)
 
-    def _inherit(self, former: Saved, progress: Progress) -> None:
+    def _inherit(self, former: Saved, progress: MergeProgress) -> None:
         """Take on the reservation of the previous processes."""
         reserved, self._passed_ms = dict(progress.reserved), progress.passed_ms or 0
         if former.home not in self.ownership.claimed:
@@ -247,7 +247,7 @@ class Subscription:
             self._passed_ms = 0 if progress.passed_ms is None else max(self._passed_ms, newest_ms)
         self._flagged, self._reserved = reserved, dict(reserved)
 
-    def _resume_from(self, progress: Progress, stored: FederationPosition | None) -> FederationPosition:
+    def _resume_from(self, progress: MergeProgress, stored: FederationPosition | None) -> FederationPosition:
         who = f"subscriber {self._options.id!r}"
         if progress.passed_ms is not None and not self._is_tolerant:
             raise SettingsError(
@@ -376,7 +376,7 @@ class Subscription:
             progress = self._progress()
         self._submit(progress, now)  # also if unchanged, because its age shows `status` that the process runs
 
-    def _submit(self, progress: Progress | None, now: float) -> None:
+    def _submit(self, progress: MergeProgress | None, now: float) -> None:
         """Start writing `progress`, if there is any, and checking for a successor."""
         self._check_at, self._saved = now + RETRY_S, progress or self._saved
         covered = (self._allowed, self._allowed_ms) if progress is None else (progress.reserved, self._passed_ms)
@@ -455,10 +455,10 @@ class Subscription:
         """The number of the last delivery that is known to be acknowledged, or committed. Safe in any thread."""
         return self.acknowledged if self.stored is None else self.stored.sequence
 
-    def _progress(self) -> Progress:
+    def _progress(self) -> MergeProgress:
         position = self.position
         self._schedule = remaining(self._schedule, position.complete_ms)
-        return Progress(
+        return MergeProgress(
             history=self._history,
             position=position,
             schedule=self._schedule,

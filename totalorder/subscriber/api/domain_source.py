@@ -15,7 +15,7 @@ from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.api.source import StreamSource
 from totalorder.subscriber.batch import EventBatch, sequences_of
 from totalorder.subscriber.event import Event, Lost
-from totalorder.subscriber.fetch.cursor import OPEN_S, Block, Cursor
+from totalorder.subscriber.fetch.cursor import OPEN_S, Block, BlockCursor
 from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.stamped import StampedSession
@@ -46,7 +46,7 @@ class DomainSource(StreamSource):
     def __init__(self, options: Options) -> None:
         options.check_one_domain()
         super().__init__(options)
-        self._cursor = Cursor(self, self.clock)
+        self._cursor = BlockCursor(self, self.clock)
         self._topic_list = None
         if options.has_brokers:
             self._topic_list = DomainTopicList(self.name, options.bootstrap_servers, options.kafka or {})

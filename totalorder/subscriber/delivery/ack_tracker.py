@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from totalorder.errors import LimitExceeded
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.sequencer.wire.loops import kernel
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.events import SubscriptionBuffers
 from totalorder.subscriber.delivery.rows import Rows, counts
@@ -52,7 +52,7 @@ class AckTracker:
         self._skipped: deque[range] = deque()
         """The delivery numbers of skipped events that follow an unacknowledged delivery."""
 
-    def begin(self, position: Progress) -> None:
+    def begin(self, position: AcknowledgedProgress) -> None:
         """Resume from a saved position."""
         self.generation, self.switched_g, self.g = position.generation, position.switched_g, position.g
         self.topics, self.clock, self.sources = position.topics, dict(position.clock), dict(position.sources)

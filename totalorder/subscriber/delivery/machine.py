@@ -11,7 +11,7 @@ from totalorder.errors import Contradiction
 from totalorder.sequencer.wire.control import Answer, Ended, Grant, Retired, Skipped
 from totalorder.sequencer.wire.damage import Damage, damage_in
 from totalorder.sequencer.wire.invariants import due
-from totalorder.sequencer.wire.position import Progress, StampsMark
+from totalorder.sequencer.wire.position import AcknowledgedProgress, StampsMark
 from totalorder.sequencer.wire.stamps import KafkaTopic, Source, StampedBatch
 from totalorder.subscriber.delivery.ack_tracker import AckTracker
 from totalorder.subscriber.delivery.effects import (
@@ -24,7 +24,7 @@ from totalorder.subscriber.delivery.events import EventBlock, SubscriptionBuffer
 from totalorder.subscriber.delivery.rows import NEVER
 from totalorder.subscriber.delivery.stamp_gap import DeliveryProgress, Hole, StampsAfterGap, skip_gap
 from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import Cursor
+from totalorder.subscriber.delivery.steps.cursor import OrderCursor
 from totalorder.subscriber.delivery.steps.deliverer import Deliverer
 from totalorder.subscriber.delivery.steps.grants import GrantFollower
 from totalorder.subscriber.delivery.steps.intake import StampIntake
@@ -69,7 +69,7 @@ class DeliveryMachine:
         id: str,  # noqa: A002
         nonce: str,
         domain: str,
-        position: Progress | None = None,
+        position: AcknowledgedProgress | None = None,
         delivered_through: int = 0,
         max_buffered: int = 1_000,
         max_waiting: int = 50_000,
@@ -95,7 +95,7 @@ class DeliveryMachine:
         self._effects: list[Effect] = []
         effects, contradicts = self._effects, self._contradicts
         self._life = life = Lifecycle()
-        self._cursor = cursor = Cursor()
+        self._cursor = cursor = OrderCursor()
         self._sets = sets = TopicSets(contradicts)
         self._stamps = stamps = Stamps(domain, sets, effects, max_waiting=max_waiting)
         stamps.after_gap = after_gap or {}
@@ -467,7 +467,7 @@ class DeliveryMachine:
             return [Wait(kind="grant")]
         return waits(self._sets, self._stamps, self._events, self._cursor.order, min(self._barriers(), default=None))
 
-    def position(self) -> Progress:
+    def position(self) -> AcknowledgedProgress:
         """Return the acknowledged position."""
         if self._former is not None:
             return self._former.position()
@@ -475,7 +475,7 @@ class DeliveryMachine:
         acked.settle()
         switches = [*acked.passed, *sets.switches]
         partitions, marks = self._stamps.resume(acked.topics, acked.scope, switches)
-        return Progress(
+        return AcknowledgedProgress(
             generation=acked.generation,
             switched_g=acked.switched_g,
             g=acked.g,

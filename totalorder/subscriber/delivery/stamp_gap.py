@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from totalorder.sequencer.wire.control import Retired, Skipped
-from totalorder.sequencer.wire.position import Progress, StampsMark
+from totalorder.sequencer.wire.position import AcknowledgedProgress, StampsMark
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import PassedOver
 from totalorder.subscriber.delivery.events import ranges
@@ -30,7 +30,7 @@ class Hole(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class DeliveryProgress:
-    """Like Progress, but for everything delivered, whether acknowledged or not."""
+    """Like AcknowledgedProgress, but for everything delivered, whether acknowledged or not."""
 
     generation: int
     switched_g: int
@@ -62,7 +62,7 @@ class StampsAfterGap:
 
 def skip_gap(
     reached: DeliveryProgress, switches: Sequence[TopicSetChange], losses: Sequence[Skipped], beyond: StampsAfterGap
-) -> tuple[Progress, PassedOver | None]:
+) -> tuple[AcknowledgedProgress, PassedOver | None]:
     """Return the position at `beyond.g` and the events skipped to get there, or None if certainly none are.
 
     `reached` is the current progress. `switches` and `losses` are the set changes and losses ahead of it.
@@ -83,7 +83,7 @@ def skip_gap(
     missed |= _missed_by_pattern(reached, passed, known, _within(losses, reached.g, beyond.g), found)
     topics = granted(topics, scopes[-1])
     needed = needed_partitions(beyond.partitions, topics, scopes[-1], before_split(beyond.partitions, ahead))
-    position = Progress(
+    position = AcknowledgedProgress(
         generation=passed[-1].answer.generation if passed else reached.generation,
         switched_g=passed[-1].g if passed else reached.switched_g,
         g=beyond.g,

@@ -37,7 +37,7 @@ def granted(topics: Mapping[int, str], scope: PatternScope | None) -> dict[int, 
 
 
 def patterns_of(scopes: Iterable[PatternScope | None]) -> dict[int, str]:
-    """Return `Progress.patterns` for the scopes of a chain of sets."""
+    """Return `AcknowledgedProgress.patterns` for the scopes of a chain of sets."""
     return {scope.after_g: scope.pattern for scope in scopes if scope is not None}
 
 

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from totalorder.errors import Contradiction, EventsLost
 from totalorder.sequencer.wire.control import Link
 from totalorder.sequencer.wire.names import is_split
-from totalorder.sequencer.wire.position import Progress, partitions_of
+from totalorder.sequencer.wire.position import AcknowledgedProgress, partitions_of
 from totalorder.sequencer.wire.stamps import StampedBatch
 from totalorder.subscriber.delivery.rows import are_next
 from totalorder.subscriber.delivery.topic_set_change import (
@@ -69,7 +69,7 @@ class TopicSets:
         self._joins: dict[int, deque[tuple[int, int]]] = {}
         """For each topic, the g and clock of each point at which it joins the set."""
 
-    def begin(self, position: Progress) -> None:
+    def begin(self, position: AcknowledgedProgress) -> None:
         """Load a saved position, except for its upcoming changes."""
         self.stamps_partitions, self.min_subscriptions = position.stamps_partitions, position.min_subscriptions
         self.topic_by = position.topic_by

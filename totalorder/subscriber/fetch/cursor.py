@@ -1,4 +1,4 @@
-"""`Cursor`: the one short path on which events reach the application singly (docs/adr/0082).
+"""`BlockCursor`: the one short path on which events reach the application singly (docs/adr/0082).
 
 1. A checked delivery does the periodic work, writes a reservation if it needs one, and then opens the cursor.
 2. The cursor asks the session for a *block*: the next events that need no request, no callback and no check each.
@@ -55,7 +55,7 @@ class Blocks(Protocol):
         """Finish a `record`. `acknowledged` is the delivery number of a new acknowledgement, or 0."""
 
 
-class Cursor:
+class BlockCursor:
     """Only one thread at a time may call it, apart from `acknowledge` and `advance`. `clock` returns seconds.
 
     Attributes:

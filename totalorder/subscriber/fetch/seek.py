@@ -15,7 +15,7 @@ from totalorder.errors import BatchesMissing, EventsLost
 from totalorder.kafka.transport import Partition, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Link
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.position import Progress, StampsMark
+from totalorder.sequencer.wire.position import AcknowledgedProgress, StampsMark
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.sequencer.wire.stamps_codec import first_offsets
 from totalorder.subscriber.delivery.event_partition import GONE
@@ -333,7 +333,7 @@ class StartLocator:
         begins |= dict.fromkeys(new, GONE)
         begins |= {at.source: begin for at, begin in self._transport.beginning_offsets(there).items()}
 
-    def progress(self, marks: Mapping[int, StampsMark], after: int, grant: Grant) -> Progress:
+    def progress(self, marks: Mapping[int, StampsMark], after: int, grant: Grant) -> AcknowledgedProgress:
         """Return the progress of a subscriber that has `grant` and also wants the events after g `after`.
 
         It is as if the set had been subscribed at `after` and its lease had expired immediately, so events before the
@@ -342,7 +342,7 @@ class StartLocator:
         clock = {grant.ids[name]: grant.clock[name] for name in grant.topics}
         sources = offsets_of(grant.next_offsets, set(grant.topics), grant.topic_by)
         first_n, first_offsets = _firsts(self._walk(marks, after, grant), grant.g)
-        return Progress(
+        return AcknowledgedProgress(
             generation=grant.generation,
             switched_g=after,
             g=after,

@@ -152,7 +152,7 @@ class FetchedEvents:
 
 
 @dataclass(slots=True)
-class _Cursor:
+class _PartitionCursor:
     """Where the stamped session reads an event partition."""
 
     source: Source
@@ -173,7 +173,7 @@ class SharedReader:
 
     def __init__(self, transport: Transport, fetched: FetchedEvents) -> None:
         self._transport, self._fetched = transport, fetched
-        self._cursors: dict[Partition, _Cursor] = {}
+        self._cursors: dict[Partition, _PartitionCursor] = {}
         self._needed: dict[Source, int] = {}
         self._vanished: list[Partition] = []
         self._ahead_at = -math.inf
@@ -200,11 +200,11 @@ class SharedReader:
     def read(self, partition: Partition, offset: int) -> None:
         """See Transport."""
         if self._fetched.end_from(partition.source, offset) is None:
-            self._cursors[partition] = _Cursor(partition.source, None)
+            self._cursors[partition] = _PartitionCursor(partition.source, None)
             self._transport.read(partition, offset)
         else:
             self.stop(partition)
-            self._cursors[partition] = _Cursor(partition.source, offset)
+            self._cursors[partition] = _PartitionCursor(partition.source, offset)
 
     def stop(self, partition: Partition) -> None:
         """See Transport."""
@@ -268,7 +268,7 @@ class SharedReader:
             self._cursors.pop(partition, None)
             self._vanished.append(partition)
 
-    def _route(self, partition: Partition, cursor: _Cursor) -> bool:
+    def _route(self, partition: Partition, cursor: _PartitionCursor) -> bool:
         """Decide which side reads a partition. Return whether the live side has more of it."""
         offset = self._transport.position(partition) if cursor.offset is None else cursor.offset
         end, needed = self._fetched.end_from(cursor.source, offset), self._needed.get(cursor.source, 0)
@@ -288,7 +288,7 @@ class SharedReader:
         self._transport.read(partition, offset)
         return False
 
-    def _may_wait(self, cursor: _Cursor, end: int, needed: int) -> bool:
+    def _may_wait(self, cursor: _PartitionCursor, end: int, needed: int) -> bool:
         now = self._fetched.clock()
         if cursor.deadline is None or end >= cursor.deadline[0]:
             cursor.deadline = needed, now + GRACE_S

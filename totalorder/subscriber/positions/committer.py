@@ -12,7 +12,7 @@ from totalorder.errors import (
 from totalorder.sequencer.wire.control import (
     Grant,
 )
-from totalorder.sequencer.wire.position import Ahead, GroupLink, Progress, SavedPosition
+from totalorder.sequencer.wire.position import AcknowledgedProgress, Ahead, GroupLink, SavedPosition
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, Granted
 from totalorder.subscriber.delivery.machine import DeliveryMachine
@@ -135,26 +135,26 @@ class PositionCommitter:
             with suppress(BrokerUnavailable):  # only `subscriptions reset` needs this record
                 self._write_position(self._positions.saved, self._positions.reserved_g, _CLOSED_S, closed=True)
 
-    def _has_changed(self, position: Progress) -> bool:
+    def _has_changed(self, position: AcknowledgedProgress) -> bool:
         if (last := self._positions.last) is None or position != last.position:
             return True
         beyond = self._ahead_of(position), self._beyond(position), self._group_at(position)
         return beyond != (last.ahead, last.finished, last.group)
 
-    def _group_at(self, position: Progress) -> GroupLink | None:
+    def _group_at(self, position: AcknowledgedProgress) -> GroupLink | None:
         if (group := self.group) is None:
             return None
         handled = {source: end for source, end in group.handled.items() if end > position.sources.get(source, 0)}
         row = None if self._stored is None else self._stored.row
         return GroupLink(group.name, handled, "" if row is None else str(row))
 
-    def _beyond(self, position: Progress) -> Mapping[Source, int] | None:
+    def _beyond(self, position: AcknowledgedProgress) -> Mapping[Source, int] | None:
         """Return the finished offsets that the position has not reached, or None unless delivery is live."""
         if (finished := self.finished_offsets() if self.inherited is None else self.inherited.finished) is None:
             return None
         return {source: end for source, end in finished.items() if end > position.sources.get(source, 0)}
 
-    def _ahead_of(self, position: Progress) -> Ahead | None:
+    def _ahead_of(self, position: AcknowledgedProgress) -> Ahead | None:
         """Return the newest progress beyond the stamps, unless the position has reached it."""
         if self.inherited is not None:
             return self._ahead if self._ahead.events else None
@@ -163,7 +163,7 @@ class PositionCommitter:
             self._ahead = newest._replace(g=max(newest.g, position.g))
         return self._ahead if (self._ahead.g, self._ahead.events) > (position.g, 0) else None
 
-    def _done(self, *, waits: bool = False) -> Progress | None:
+    def _done(self, *, waits: bool = False) -> AcknowledgedProgress | None:
         """Return the acknowledged position, or None while the store lags it. Kafka must never be ahead of the store.
 
         `waits` selects whether to wait for a locked store.
@@ -181,7 +181,7 @@ class PositionCommitter:
 
     def _write_position(
         self,
-        position: Progress,
+        position: AcknowledgedProgress,
         through: int,
         timeout_s: float | None,
         *,

@@ -5,7 +5,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from totalorder.errors import WireError
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.limits import MAX_COUNT
-from totalorder.sequencer.wire.position import Ahead, GroupLink, Progress, SavedPosition, decode_saved, encode_saved
+from totalorder.sequencer.wire.position import (
+    AcknowledgedProgress,
+    Ahead,
+    GroupLink,
+    SavedPosition,
+    decode_saved,
+    encode_saved,
+)
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.witness import Witnesses
 
@@ -34,7 +41,7 @@ class KafkaPositionLog:
         self._obsolete: dict[bytes, int] = {}
         """For some keys, the offset through which their records do not show a takeover."""
         self._transport, self._id, self._nonce, self._stored = transport, id, nonce, stored
-        self.saved: Progress | None = None
+        self.saved: AcknowledgedProgress | None = None
         """The last position that this process saved."""
         self.reserved_g = 0
         """The reservation (a g) saved with it."""
@@ -95,7 +102,7 @@ class KafkaPositionLog:
 
     def save(
         self,
-        position: Progress,
+        position: AcknowledgedProgress,
         *,
         generation: int,
         through: int,

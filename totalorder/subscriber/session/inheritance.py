@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from totalorder.errors import EventsLost, HistoryLost, WireError
 from totalorder.kafka.transport import Record, Transport
 from totalorder.sequencer.wire.control import Answer, Ended, Grant
-from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved
+from totalorder.sequencer.wire.position import AcknowledgedProgress, SavedPosition, decode_saved
 from totalorder.subscriber.fetch.history import HistoryCheck, history_lost, without_positions
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.live_position import AnyPosition, confirmed_of, witness_of
@@ -127,7 +127,9 @@ class InheritanceCheck:
 
     # --- rows of earlier releases -------------------------------------------------------------------------------------
 
-    def check_row(self, saved: Progress | None, reserved_g: int, grant: Grant, answers: Sequence[Answer]) -> None:
+    def check_row(
+        self, saved: AcknowledgedProgress | None, reserved_g: int, grant: Grant, answers: Sequence[Answer]
+    ) -> None:
         """Refuse a row without a witness if it covers an event that no delivery reservation in Kafka covers."""
         if self._row is None or self._note or saved is None:
             return
@@ -141,7 +143,9 @@ class InheritanceCheck:
         note = "Some events may be repeated. If you have advanced the row yourself, pass its position as start instead"
         raise history_lost(f"{self._store_has} {self._row}, but {why}", self._origin.at(saved.g), note)
 
-    def _first_event(self, saved: Progress, after: int, through: int, grant: Grant, answers: Sequence[Answer]) -> int:
+    def _first_event(
+        self, saved: AcknowledgedProgress, after: int, through: int, grant: Grant, answers: Sequence[Answer]
+    ) -> int:
         """Return the g of the first event in a range that the id could not have passed without a reservation, or 0."""
         own = [one for one in (*saved.pending, *answers) if one.id == grant.id and saved.g < one.g <= through]
         if any(isinstance(one, Ended) and one.reason == "unsubscribed" for one in own):

@@ -9,7 +9,7 @@ from totalorder.errors import WireError
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer, Grant
 from totalorder.sequencer.wire.names import DomainTopics, is_live_nonce
-from totalorder.sequencer.wire.position import Progress, SavedPosition, before_subscription
+from totalorder.sequencer.wire.position import AcknowledgedProgress, SavedPosition, before_subscription
 from totalorder.subscriber.delivery.machine import DeliveryMachine
 from totalorder.subscriber.delivery.topic_set_change import if_all_match
 from totalorder.subscriber.fetch.tails import LogTails
@@ -80,7 +80,7 @@ class _Claim(NamedTuple):
 class _Start(NamedTuple):
     """Where the machine starts. For the last four fields, see PreviousProgress and StartupState."""
 
-    position: Progress | None
+    position: AcknowledgedProgress | None
     """None stands for this process's grant."""
     is_chosen: bool = False
     """Whether an argument gave it, so that the id's earlier changes of topics do not apply."""
@@ -309,7 +309,7 @@ class Takeover:
             case Basis.FIRST_GRANT:
                 if unsaved is None:
                     return _Start(None)
-                return _Start(Progress.at(unsaved, if_all_match(choice.pattern, unsaved.topics)))
+                return _Start(AcknowledgedProgress.at(unsaved, if_all_match(choice.pattern, unsaved.topics)))
 
     def _check_initial(self) -> None:
         initial = self._options.initial
@@ -323,7 +323,9 @@ class Takeover:
             self._check_complete(position, grant, choice, refuses=point == "complete")
         return _Start(position, is_chosen=True, resumed=point if isinstance(point, LivePosition) else None)
 
-    def _check_complete(self, position: Progress | None, grant: Grant, choice: TopicFilter, *, refuses: bool) -> None:
+    def _check_complete(
+        self, position: AcknowledgedProgress | None, grant: Grant, choice: TopicFilter, *, refuses: bool
+    ) -> None:
         """Raise EventsLost if events lie before the earliest position. Without `refuses`, warn if there is a store."""
         store = self._options.positions
         if not refuses and store is None:

@@ -14,7 +14,7 @@ import pytest
 
 from totalorder import Position
 from totalorder.cdc.cursor import Cursor
-from totalorder.cdc.verify.progress import Progress
+from totalorder.cdc.verify.progress import ReplicaProgress
 from totalorder.cli.app import main
 
 pytestmark = pytest.mark.slow
@@ -80,8 +80,8 @@ def both(postgres, connection, new_target, capsys):
 
 
 def before_each_round(monkeypatch, action):
-    reached = Progress.reached
-    monkeypatch.setattr(Progress, "reached", lambda self: (action(), reached(self))[1])
+    reached = ReplicaProgress.reached
+    monkeypatch.setattr(ReplicaProgress, "reached", lambda self: (action(), reached(self))[1])
 
 
 def test_damaged_rows_are_named_while_the_source_is_idle(both):

@@ -13,7 +13,7 @@ from builders.sources import src
 from totalorder.errors import Contradiction, EventsLost, Fenced, WireError
 from totalorder.sequencer.wire.control import Renewed
 from totalorder.sequencer.wire.names import stamps_partition
-from totalorder.sequencer.wire.position import Progress, SavedPosition, decode_saved, encode_saved
+from totalorder.sequencer.wire.position import AcknowledgedProgress, SavedPosition, decode_saved, encode_saved
 from totalorder.subscriber.delivery.effects import (
     Deliveries,
     Effect,
@@ -420,7 +420,7 @@ def test_a_position_must_hold_what_it_needs() -> None:
         replace(position, clock={})
     with pytest.raises(ValueError, match="stamps partition"):
         replace(position, stamps={})
-    assert isinstance(position, Progress)
+    assert isinstance(position, AcknowledgedProgress)
     assert DeliveryMachine(id="s", nonce="me", domain="d", position=position).topics == AB
 
 

@@ -18,7 +18,7 @@ from totalorder.errors import Error
 from totalorder.sequencer.batch import Row
 from totalorder.sequencer.wire.control import Grant, Retired
 from totalorder.sequencer.wire.names import stamps_partition
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.sequencer.wire.stamps import Source, StampedBatch
 from totalorder.subscriber.delivery import ack_tracker, order, pending, rows
 from totalorder.subscriber.delivery.effects import (
@@ -75,7 +75,7 @@ class Simulation:
         m: int,
         forgotten: bool = False,
         retired: bool = False,
-        position: Progress | None = None,
+        position: AcknowledgedProgress | None = None,
         cuts: list[int] | None = None,
         **settings: Any,
     ) -> None:

@@ -1,11 +1,11 @@
 """The point of the order that delivery has reached."""
 
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.subscriber.delivery.order import Line, Order, Pool
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
 
 
-class Cursor:
+class OrderCursor:
     """The g and the clock after the last delivery, loss or set change, and the pending rows after that point."""
 
     def __init__(self) -> None:
@@ -13,7 +13,7 @@ class Cursor:
         self.clock: dict[int, int] = {}
         self.order: Order = Line({})
 
-    def begin(self, position: Progress) -> None:
+    def begin(self, position: AcknowledgedProgress) -> None:
         """Start at a position, with no pending rows."""
         self.g, self.clock = position.g, dict(position.clock)
         self.order = Line(self.clock) if position.min_subscriptions == 1 else Pool(self.clock)

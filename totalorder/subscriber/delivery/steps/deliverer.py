@@ -17,7 +17,7 @@ from totalorder.subscriber.delivery.order import Found
 from totalorder.subscriber.delivery.rows import Row, Rows, clock_columns
 from totalorder.subscriber.delivery.stamp_gap import Hole
 from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import Cursor
+from totalorder.subscriber.delivery.steps.cursor import OrderCursor
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 
@@ -30,7 +30,7 @@ class Deliverer:
         stamps: Stamps,
         events: SubscriptionBuffers,
         acked: AckTracker,
-        cursor: Cursor,
+        cursor: OrderCursor,
         effects: list[Effect],
         contradicts: Callable[[str], Contradiction],
         *,

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from totalorder.errors import USE_STANDBY, Contradiction, Fenced
 from totalorder.sequencer.wire.control import Ended, Grant, Link, Skipped
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.subscriber.delivery.ack_tracker import AckTracker
 from totalorder.subscriber.delivery.effects import (
     Effect,
@@ -12,7 +12,7 @@ from totalorder.subscriber.delivery.effects import (
 )
 from totalorder.subscriber.delivery.events import SubscriptionBuffers
 from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import Cursor
+from totalorder.subscriber.delivery.steps.cursor import OrderCursor
 from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, State
 from totalorder.subscriber.delivery.topic_set_change import if_all_match
 from totalorder.subscriber.delivery.topic_sets import TopicSets
@@ -27,7 +27,7 @@ class GrantFollower:
         stamps: Stamps,
         events: SubscriptionBuffers,
         acked: AckTracker,
-        cursor: Cursor,
+        cursor: OrderCursor,
         life: Lifecycle,
         effects: list[Effect],
         *,
@@ -56,7 +56,7 @@ class GrantFollower:
         end = self._late_end
         return (self._sets.generation, self._sets.chain_g) if end is None else (end.generation, end.g)
 
-    def begin(self, position: Progress) -> None:
+    def begin(self, position: AcknowledgedProgress) -> None:
         """Start the chain at a saved position or at the first grant."""
         self._sets.begin(position)
         self._acked.begin(position)
@@ -94,7 +94,7 @@ class GrantFollower:
         if self._sets.generation:
             self._link(answer, pattern)
         elif isinstance(answer, Grant) and own:
-            self.begin(Progress.at(answer, pattern))
+            self.begin(AcknowledgedProgress.at(answer, pattern))
         if own and isinstance(answer, Grant):
             self._life.process(Input.GRANT)
             covered = frozenset(filter(scope.admits, answer.topics) if scope else ())

@@ -8,7 +8,7 @@ from totalorder.subscriber.delivery.event_partition import record_label
 from totalorder.subscriber.delivery.events import SubscriptionBuffers
 from totalorder.subscriber.delivery.rows import NEVER
 from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import Cursor
+from totalorder.subscriber.delivery.steps.cursor import OrderCursor
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 
@@ -20,7 +20,7 @@ class StampIntake:
         sets: TopicSets,
         stamps: Stamps,
         events: SubscriptionBuffers,
-        cursor: Cursor,
+        cursor: OrderCursor,
         effects: list[Effect],
         contradicts: Callable[[str], Contradiction],
     ) -> None:

@@ -5,14 +5,14 @@ from collections import deque
 
 from totalorder.sequencer.wire.control import Skipped
 from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import Cursor
+from totalorder.subscriber.delivery.steps.cursor import OrderCursor
 from totalorder.subscriber.delivery.topic_sets import TopicSets
 
 
 class LossNotices:
     """The losses of unstamped records that delivery has not reached yet."""
 
-    def __init__(self, sets: TopicSets, stamps: Stamps, cursor: Cursor) -> None:
+    def __init__(self, sets: TopicSets, stamps: Stamps, cursor: OrderCursor) -> None:
         self._sets = sets
         self._stamps = stamps
         self._cursor = cursor

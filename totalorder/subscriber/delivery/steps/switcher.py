@@ -12,7 +12,7 @@ from totalorder.subscriber.delivery.effects import (
 )
 from totalorder.subscriber.delivery.events import SubscriptionBuffers
 from totalorder.subscriber.delivery.stamps import Stamps
-from totalorder.subscriber.delivery.steps.cursor import Cursor
+from totalorder.subscriber.delivery.steps.cursor import OrderCursor
 from totalorder.subscriber.delivery.steps.intake import StampIntake
 from totalorder.subscriber.delivery.steps.lifecycle import Input, Lifecycle, State
 from totalorder.subscriber.delivery.topic_set_change import TopicSetChange
@@ -28,7 +28,7 @@ class SetSwitcher:
         stamps: Stamps,
         events: SubscriptionBuffers,
         acked: AckTracker,
-        cursor: Cursor,
+        cursor: OrderCursor,
         intake: StampIntake,
         life: Lifecycle,
         effects: list[Effect],

@@ -53,7 +53,7 @@ class _Doubt:
 
 
 @dataclass
-class _Progress:
+class _TransactionProgress:
     """How far one transaction has come."""
 
     handled: int = 0
@@ -84,7 +84,7 @@ class BatchAttempts(Attempts):
         self._suspects: set[int] = set()
         """The events that have failed in a batch, by delivery number."""
         self._doubts: dict[int, _Doubt] = {}
-        self._open: dict[int, tuple[Sequence[Item], _Progress]] = {}
+        self._open: dict[int, tuple[Sequence[Item], _TransactionProgress]] = {}
         """The batches that are being attempted, by the delivery number of their first event."""
 
     def holding_up(self, oldest: Item | None) -> Item | None:
@@ -102,7 +102,7 @@ class BatchAttempts(Attempts):
         """Commit a prefix of events whose first may be in a batch. If it is empty, that one now needs its own."""
         had_conflict = False
         while True:
-            progress = _Progress()
+            progress = _TransactionProgress()
             self._open[events[0].sequence] = events, progress
             try:
                 failure = await self._transact(events, worker, progress)
@@ -117,7 +117,9 @@ class BatchAttempts(Attempts):
             if not (events := self._after_rollback(failure, events, progress)):
                 return Committed(0, had_conflict)
 
-    def _after_rollback(self, failure: _Failure, events: Sequence[Item], progress: _Progress) -> Sequence[Item]:
+    def _after_rollback(
+        self, failure: _Failure, events: Sequence[Item], progress: _TransactionProgress
+    ) -> Sequence[Item]:
         """Note which events are suspected, and return those to try again at once."""
         kind, count = failure.kind, progress.handled
         LOG.debug("a batch from %s failed: %s", event_label(events[0]), describe_error(failure.error))
@@ -140,7 +142,7 @@ class BatchAttempts(Attempts):
 
     # --- the transaction ----------------------------------------------------------------------------------------------
 
-    async def _transact(self, events: Sequence[Item], worker: int, progress: _Progress) -> _Failure | None:
+    async def _transact(self, events: Sequence[Item], worker: int, progress: _TransactionProgress) -> _Failure | None:
         store = self._connections
         with store.wrapping_errors("start a transaction"):
             connection, continuity = await self._result(store.transaction(is_async=self._is_async))
@@ -164,7 +166,7 @@ class BatchAttempts(Attempts):
         connection: Any,
         continuity: Continuity,
         boundary: Boundary,
-        progress: _Progress,
+        progress: _TransactionProgress,
     ) -> _Failure | None:
         """Call the handlers until one fails or the batch has to end."""
         journal, clock, is_interrupted = self._journal, self._host.source.clock, self._recorder.is_interrupted

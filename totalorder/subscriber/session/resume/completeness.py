@@ -11,7 +11,7 @@ from totalorder.kafka.scan import read_onward
 from totalorder.kafka.transport import Partition, Record, Transport
 from totalorder.sequencer.wire.control import Answer, Grant, Retired, Skipped
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.stamps_scanner import Others
 from totalorder.subscriber.reading.topic_filter import TopicFilter
@@ -41,7 +41,9 @@ def warn_of_incomplete(id: str, store: object, missing: str) -> None:  # noqa: A
     )
 
 
-def missing_before(start: Progress | None, grant: Grant, choice: TopicFilter, answers: Sequence[Answer]) -> str:
+def missing_before(
+    start: AcknowledgedProgress | None, grant: Grant, choice: TopicFilter, answers: Sequence[Answer]
+) -> str:
     """Describe the events before a start, for which None stands for the grant.
 
     A topic's clock counts all its events since the domain began, so it also covers those whose stamps have expired.

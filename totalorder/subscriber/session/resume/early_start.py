@@ -7,7 +7,7 @@ from totalorder.errors import EventsLost
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Grant
 from totalorder.sequencer.wire.names import DomainTopics
-from totalorder.sequencer.wire.position import Ahead, Progress, SavedPosition
+from totalorder.sequencer.wire.position import AcknowledgedProgress, Ahead, SavedPosition
 from totalorder.subscriber.fetch.ahead import ahead_of, is_empty_until, unstamped_part
 from totalorder.subscriber.fetch.seek import StartLocator
 from totalorder.subscriber.fetch.tails import JOB_WAIT_S, LogTails
@@ -49,7 +49,7 @@ class Resumption(NamedTuple):
 
     prediction: Prediction
     saved: SavedPosition
-    position: Progress
+    position: AcknowledgedProgress
     done: Ahead
     row: LivePosition | None
     stamps_ends: dict[int, int]
@@ -214,7 +214,7 @@ class EarlyStart:
         self._waiting.restart()
         return found
 
-    def _rewound(self, saved: Progress, choice: TopicFilter) -> Progress:
+    def _rewound(self, saved: AcknowledgedProgress, choice: TopicFilter) -> AcknowledgedProgress:
         """Move the marks back, because no new batch will show where the stamps end. Their rows count as duplicates."""
         locator = self._locator(choice)
         last = min(mark.batch for mark in saved.stamps.values())

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from totalorder.errors import StateError
 from totalorder.sequencer.wire.control import Grant
-from totalorder.sequencer.wire.position import GroupLink, Progress, SavedPosition
+from totalorder.sequencer.wire.position import AcknowledgedProgress, GroupLink, SavedPosition
 from totalorder.subscriber.group.offsets import Offsets, beyond, finished, highest, listed
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.position import Position
@@ -55,7 +55,7 @@ def adopt(
     origin: Position,
     grant: Grant,
     first_grant: Grant,
-) -> tuple[Progress | None, GroupStart]:
+) -> tuple[AcknowledgedProgress | None, GroupStart]:
     """Return where an id without a position starts. None stands for the grant."""
     offsets, logs = group.read(grant.topics)
 
@@ -96,7 +96,7 @@ def adopt(
 def follow(
     group: "Handover | None",
     saved: SavedPosition | None,
-    chosen: Progress | None,
+    chosen: AcknowledgedProgress | None,
     topics: Collection[str],
     is_restored: Callable[[str, bool], bool],
 ) -> GroupStart:
@@ -132,7 +132,7 @@ def follow(
     return GroupStart(link._replace(handled=highest(link.handled, advances)), highest(reached, advances))
 
 
-def _link_at(saved: SavedPosition, chosen: Progress | None) -> GroupLink | None:
+def _link_at(saved: SavedPosition, chosen: AcknowledgedProgress | None) -> GroupLink | None:
     """Return what remains of the saved link. A start before a finished event is a replay, which ends it."""
     if (link := saved.group) is None or not saved.position.topics:
         return None
@@ -143,7 +143,7 @@ def _link_at(saved: SavedPosition, chosen: Progress | None) -> GroupLink | None:
     return link
 
 
-def _move(group: "Handover", chosen: Progress, handled: Offsets) -> GroupStart:
+def _move(group: "Handover", chosen: AcknowledgedProgress, handled: Offsets) -> GroupStart:
     """Move the group before the position is saved, so that its first record has the link. A rollback may follow it."""
     reached = highest(chosen.sources, handled)
     group.move(set(chosen.topics.values()), reached)

@@ -21,7 +21,7 @@ from totalorder.sequencer.wire.control import (
     parse_request,
     without_signature,
 )
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 
 SIGNED = "its requests are signed, and only the job can verify them"
 
@@ -49,7 +49,7 @@ class Prediction(NamedTuple):
 
 def last_grant(
     id: str,  # noqa: A002
-    saved: Progress,
+    saved: AcknowledgedProgress,
     answers: Iterable[Answer],
     topics: tuple[str, ...],
     pattern: str | None,

@@ -10,7 +10,7 @@ from typing import Literal
 from totalorder.errors import EventsLost, SettingsError
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.control import Ended, Grant, Link, Retired
-from totalorder.sequencer.wire.position import Progress
+from totalorder.sequencer.wire.position import AcknowledgedProgress
 from totalorder.sequencer.wire.stamps import Source
 from totalorder.subscriber.delivery.rows import groups
 from totalorder.subscriber.delivery.topic_set_change import if_all_match
@@ -36,7 +36,9 @@ class StartPoints:
     def __init__(self, transport: Transport, options: Options, waiting: RequestDeadline, history: GrantHistory) -> None:
         self._transport, self._options, self._waiting, self._history = transport, options, waiting, history
 
-    def with_new_topics(self, saved: Progress, grant: Grant, choice: TopicFilter, stored_g: int) -> Progress:
+    def with_new_topics(
+        self, saved: AcknowledgedProgress, grant: Grant, choice: TopicFilter, stored_g: int
+    ) -> AcknowledgedProgress:
         """Extend a position that records no pattern by the matching topics whose first event comes after it.
 
         Earlier releases saved no pattern. Other topics start at the grant, as after any change of the subscription.
@@ -71,7 +73,9 @@ class StartPoints:
         own = {one.g: one for one in self._history.answers if isinstance(one, Grant | Ended) and one.id == grant.id}
         return [own[g] for g in sorted(own) if after < g < grant.g]
 
-    def _scan(self, saved: Progress, topics: Sequence[str], after: int, grant: Grant) -> Progress | None:
+    def _scan(
+        self, saved: AcknowledgedProgress, topics: Sequence[str], after: int, grant: Grant
+    ) -> AcknowledgedProgress | None:
         """Return the clocks of `topics` at g `after`, with marks for all stamps partitions from where `saved` resumes.
 
         If those stamps were deleted, raises EventsLost, or returns None with on_lost="skip".
@@ -103,7 +107,7 @@ class StartPoints:
         point: AnyPosition | Published | datetime | Literal["earliest", "complete"],
         grant: Grant,
         choice: TopicFilter,
-    ) -> Progress | None:
+    ) -> AcknowledgedProgress | None:
         """Return the progress from which events between `point` and the grant are delivered too, using stored stamps.
 
         Returns None if `point` is the current end of the order. Responses that arrive during the search are added to
@@ -137,7 +141,7 @@ class StartPoints:
             after = max([after, *(one.g for one in retired if choice.selects(one.topic))])
         return replace(progress, patterns={after: choice.pattern})
 
-    def resolve(self, position: AnyPosition, grant: Grant, saved: Progress | None) -> Position:
+    def resolve(self, position: AnyPosition, grant: Grant, saved: AcknowledgedProgress | None) -> Position:
         """Return the stamped form of a position that a previous process of the id has stored."""
         if isinstance(position, Position):
             return position
@@ -193,7 +197,9 @@ def _first_stamps(
     return g, {source: start for source, start in starts.items() if start > events[source]}
 
 
-def _last_matching_sets(saved: Progress, changes: Sequence[Link], pattern: str) -> dict[int, tuple[str, ...]]:
+def _last_matching_sets(
+    saved: AcknowledgedProgress, changes: Sequence[Link], pattern: str
+) -> dict[int, tuple[str, ...]]:
     """Return the sets after the last one that `pattern` cannot have chosen, each under the g after which it applies."""
     sets = {saved.g: tuple(saved.topics.values())}
     for change in changes:
