@@ -2,7 +2,7 @@
 
 A failure is judged by what it is, not by where it was raised. Only a failure of the event can park it, and no default
 discards an event. Each kind has its own count, so an outage does not use up the retries of a bad event.
-docs/guides/handlers.md prints RULES, and a test compares the two.
+docs/reference/handlers.md prints RULES, and a test compares the two.
 """
 
 from dataclasses import dataclass
@@ -89,7 +89,7 @@ def _is_excluded(error: BaseException, classes: type[Exception] | tuple[type[Exc
 
 
 class Kind(Enum):
-    """The kinds of failure, with their names in the guide and in the log."""
+    """The kinds of failure, with their names in the manual and in the log."""
 
     EVENT = "the handler failed"
     CONFLICT = "the transaction conflicted"

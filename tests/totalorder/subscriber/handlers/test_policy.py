@@ -121,9 +121,9 @@ def test_an_error_that_was_being_handled_when_run_started_is_ignored(tmp_path):
     assert kind_of(wrapped(earlier.value), earlier.value) is Kind.EVENT
 
 
-def test_the_guide_prints_the_rules():
-    guide = (Path(__file__).parents[4] / "docs/guides/handlers.md").read_text()
+def test_the_reference_prints_the_rules():
+    page = (Path(__file__).parents[4] / "docs/reference/handlers.md").read_text()
     for kind, rule in RULES.items():
         flags = ["Yes" if flag else "No" for flag in (rule.reconnects, rule.reads_store, rule.may_park)]
         cells = [kind.value.capitalize(), str(rule.at_least.times if rule.at_least else 0), *flags]
-        assert f"| {' | '.join(cells)} |" in guide
+        assert f"| {' | '.join(cells)} |" in page
