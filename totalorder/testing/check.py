@@ -58,7 +58,7 @@ def check_handler(
     Each seed chooses a batch limit, two crashes and, with `keys` or `concurrency`, an order of commits that the keys
     allow. It also moves the handler's clock. In the SQLite file, it reverses unordered results and skips generated ids.
     The real `run` then handles the events in a MemoryDomain. The resulting state and the parked events must equal those
-    of one handler without any of that. docs/guides/testing.md lists what the check cannot vary.
+    of one handler without any of that. docs/reference/testing.md lists what the check cannot vary.
 
     Args:
         handler: The function or coroutine function that the service passes to `run`.
