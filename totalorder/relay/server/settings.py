@@ -14,7 +14,7 @@ DEFAULT_PORT = 8470
 
 @dataclass(frozen=True, kw_only=True)
 class RelaySettings:
-    """The settings of a relay. docs/guides/relays.md describes the flags of the same names.
+    """The settings of a relay. docs/reference/cli.md describes the flags of the same names.
 
     Attributes:
         topics: The topics to serve, each as a tree of its own. None serves the whole domain as one tree.
