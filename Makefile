@@ -22,10 +22,10 @@ SECONDS ?= 600
 ONLY ?=
 ENGINE ?= seed
 
-.PHONY: help setup classes browser demo test test-unit test-slow test-long simulate simulate-lives simulate-sites simulate-relay simulate-edge torture outage regions soak wide mutants mutants-guarantees vectors reference api surface docs figures bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
+.PHONY: help setup classes browser demo precommit test test-unit test-slow test-long simulate simulate-lives simulate-sites simulate-relay simulate-edge torture outage regions soak wide mutants mutants-guarantees vectors reference api surface docs figures bench-smoke checks links lint format typecheck fuzz fuzz-native audit-deps lock-jars clean
 
 help:
-	@echo "make setup | classes | demo | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-lives | simulate-sites | simulate-relay | simulate-edge | torture | outage | regions | soak | wide | mutants | mutants-guarantees | vectors | figures | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
+	@echo "make setup | classes | demo | precommit | test | test-unit | test-slow | test-long | docs | reference | surface | simulate | simulate-lives | simulate-sites | simulate-relay | simulate-edge | torture | outage | regions | soak | wide | mutants | mutants-guarantees | vectors | figures | bench-smoke | lint | format | typecheck | fuzz | fuzz-native | audit-deps | clean    (see CONTRIBUTING.md)"
 
 setup:
 	@$(PYTHON) scripts/setup.py
@@ -49,6 +49,13 @@ demo:
 PYTEST := $(VENV)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder --durations 10
 test: classes
 	@$(PYTEST) -m "not slow and not long" $(ARGS)
+
+# Lint, types, and those tests of the changed packages that need no Java. BASE=main also covers the commits since main.
+BASE ?= HEAD
+precommit: links
+	@$(MAKE) --no-print-directory -k -j 2 lint typecheck
+	@tests=$$($(VENV)/python scripts/changed_tests.py $(BASE)) && \
+		$(VENV)/python -m pytest -q -m "not slow and not long and not broker and not spark" $$tests $(ARGS)
 
 # The part of make test that needs no Java.
 test-unit:
