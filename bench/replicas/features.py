@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
 from psycopg.errors import UndefinedTable
@@ -91,7 +92,7 @@ def lateness(deployment: Deployment, postgres: Postgres, database: str, backlog:
 def pause(deployment: Deployment, postgres: Postgres, service: str, databases: Sequence[str], topic: str) -> Figures:
     """Compares replicas while a payment arrives every 10 ms. Returns the longest time between two commits of one."""
     producer = fast_producer(deployment.servers, **{"linger.ms": 0})
-    where = {"domain": deployment.domain, "bootstrap_servers": deployment.servers}
+    where: dict[str, Any] = {"domain": deployment.domain, "bootstrap_servers": deployment.servers}
 
     def compare_timed() -> tuple[float, float, str]:
         time.sleep(1)

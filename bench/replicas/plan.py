@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from typing import Any
 
 from totalorder.bench.harness.outcome import Size
 from totalorder.bench.replicas.backlogs import Backlog
@@ -134,9 +135,9 @@ class Plan:
         ]
 
     def _feature_rows(self) -> list[Row]:
-        def ratio(part: str, title: str, this: Feature, baseline: Feature, *targets: float) -> Row:
+        def ratio(part: str, title: str, this: Feature, baseline: Feature, **targets: Any) -> Row:
             first, second = (Contender(Program.SERVICE, self._uniform, feature=each) for each in (this, baseline))
-            return Row(str(this), part, f"Backlog, payments/s: {title}", first, second, *targets)
+            return Row(str(this), part, f"Backlog, payments/s: {title}", first, second, **targets)
 
         def time(part: str, title: str, feature: Feature, figure: str) -> Row:
             idle = Backlog(prefix=f"{part}.", accounts=1, events=1)
@@ -146,10 +147,12 @@ class Plan:
 
         rows = f"{self.idle_rows:,}"
         return [
-            ratio("digests", "with digests : without", Feature.NONE, Feature.NO_DIGESTS, 0.9, 0.97),
-            ratio("timers", f"{rows} timers that are not due : none", Feature.IDLE_TIMERS, Feature.NONE, 0.9, 1),
+            ratio("digests", "with digests : without", Feature.NONE, Feature.NO_DIGESTS, must=0.9, goal=0.97),
+            ratio(
+                "timers", f"{rows} timers that are not due : none", Feature.IDLE_TIMERS, Feature.NONE, must=0.9, goal=1
+            ),
             ratio("timers", "each sets a timer : none", Feature.NEW_TIMERS, Feature.NONE),
-            ratio("outputs", "each publishes an event : none", Feature.OUTPUTS, Feature.NONE, 0.5, 0.8),
+            ratio("outputs", "each publishes an event : none", Feature.OUTPUTS, Feature.NONE, must=0.5, goal=0.8),
             time("timers", "A timer's lateness on idle topics, p99 ms", Feature.DUE_TIMERS, "p99_ms"),
             time("compare", f"The longest pause while {rows} rows are hashed, ms", Feature.COMPARISON, "pause_ms"),
         ]

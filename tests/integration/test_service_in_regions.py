@@ -3,7 +3,8 @@
 import asyncio
 import runpy
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from datetime import timedelta
 
 import pytest
 from fastapi.testclient import TestClient
@@ -13,18 +14,19 @@ from ordered_topics.shop import Running
 from services import running as ledger
 from services.databases import sql
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
-from waiting import wait_until
+from waiting import LONG_PAUSE_S, wait_until
 
 import totalorder as to
 from totalorder.cli.app import main
 from totalorder.demo.sequencer import create_topics
 from totalorder.export.loop import Export
 from totalorder.export.settings import ExportSettings
+from totalorder.kafka.producing.inspector import TopicInspector
 from totalorder.local.broker import LocalBroker
 
 pytestmark = pytest.mark.broker
 REGIONS = ("eu", "us")
-TOPICS = ("deposits", "transfers", "bank.ordered", "bookings", "events", "tally.own", "tally.ordered")
+TOPICS = ("deposits", "transfers", "bank.ordered", "bookings", "events", "tally.own", "tally.ordered", "tally.out")
 
 
 @pytest.fixture(scope="module")
@@ -145,15 +147,27 @@ def test_a_service_reads_a_federation_and_publishes_to_its_home(federation, tmp_
     asyncio.run(serve(*map(replica_in, REGIONS)))
 
 
-def test_replicas_are_compared_and_switched_across_regions(federation, tmp_path, capsys):
+def test_regions_share_timers_and_outputs_and_are_compared_and_switched(federation, tmp_path, capsys):
     """Each region has a replica that reads its export. A third one subscribes to the federation."""
+
+    sites = to.Federation.load(federation).sites
+
+    def deposit(payment: dict, state):
+        state.set_timer("receipt", ledger.deposit(payment, state), timedelta(milliseconds=100))
+
+    def outputs(site):
+        with closing(TopicInspector(site.bootstrap_servers, {})) as inspector:
+            (records,) = inspector.read("tally.out", {0: inspector.ranges("tally.out", 1)[0]})
+            return [record.value for record in records]
 
     def start(replica, **where):
         options = {"models": ledger.Base, "create_tables": True, "own_topic": "tally.own", "rules": 2}
+        options |= {"outputs": ["tally.out"], "output_site": sites[0]}
         service = to.Service(
             "tally", database=f"sqlite:///{tmp_path}/{replica}.db", replica=replica, **options, **where
         )
-        service.on("events")(ledger.deposit)
+        service.on("events")(deposit)
+        service.on_timer("receipt")(lambda balance, state: state.publish("tally.out", balance))
         return stack.enter_context(ledger.running(service))
 
     def start_region(site):
@@ -178,11 +192,12 @@ def test_replicas_are_compared_and_switched_across_regions(federation, tmp_path,
         return end.value.code, "".join(capsys.readouterr())
 
     with ExitStack() as stack:
-        services = [start_region(site) for site in to.Federation.load(federation).sites]
+        services = [start_region(site) for site in sites]
         services.append(start("direct", federation=federation, home="us"))
         wait_until(lambda: all(service.ready for service in services), "the replicas run", bound_s=BOUND_S)
         for service in services:
             asyncio.run(service.submit("events", {"to": "ann", "amount": 1}, timeout_s=BOUND_S))
+        wait_until(lambda: len(outputs(sites[0])) >= 3, "the timers publish", bound_s=BOUND_S, pause_s=LONG_PAUSE_S)
 
         code, output = command("switch", "--to=2", "--home=us")
         assert code == 0
@@ -194,3 +209,4 @@ def test_replicas_are_compared_and_switched_across_regions(federation, tmp_path,
         assert code == 1
         assert "accounts (name=ann): tally.direct = tally.eu ≠ tally.us" in output
         assert "Wrong topic" in command("compare", "--topic=tally.ordered")[1]
+    assert list(map(outputs, sites)) == [[b"1", b"2", b"3"], []]

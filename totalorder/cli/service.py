@@ -1,4 +1,4 @@
-"""`totalorder service`: compares the replicas of a Service, checks a backup for a new one, and switches the rules."""
+"""`totalorder service`: the commands for the replicas of a Service."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict
@@ -38,6 +38,11 @@ _CHECK_HELP = """Check that a new replica can start on a restored backup, and pr
 
 It changes nothing. The replica's start checks that Kafka still has the events since the backup.
 """
+_RESUME_HELP = """Let the replicas publish their follow-up events again, after they have refused to continue.
+
+The next one that is published has the number N + 1. A lower N repeats events, and a higher one skips some. In several
+regions, give the domain and the brokers of the output_site.
+"""
 _NO_RESPONSE = (
     "A replica responds only if it runs with this `own_topic`, has caught up and is not held. See "
     "docs/operations/replicas.md"
@@ -63,6 +68,7 @@ def register(app: typer.Typer) -> None:
     group.command("compare", help=_COMPARE_HELP)(compare)
     group.command("check-backup", help=_CHECK_HELP)(check_backup)
     group.command("switch", help=_SWITCH_HELP)(switch)
+    group.command("resume-outputs", help=_RESUME_HELP)(resume_outputs)
     app.add_typer(group, name="service", help="Compare, add or upgrade the replicas of a service.")
 
 
@@ -158,6 +164,24 @@ def switch(
     else:
         print(f"The rules {rules} are in force on {', '.join(reports)}.")
     raise typer.Exit(1 if pending else 0)
+
+
+def resume_outputs(
+    name: Name,
+    after: Annotated[int, typer.Option("--after", min=0, metavar="N", help="The number of the last published output.")],
+    domain: Domain = DEFAULT_DOMAIN,
+    bootstrap_servers: BootstrapServers = DEFAULT_BOOTSTRAP_SERVERS,
+    kafka: Kafka = None,
+    as_json: Json = False,
+) -> None:
+    """Sets the progress of the outputs, and prints the earlier one."""
+    from totalorder.service import progress
+
+    earlier = progress.resume(name, after, domain, bootstrap_servers, kafka_settings(kafka))
+    if as_json:
+        print(json_line({"number": after, "earlier": earlier.number}))
+    else:
+        print(f"The outputs of {name} continue after number {after}. The progress was {earlier.number}.")
 
 
 def _object(report: "Report") -> dict[str, object]:

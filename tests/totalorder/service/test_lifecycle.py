@@ -248,3 +248,25 @@ def test_a_receipt_has_the_kind_of_a_rejection(domain, url):
     records = kafka.ever(next(at for at in kafka.logs if at.topic == "shop.receipts"))
     receipts = [decode_receipts(record.value, dict(record.headers)) for record in records]
     assert [each.errors[error] for each in receipts for error in each.error] == ["", "rejected:MalformedPayload", ""]
+
+
+def test_lost_events_advise_a_backup_first(domain, url, monkeypatch):
+    def lose(self):
+        raise to.EventsLost("Event lost", remedy='Pass on_lost="skip"')
+
+    monkeypatch.setattr(applier.Applier, "run", lose)
+    with pytest.raises(
+        to.EventsLost, match=r"Event lost\. Skipping .* backup .* without another replica: Pass on_lost"
+    ):
+        service_of(domain, url).run(signals=False)
+
+
+def test_a_copy_without_the_services_own_tables_gets_a_warning(domain, url, caplog):
+    domain.publish("events", PAYMENT)
+    domain.run_until_idle(service_of(domain, url, replica="eu").run)
+    domain.run_until_idle(service_of(domain, url, replica="us", initial="stored:ledger.eu").run)
+    assert "not a whole backup" not in caplog.text
+
+    sql(url, "DROP TABLE totalorder_ledger_counters")
+    domain.run_until_idle(service_of(domain, url, replica="ap", initial="stored:ledger.us").run)
+    assert "not a whole backup" in caplog.text

@@ -131,7 +131,8 @@ class Comparer:
             if selection.tables is not None and table.name not in selection.tables:
                 continue
             conditions = [table.sql.c.name != DIGEST] if table is own.counters else []
-            for chunk in chunks_of(connection, table, *conditions):
+            without = "result" if table is own.requests else ""  # a new null column or a new wording changes its text
+            for chunk in chunks_of(connection, table, *conditions, without=without):
                 _check_cancellation(response)
                 summary.add(table.name, len(table.key_fields), chunk)
                 if time.monotonic() >= progress_at:

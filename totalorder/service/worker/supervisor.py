@@ -7,12 +7,14 @@ from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from typing import Any
 
+from sqlalchemy import Connection, inspect
 from sqlalchemy.exc import SQLAlchemyError
 
 from totalorder.errors import (
     AlreadyDone,
     BrokerUnavailable,
     Error,
+    EventsLost,
     Fenced,
     NotCommitted,
     SequencerUnavailable,
@@ -49,6 +51,10 @@ _REMEDIES = {
     "Stored position is out of date": "If the database was restored from a backup, use a new `replica` name and "
     'initial="stored:{id}". It then applies the events since the backup',
 }
+_LOST_REMEDY = (
+    "Skipping them would make this replica differ, so start it from a new backup of another "
+    "(docs/operations/replicas.md)"
+)
 _BACKOFF = Retry(first_s=0.1, most_s=5.0)
 _HEALTHY_S = 30.0
 """A subscriber that has lasted this long resets the backoff."""
@@ -161,6 +167,13 @@ class Worker:
                 if self.is_stopping:
                     return
                 raise
+            except EventsLost as lost:
+                remedy = (
+                    f"{_LOST_REMEDY}. For a service without another replica: {lost.remedy}"
+                    if lost.remedy
+                    else _LOST_REMEDY
+                )
+                raise EventsLost(lost.what, remedy=remedy, gone=lost.gone) from None
             except _TRANSIENT as error:
                 failures = 1 if time.monotonic() - began > _HEALTHY_S else failures + 1
                 wait_s = _BACKOFF.wait_s(failures) or 0.0
@@ -211,6 +224,7 @@ class Worker:
         with self._database.engine.begin() as connection:
             replicas = self._database.replicas(connection)
             self._check_identity(replicas)
+            self._warn_of_incomplete_copy(connection)
             self._database.create_tables(connection, is_new=not replicas)
             self._database.check_unused_tables(connection)
         with self._database.engine.connect() as connection:
@@ -218,6 +232,16 @@ class Worker:
                 self._database.read_rules(connection)
             except SchemaBehind as behind:
                 LOG.warning("replica %r cannot apply events yet: %s", self._settings.id, behind)
+
+    def _warn_of_incomplete_copy(self, connection: Connection) -> None:
+        """It is no error, because a subscriber with `run` may have written the database."""
+        initial, counters = str(self._options["initial"]), self._database.own.counters.name
+        if initial.startswith("stored:") and not inspect(connection).has_table(counters):
+            LOG.warning(
+                "replica %r starts with initial=%r, but its database lacks the table %s. If that is not a whole backup "
+                "of this service, the replica will differ. Run `totalorder service compare`",
+                *(self._settings.id, initial, counters),
+            )
 
     def _check_identity(self, replicas: list[tuple[str, str]]) -> None:
         if replicas and (self._settings.order(), self._settings.id) not in replicas and self._settings.is_from_start:
