@@ -22,7 +22,8 @@ from totalorder.kafka.factory import Client
 from totalorder.kafka.transport import Transport
 from totalorder.subscriber.api.domain_subscription import DomainSubscriptionSource
 from totalorder.subscriber.api.event_stream import ITERATE_S
-from totalorder.subscriber.api.handler_host import BlockingHost, Hostable
+from totalorder.subscriber.api.handler_host import BlockingHost
+from totalorder.subscriber.api.internals import Hostable
 from totalorder.subscriber.api.ordered_source import OrderedTopicSource
 from totalorder.subscriber.api.source import SubscriptionSource
 from totalorder.subscriber.batch import EventBatch
