@@ -9,10 +9,10 @@ crashes, takeovers, the machine or the date.
 | `worker/` | The threads of one process: restarts, transactions, publishing, ticks, outputs and waiting callers |
 | `batch`, `prefetch` | Apply a batch's events in memory, and guess which rows they need |
 | `handlers`, `requests` | A handler's payload and result, and the ids that make a request take effect once |
-| `state`, `scratch` | What a handler sees: the changes of one event. `scratch` is a State for tests, without a database. |
+| `state`, `scratch` | What a handler sees: the changes of one event. `scratch` is a State for tests. |
 | `rows/` | The application's models, and the rows of one transaction |
 | `own_tables` | The service's tables for requests, counters, timers and the outbox |
-| `own_topic`, `messages` | The messages that all replicas get at one place, and the batch that applies ticks and switches |
+| `own_topic`, `messages` | The own topic's messages, and the batch that applies its ticks and switches |
 | `timers` | The timers that handlers set, as rows |
 | `outbox`, `progress` | The outputs that handlers publish, and the number of the last one that is in Kafka |
 | `digests` | The 32 bits for each event by which the audits compare replicas |
