@@ -51,8 +51,10 @@ class EventBatch(Generic[Handed]):
         origin: Position | None = None,
         deserializer: Callable[[Event], object] | None = None,
     ) -> None:
-        self.lost, self.origin = lost, origin
-        self._parts, self._deserializer = parts, deserializer
+        self.lost = lost
+        self.origin = origin
+        self._parts = parts
+        self._deserializer = deserializer
 
     def __len__(self) -> int:
         return sum(map(len, self._parts))
@@ -75,7 +77,8 @@ class EventBatch(Generic[Handed]):
     @overload
     def __getitem__(self, at: slice) -> "EventBatch[Handed]": ...
     def __getitem__(self, at: int | slice) -> "Handed | EventBatch[Handed]":
-        count, losses = len(self), len(self.lost)
+        count = len(self)
+        losses = len(self.lost)
         if not isinstance(at, slice):
             if not -count <= index(at) < count:
                 raise IndexError(f"index {at} is out of range for a batch of {count} events")
@@ -99,7 +102,8 @@ class EventBatch(Generic[Handed]):
         Returns:
             A batch with the first items and a batch with the rest.
         """
-        lost, most = self.lost[:most], max(0, most - len(self.lost))
+        lost = self.lost[:most]
+        most = max(0, most - len(self.lost))
         head: list[Deliveries] = []
         tail: list[Deliveries] = []
         for part in self._parts:
@@ -115,7 +119,8 @@ class EventBatch(Generic[Handed]):
 
     def select(self, mask: Iterable[bool]) -> "EventBatch[Handed]":
         """Return a batch with every `Lost` and the events for which `mask` is true."""
-        flags, parts = iter(mask), []
+        flags = iter(mask)
+        parts = []
         for part in self._parts:
             start = 0
             for keep, run in groupby(islice(flags, len(part))):

@@ -150,8 +150,11 @@ def events_of(block: Deliveries, origin: Position | None) -> Iterator[Event]:
 
 def _made(block: Deliveries, origin: Position | None) -> Iterator[Event]:
     """Build events column by column, so that only `entries` runs Python code per event. `Event(...)` is slower."""
-    rows, names, through = block.rows, block.names, block.delivered_through
-    ns, gs = rows.n.tolist(), rows.g.tolist()
+    rows = block.rows
+    names = block.names
+    through = block.delivered_through
+    ns = rows.n.tolist()
+    gs = rows.g.tolist()
     fields = zip(
         *block.columns.fields(),
         ns,

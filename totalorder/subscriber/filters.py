@@ -44,7 +44,10 @@ class EventFields:
     """The parts of an event that filters read. The value is parsed at most once, for any number of filters."""
 
     def __init__(self, topic: str, key: bytes | None, value: bytes | None, headers: Headers) -> None:
-        self.topic, self.key, self.value, self.headers = topic, key, value, headers
+        self.topic = topic
+        self.key = key
+        self.value = value
+        self.headers = headers
 
     @cached_property
     def document(self) -> object:
@@ -134,7 +137,8 @@ def _syntax_tree(text: str) -> Any:
         raise missing_extra("filter", "A content filter") from None
     dialect = Dialect()
     try:
-        tokens, depth = dialect.tokenize(text), 0
+        tokens = dialect.tokenize(text)
+        depth = 0
         # Only the tokens of this language reach the parser. With others it can backtrack for exponential time.
         allowed = "L_PAREN R_PAREN COMMA DOT DASH AND OR NOT IN IS NULL TRUE FALSE EQ NEQ LT LTE GT GTE"
         syntax = {TokenType[name] for name in allowed.split()}
@@ -200,7 +204,8 @@ class _Compiler:
 
 
 def _connective(key: str, terms: Sequence[_Term]) -> _Term:
-    decisive, tests = key == "or", [term.test for term in terms]
+    decisive = key == "or"
+    tests = [term.test for term in terms]
 
     def test(fields: EventFields) -> bool | None:
         result: bool | None = not decisive
@@ -220,12 +225,15 @@ def _negation(term: _Term) -> _Term:
 
 
 def _comparison(node: Any) -> _Term:
-    left, right, key = _unwrapped(node.this), _unwrapped(node.expression), node.key
+    left = _unwrapped(node.this)
+    right = _unwrapped(node.expression)
+    key = node.key
     if left.key not in ("column", "dot"):
         left, right, key = right, left, _COMPARISONS[key][1]
     field = _field(left)
     literal = _literal(right, field)
-    (symbol, _, compare), kind = _COMPARISONS[key], _KINDS[type(literal)]
+    symbol, _, compare = _COMPARISONS[key]
+    kind = _KINDS[type(literal)]
 
     def test(fields: EventFields) -> bool | None:
         found = field.read(fields)

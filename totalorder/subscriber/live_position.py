@@ -23,7 +23,9 @@ _MAX_BOOKMARK_CHARS = MAX_TEXT_CHARS + 34
 UNBOUNDED = 0xFFFF_FFFF
 """The `span` of a window whose upper bound on g is unknown."""
 _Ints = npt.NDArray[np.int64]
-_PRIME, _BASE, _SPREAD = 4_294_967_291, 2_654_435_761, 2_246_822_519
+_PRIME = 4_294_967_291
+_BASE = 2_654_435_761
+_SPREAD = 2_246_822_519
 
 Kind = Literal["e", "k", "s", "b", "p", "f"]
 """What a position follows, and what is known about it. docs/reference/formats.md has the table."""
@@ -119,7 +121,8 @@ class LivePosition:
                 remedy="Upgrade totalorder",
             )
         if is_text and (found := _FORM.fullmatch(text)) is not None:
-            kind, key = cast("Kind", found["kind"]), _numbers(found["key"])
+            kind = cast("Kind", found["kind"])
+            key = _numbers(found["key"])
             record = RecordRef(*_numbers(found["record"])) if found["record"] else None
             window = Window(*_numbers(found["window"])) if found["window"] else None
             has_parts = (record is None, window is not None) == (kind == "f", kind in "ep")
@@ -346,9 +349,11 @@ def event_texts(
     """
     check_domain(confirmed.domain)
     form = f"{confirmed}~{VERSION}e".replace("%", "%%") + f"~%x.%x.%x.%x.%x~%016x.%x.%x~%x.%x.{scope:08x}.%08x"
-    texts, prefix = [], prefix * pow(_BASE, count, _PRIME)
+    texts = []
+    prefix = prefix * pow(_BASE, count, _PRIME)
     for key, topic, span, checksum in events:
-        count, prefix = count + 1, prefix * _BASE % _PRIME
+        count = count + 1
+        prefix = prefix * _BASE % _PRIME
         window = min(max(count, span), UNBOUNDED), count, (checksum - prefix) % _PRIME
         texts.append(form % (*key, topic, key[3], key[4], *window))
     return texts

@@ -97,7 +97,8 @@ class Position:
 
     def at(self, g: int) -> Self:
         """Return the position at global sequence number `g` in the same order."""
-        position, history = type(self)(self.domain, self.log, g), getattr(self, "_history", None)
+        position = type(self)(self.domain, self.log, g)
+        history = getattr(self, "_history", None)
         if isinstance(history, Witnesses) or g >= self.g:
             object.__setattr__(position, "_history", history)
         return position

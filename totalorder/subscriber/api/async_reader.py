@@ -57,7 +57,8 @@ class AsyncReader(AsyncStream[Reader[Handed], Handed]):
 
     def _note_split(self, returned: EventBatch[Handed]) -> None:
         with suppress(Error):  # without a position of their own, the events are repeated from the earlier one
-            last, before = returned.position, self._returned
+            last = returned.position
+            before = self._returned
             stamped, live = confirmed_of(last), last if isinstance(last, LivePosition) else before.live_frontier
             self._returned = _Reached(max(before.position, stamped), max(before.frontier, stamped), live)
 

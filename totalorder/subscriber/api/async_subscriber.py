@@ -71,7 +71,8 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
     def _note_position(self) -> None:
         source = self._started._source
         source.record_taken()
-        self._position, self._acknowledged = source.position, None
+        self._position = source.position
+        self._acknowledged = None
 
     def stop(self, *, drain: bool = False) -> None:
         """End `async for` after the current event. Safe to call from a signal handler or another thread.
@@ -165,7 +166,8 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
         With `standby=True` and `positions` in a database, it also works while another task waits in `start`. It then
         returns when the active process has committed those events to the database (docs/operations/standby.md).
         """
-        loop, woken = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        woken = asyncio.Event()
 
         def wake() -> None:
             with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
@@ -190,7 +192,8 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
         with closing(self._started._sync_call(timeout_s, lambda: None, needs_acks=False)) as call:
             # The thread may have taken events for a cancelled poll, which the application has yet to receive.
             while not self.stopped and (not call.is_done() or self._kept or self._slice is not None):
-                began, event = time.monotonic(), await self.poll(CHECK_S)
+                began = time.monotonic()
+                event = await self.poll(CHECK_S)
                 call.polled(began)
                 if event is not None:
                     yield event
@@ -245,7 +248,8 @@ class AsyncSubscriber(AsyncStream[Subscriber[Handed], Handed]):
     @property
     def position(self) -> Position:
         """The acknowledged position. See `Subscriber.position`."""
-        source, event = self._started._source, self._acknowledged
+        source = self._started._source
+        event = self._acknowledged
         known = (self._position, None if event is None else source.position_after(event))
         return position_of(None, 0) if self._position is None else max(each for each in known if each is not None)
 

@@ -46,7 +46,8 @@ class CallGuard:
     """
 
     def __init__(self, kind: str, *, restart_hint: str) -> None:
-        self._kind, self._restart_hint = kind, restart_hint
+        self._kind = kind
+        self._restart_hint = restart_hint
         self.failure: Error | None = None
         self.explain: Callable[[BaseException], Error | None] = lambda _: None
         """Returns the cause of a call's failure, if it finds one, to raise in its place."""
@@ -224,7 +225,8 @@ class CallGuard:
         return defect_in(error, stopped=stopped)
 
     def _note(self, error: BaseException) -> None:
-        spared, self._spared = self._spared, None
+        spared = self._spared
+        self._spared = None
         if error is spared or isinstance(error, Misused):
             return
         if isinstance(error, Error):

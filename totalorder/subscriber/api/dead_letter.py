@@ -19,13 +19,15 @@ from totalorder.subscriber.event import Event, Lost, describe_error
 from totalorder.subscriber.monitoring.reporter import LOG
 
 VERSION = 1
-HEADER, KEY_HEADER = "totalorder.parked", "totalorder.key"
+HEADER = "totalorder.parked"
+KEY_HEADER = "totalorder.key"
 NOTE_PREFIX = b"/replayed/"
 """What starts the key of a note that `parked replay` keeps on the topic. No subscriber id has a slash."""
 _ANNOUNCEMENT_PREFIX = b"/parked/"
 _MAX_BYTES = 1 << 20
 """The header's size limit, the same as a record's. Names and error text are bounded; each null header adds a number."""
-_POLL_S, _SILENT_POLLS = 0.2, 300
+_POLL_S = 0.2
+_SILENT_POLLS = 300
 Headers = tuple[tuple[str, bytes | None], ...]
 
 
@@ -116,7 +118,8 @@ class ParkedEvent:
 
 def _nulls(head: dict[str, Any], record: Record) -> set[int]:
     """Return the indexes of the null headers. Raises ValueError if anything marked as null is not empty."""
-    is_null, nulls = head.get("null_value"), head.get("null_headers")
+    is_null = head.get("null_value")
+    nulls = head.get("null_headers")
     if type(is_null) is not bool or not isinstance(nulls, list) or not all(type(at) is int for at in nulls):
         raise ValueError(f"its header {HEADER} has no valid null_value and null_headers")
     written = dict(enumerate(value for _, value in record.headers[:-1]))
@@ -159,8 +162,10 @@ class SideReader(NamedTuple):
 
 def _parked_keys(reader: SideReader, at: Partition, offsets: range, prefix: bytes) -> frozenset[bytes]:
     """Return the keys with a prefix whose last record is no tombstone. It keeps no payloads."""
-    transport, keys = reader.transport, set[bytes]()
-    position, silent_polls = offsets.start, 0
+    transport = reader.transport
+    keys = set[bytes]()
+    position = offsets.start
+    silent_polls = 0
     transport.read(at, position)
     try:
         while position < offsets.stop:
@@ -185,7 +190,10 @@ class DeadLetterWriter:
     """Parks one subscriber's events. It writes them all to one partition so that they stay in order."""
 
     def __init__(self, transport: Transport, *, domain: str, id: str, wall_clock: Callable[[], float]) -> None:  # noqa: A002
-        self._transport, self._domain, self._id, self._wall_clock = transport, domain, id, wall_clock
+        self._transport = transport
+        self._domain = domain
+        self._id = id
+        self._wall_clock = wall_clock
         self._at: Partition | None = None
         self._inherited: frozenset[bytes] | None = frozenset()
         """The keys of the id's parked events at `read_parked`, or None if ACLs hide them."""
@@ -237,7 +245,8 @@ class DeadLetterWriter:
 
     def read_parked(self, reading: Callable[[], AbstractContextManager[SideReader]]) -> None:
         """Find the events that are parked now. Call it once no previous process can park any more."""
-        at, transport = self._at, self._transport
+        at = self._at
+        transport = self._transport
         assert at is not None, "open() must be called before read_parked()"
         try:
             offsets = range(transport.beginning_offsets([at])[at], transport.end_offsets([at])[at])

@@ -36,7 +36,8 @@ class DomainReadingSource(DomainSource, ReadingSource):
         self.transport = self._connect()
         self._delivery = self.session = ReaderSession(self.transport, options, self._choice)
         self._reporter = self.session.reporter
-        self.news, self.on_tick = self._reporter.news, self._reporter.on_tick
+        self.news = self._reporter.news
+        self.on_tick = self._reporter.on_tick
         self._losses = 0
         try:
             if (live := self._open_live()) is not None:
@@ -138,7 +139,9 @@ class DomainReadingSource(DomainSource, ReadingSource):
 
     def metrics(self) -> Metrics:
         """See StreamSource."""
-        ready, hold, (events, stamps) = self.session.ready, self._reporter.hold, self.session.machine.held
+        ready = self.session.ready
+        hold = self._reporter.hold
+        events, stamps = self.session.machine.held
         time_ms = ready.front.timestamp_ms if ready and isinstance(ready.front, Event) else -1
         age_s = self.options.wall_clock() - time_ms / 1000 if time_ms >= 0 else 0.0
         return Metrics(

@@ -27,7 +27,8 @@ def connect(options: Options) -> Transport:
         return options.memory.transport()
     from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
 
-    own, timeout_s = DomainTopics(domain=options.domain).own(), min(CONNECT_TIMEOUT_S, options.start_timeout_s)
+    own = DomainTopics(domain=options.domain).own()
+    timeout_s = min(CONNECT_TIMEOUT_S, options.start_timeout_s)
     return options.transport or transport_of(options.client)(
         options.bootstrap_servers, options.kafka, prompt=own, connect_timeout_s=timeout_s, **_limits(options)
     )
@@ -63,7 +64,8 @@ class DomainSource(StreamSource):
         """Return the second Kafka client that live delivery needs."""
         if self.options.memory is not None:
             return self.options.memory.transport()
-        options, new = self.options, live_transport_of(self.options.client)
+        options = self.options
+        new = live_transport_of(self.options.client)
         return options.live_transport or new(options.bootstrap_servers, options.kafka, **_limits(options))
 
     @abstractmethod
@@ -83,7 +85,8 @@ class DomainSource(StreamSource):
         """See StreamSource."""
         if not self._is_ready():
             return None
-        first, deliver = self._delivery.last_delivered + 1, self._deliver_next
+        first = self._delivery.last_delivered + 1
+        deliver = self._deliver_next
         try:
             item = deliver() if self.selection is None else self._next_passing(self.selection, deliver)
         finally:

@@ -58,7 +58,8 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
     def __init__(self, options: Options, guard: CallGuard) -> None:
         super().__init__(options)
         self._check(options)
-        choice, self._guard = self.choose(options.topics, options.pattern), guard
+        choice = self.choose(options.topics, options.pattern)
+        self._guard = guard
         self._checked_topics: set[str] = set()
         self._acknowledged = 0
         """The number of the last delivery that the application has acknowledged."""
@@ -83,7 +84,8 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
     def _start(self, options: Options, choice: TopicFilter) -> None:
         transport = self.transport = self._connect()
         self._delivery = self.session = Session(transport, options)
-        self.news, self.on_tick = self.session.reporter.news, self.session.reporter.on_tick
+        self.news = self.session.reporter.news
+        self.on_tick = self.session.reporter.on_tick
         self.journal = None if self.session.receipts is None else self.session.receipts.journal
         self.marks = None if self.session.stored is None else self.session.stored.marks
         self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=options.id, wall_clock=options.wall_clock)
@@ -137,7 +139,8 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
         return None if isinstance(self._guard.failure, Fenced) else self.session.last_saved()
 
     def _end_commits(self, *, commits: bool) -> None:
-        committer, self._commits = self._commits, None
+        committer = self._commits
+        self._commits = None
         if committer is not None:
             committer.close(commits=commits)
 
@@ -184,7 +187,8 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
 
     def _skip_in_store(self, selection: Selection) -> None:
         """Do the same in a store, if there is a group. It may have handled more events than may be unacknowledged."""
-        session, last = self.session, selection.last_dropped
+        session = self.session
+        last = selection.last_dropped
         has_group = self._commits is not None or session.group.link is not None
         if session.stored is None or last is None or not has_group or self.clock() < self._skip_at:
             return
@@ -377,7 +381,8 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
         """See StreamSource."""
         if self._live is not None:
             self._live.pass_acknowledgements()
-        origin, g = self.session.ready.origin, self.session.machine.acknowledged_g
+        origin = self.session.ready.origin
+        g = self.session.machine.acknowledged_g
         return None if origin is None else origin.at(g)
 
     @property
@@ -393,8 +398,11 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
 
     def metrics(self) -> Metrics:
         """See StreamSource."""
-        session, machine, reporter = self.session, self.session.machine, self.session.reporter
-        held, (lag_events, lag_s) = machine.buffered(), session.lag()
+        session = self.session
+        machine = self.session.machine
+        reporter = self.session.reporter
+        held = machine.buffered()
+        lag_events, lag_s = session.lag()
         stamped = Metrics(
             delivered=session.last_delivered - session.already_done - self.filtered - session.compacted,
             compacted=session.compacted,

@@ -46,7 +46,8 @@ class EventStream(ABC, Generic[Handed]):
         return cls
 
     def _open(self, options: Options) -> None:
-        self._guard, self._deserializer = CallGuard(self._kind, restart_hint=self._restart_hint), options.deserializer
+        self._guard = CallGuard(self._kind, restart_hint=self._restart_hint)
+        self._deserializer = options.deserializer
         self._callbacks = {Granted: options.on_granted, Changed: options.on_change, Stalled: options.on_stalled}
         with self._guard.reporting_defects():
             self._source = self._new_source(options)
@@ -76,7 +77,8 @@ class EventStream(ABC, Generic[Handed]):
         if not hasattr(self, "_source"):
             return f"<{kind}: not started>"
         self._record_taken()
-        source, failure = self._source, self._guard.failure
+        source = self._source
+        failure = self._guard.failure
         states = {
             "paused": getattr(source, "is_paused", False),
             "finished": source.finished,
@@ -151,8 +153,11 @@ class EventStream(ABC, Generic[Handed]):
 
         Without `callbacks`, it also returns None when one is due.
         """
-        source, was_closed, pumped = self._source, self._closed, False
-        deadline, before = source.clock() + timeout_s, progress and progress()
+        source = self._source
+        was_closed = self._closed
+        pumped = False
+        deadline = source.clock() + timeout_s
+        before = progress and progress()
         while True:
             if source.news:
                 if not callbacks:
@@ -260,8 +265,10 @@ class StreamInternals(Generic[S_co]):
 
     def __init__(self, stream: _HasSource[S_co]) -> None:
         self._stream = cast("EventStream[Any]", stream)
-        self.source, self.guard = stream._source, self._stream._guard
-        self.check, self.closed_error = self._stream._check, self._stream._after_close
+        self.source = stream._source
+        self.guard = self._stream._guard
+        self.check = self._stream._check
+        self.closed_error = self._stream._after_close
 
     @property
     def is_closed(self) -> bool:

@@ -10,8 +10,13 @@ from totalorder.sequencer.wire.safe_json import number, parse_json, text
 from totalorder.subscriber.event import Event, Lost
 from totalorder.subscriber.live.events import LateLost, parts_of
 
-TOPIC, PARTITION, OFFSET = "totalorder.topic", "totalorder.partition", "totalorder.offset"
-POSITION, SEQUENCE, SITE, LOST = "totalorder.position", "totalorder.sequence", "totalorder.site", "totalorder.lost"
+TOPIC = "totalorder.topic"
+PARTITION = "totalorder.partition"
+OFFSET = "totalorder.offset"
+POSITION = "totalorder.position"
+SEQUENCE = "totalorder.sequence"
+SITE = "totalorder.site"
+LOST = "totalorder.lost"
 ADDED = TOPIC, PARTITION, OFFSET, POSITION, SEQUENCE
 """The last headers of an event's copy. In a federation, SITE precedes them."""
 Headers = Sequence[tuple[str, bytes | None]]
@@ -35,7 +40,8 @@ def original_of(headers: Headers) -> Original | None:
     """Return what an export's headers say about a record's source, or None if it has no valid ones."""
     if not is_copy(headers):
         return None
-    own, (topic, partition, _, position, _) = headers[: -len(ADDED)], (value for _, value in headers[-len(ADDED) :])
+    own = headers[: -len(ADDED)]
+    topic, partition, _, position, _ = (value for _, value in headers[-len(ADDED) :])
     if not (topic and topic.isascii() and partition and partition.isdigit() and len(partition) <= 10):
         return None
 

@@ -86,7 +86,8 @@ class Reader(EventStream[Handed]):
         Error: The domain does not exist.
     """
 
-    _kind, _restart_hint = "Reader", "start it from the last position that you stored"
+    _kind = "Reader"
+    _restart_hint = "start it from the last position that you stored"
     _source: ReadingSource
 
     def __init__(

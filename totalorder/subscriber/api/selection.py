@@ -34,7 +34,8 @@ class Selection:
 
     def skip(self, events: Iterable[tuple[Source, int]], journal: "DeliveryJournal | None") -> None:
         """Also drop these events. Their receipts say `inferred`, so that those of the reset keep their meaning."""
-        self._skipped, self._journal = set(events), journal
+        self._skipped = set(events)
+        self._journal = journal
 
     def passes(self, event: Event | Lost) -> bool:
         """Return whether the application receives the item."""
@@ -48,7 +49,8 @@ class Selection:
         if passes:
             self.returned = event.sequence
         else:
-            self.dropped, self.last_dropped = self.dropped + 1, event
+            self.dropped = self.dropped + 1
+            self.last_dropped = event
         return passes
 
     def of_batch(self, batch: EventBatch[Any]) -> EventBatch[Any]:

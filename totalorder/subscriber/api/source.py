@@ -37,7 +37,8 @@ class StreamSource(ABC):
     """`stop` sets these, from any thread. A draining source sets `is_stopped` when it has drained."""
 
     def __init__(self, options: Options) -> None:
-        self.options, self.clock = options, options.clock
+        self.options = options
+        self.clock = options.clock
         self.selection = None if options.where is None else Selection(options.where)
         self.name = options.domain
         """The name of the domain or federation."""

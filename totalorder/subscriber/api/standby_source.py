@@ -37,6 +37,7 @@ class StandbySource(SubscriptionSource):
             raise Error(failure.what, remedy=failure.remedy)  # raising it again would extend its traceback each time
 
     def _end_turn(self) -> None:
-        turn, self._turn = self._turn, None
+        turn = self._turn
+        self._turn = None
         if turn is not None:
             turn.end()

@@ -196,7 +196,8 @@ class Subscriber(Hostable[Handed]):
         Defect: An internal invariant of totalorder failed.
     """
 
-    _kind, _restart_hint = "Subscriber", "it resumes from the saved position"
+    _kind = "Subscriber"
+    _restart_hint = "it resumes from the saved position"
     _closed_error = SubscriptionEnded
     _source: SubscriptionSource
     _stopped = False
@@ -296,7 +297,8 @@ class Subscriber(Hostable[Handed]):
 
     def metrics(self) -> Metrics:
         """Return a snapshot of the metrics."""
-        found, marked = super().metrics(), self._source.marked
+        found = super().metrics()
+        marked = self._source.marked
         counts = {"delivered": found.delivered - marked, "already_done": found.already_done + marked}
         return replace(found, **counts | self._window_metrics())
 
@@ -448,7 +450,8 @@ class Subscriber(Hostable[Handed]):
     def _rest(self, timeout_s: float) -> None:
         """Do the background work of `poll` without delivering events, until the timeout or `stop`."""
         self._check()
-        source, deadline = self._source, self._source.clock() + timeout_s
+        source = self._source
+        deadline = self._source.clock() + timeout_s
         with self._guard:
             while not source.is_stopped and (remaining := deadline - source.clock()) > 0:
                 source.rest(min(remaining, ITERATE_S))
@@ -494,7 +497,8 @@ class Subscriber(Hostable[Handed]):
     def _catching_up(self, call: SyncCall) -> Iterator[Handed]:
         with closing(call):
             while not self.stopped and not call.is_done():
-                began, event = time.monotonic(), self.poll(CHECK_S)
+                began = time.monotonic()
+                event = self.poll(CHECK_S)
                 call.polled(began)
                 if event is not None:
                     yield event
@@ -564,7 +568,8 @@ class Subscriber(Hostable[Handed]):
     def _without(self, topics: tuple[str, ...]) -> set[str]:
         """Return the newest set of topics, which delivery may not have reached yet, minus `topics`."""
         self._check()
-        held, expand = self._source.requested_topics(), self._source.expand
+        held = self._source.requested_topics()
+        expand = self._source.expand
         if absent := [topic for topic in topics if not expand(topic) & held]:
             raise SettingsError(f"Not subscribed to: {', '.join(absent)}", remedy="Check the subscriber's `topics`")
         if rest := held.difference(*map(expand, topics)):

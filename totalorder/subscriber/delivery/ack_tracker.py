@@ -30,7 +30,9 @@ class AckTracker:
     """
 
     def __init__(self, sets: TopicSets, stamps: Stamps, events: SubscriptionBuffers) -> None:
-        self._sets, self._stamps, self._events = sets, stamps, events
+        self._sets = sets
+        self._stamps = stamps
+        self._events = events
         self.generation = self.switched_g = self.g = 0
         self.topics: Mapping[int, str] = {}
         """The granted topics. A later process finds the others that match `scope` in the stamps again."""
@@ -67,7 +69,8 @@ class AckTracker:
 
         Raises LimitExceeded if too many are unacknowledged.
         """
-        first, count = self.delivered + 1, _size(item)
+        first = self.delivered + 1
+        count = _size(item)
         unacknowledged = self.delivered - self.sequence - self.compacted
         if unacknowledged + count - compacted > MAX_UNACKNOWLEDGED:
             raise LimitExceeded(
@@ -117,7 +120,8 @@ class AckTracker:
     def settle(self) -> None:
         """Advance the position to the last acknowledgement."""
         while self._waiting:
-            item, count = self._waiting[0], self.sequence - self._settled
+            item = self._waiting[0]
+            count = self.sequence - self._settled
             if isinstance(item, TopicSetChange):
                 self._pass(item)
             elif not count:
@@ -138,8 +142,12 @@ class AckTracker:
         self._skipped.clear()
         self.compacted = self.unskipped = 0
         self.sequence = self._settled = self.delivered
-        self.generation, self.switched_g, self.g = generation, g, g
-        self.topics, self.clock, self.sources = {}, {}, {}
+        self.generation = generation
+        self.switched_g = g
+        self.g = g
+        self.topics = {}
+        self.clock = {}
+        self.sources = {}
         self.scope = None
 
     def resume_offsets(self) -> dict[Source, int]:
@@ -202,7 +210,8 @@ class AckTracker:
         self.passed.popleft()
         self.generation, self.switched_g = switch.answer.generation, switch.g
         self.g = max(self.g, switch.g)
-        self.topics, self.scope = granted(switch.topics, switch.scope), switch.scope
+        self.topics = granted(switch.topics, switch.scope)
+        self.scope = switch.scope
         self.clock = {topic: switch.clock[topic] for topic in self.topics}
         for source, offset in switch.next_offsets.items():
             self.sources[source] = max(self.sources.get(source, 0), offset)

@@ -31,7 +31,8 @@ class Budget:
     """Pauses, resumes and rewinds event partitions, by appending to `effects`."""
 
     def __init__(self, effects: list[Effect], max_buffered: int) -> None:
-        self._effects, self.max_buffered = effects, max_buffered
+        self._effects = effects
+        self.max_buffered = max_buffered
         self._bytes = 0
         """At least the bytes in all buffers. Deliveries are subtracted only when this gets large."""
         self._is_tight = False
@@ -50,7 +51,8 @@ class Budget:
     def _set(self, state: EventPartition, *, paused: bool, deferred: bool) -> None:
         if (paused or deferred) != (state.paused or state.deferred):
             self._effects.append((PauseEvents if paused or deferred else ResumeEvents)(source=state.source))
-        state.paused, state.deferred = paused, deferred
+        state.paused = paused
+        state.deferred = deferred
 
     def regulate(self, states: Collection[EventPartition], order: Order) -> None:
         """Apply the limit in bytes to the partitions being read. Call it when nothing more can be delivered."""
@@ -60,7 +62,8 @@ class Budget:
         if self._bytes > BUFFER_BYTES:
             self._discard([state for state in states if state.records.count and state.received_to != GONE])
             self._bytes = sum(state.records.memory for state in states)
-        self._is_tight, near_g = self._bytes > BUFFER_BYTES // (4 if self._is_tight else 2), 0
+        self._is_tight = self._bytes > BUFFER_BYTES // (4 if self._is_tight else 2)
+        near_g = 0
         if self._is_tight:  # The next events are those that take a quarter of the limit, at the buffered ones' size.
             near_g = order.g_at(BUFFER_BYTES // 4 * sum(state.records.count for state in states) // self._bytes)
         for state in states:
@@ -102,7 +105,8 @@ def pieces(rows: Rows, found: Found, state_of: Callable[[int], EventPartition]) 
 
     A piece also has a cost for each of its partitions, so with many it is up to four times as large.
     """
-    numbers, size = kernel.tally(rows.source), 0
+    numbers = kernel.tally(rows.source)
+    size = 0
     for number, count, _ in numbers:
         records = state_of(number).records
         size += records.memory * count // (records.count or 1)

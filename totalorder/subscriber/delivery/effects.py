@@ -40,8 +40,13 @@ class Deliveries:
         delivered_through: int,
         early: frozenset[int] = frozenset(),
     ) -> None:
-        self.rows, self.records, self.first, self.early = rows, records, first, early
-        self.sources, self.names, self.delivered_through = sources, names, delivered_through
+        self.rows = rows
+        self.records = records
+        self.first = first
+        self.early = early
+        self.sources = sources
+        self.names = names
+        self.delivered_through = delivered_through
 
     def __len__(self) -> int:
         return self.records.count

@@ -157,7 +157,8 @@ class EventPartition:
         self.received_to, count = end, int(self.held_offsets.searchsorted(end))
         self.lost = [(begin, min(until, end)) for begin, until in self.lost if begin < end]
         self.compacted_to = min(self.compacted_to, end)
-        kept, self.held = self.records.take(count), self.held[:, :count].copy()
+        kept = self.records.take(count)
+        self.held = self.held[:, :count].copy()
         self.records = RecordQueue()
         self.records.append(RecordBlock.joined(kept))
 
@@ -171,7 +172,8 @@ class EventPartition:
 
     def check_whole(self, max_buffered: int) -> None:
         """Check expensive invariants (sequencer/wire/invariants.py)."""
-        name, offsets = source_name(self.source), self.held_offsets
+        name = source_name(self.source)
+        offsets = self.held_offsets
         assert self.held.shape == (2, self.records.count), f"{name} has different numbers of events and records"
         assert self.records.memory == sum(block.memory for block in self.records.blocks), f"{name} miscounts its bytes"
         assert (offsets[1:] > offsets[:-1]).all(), f"the buffered offsets of {name} do not increase"
@@ -211,7 +213,8 @@ class EventPartition:
 def held_of(records: RecordBlock, topic: int | list[int]) -> Ints:
     """Return the table for `EventPartition.hold`."""
     held = np.empty((2, len(records)), np.int64)
-    held[_OFFSET], held[_TOPIC] = records.offsets, topic
+    held[_OFFSET] = records.offsets
+    held[_TOPIC] = topic
     return held
 
 
@@ -220,10 +223,14 @@ def statuses(rows: Rows, state_of: Callable[[int], EventPartition]) -> npt.NDArr
 
     One comparison decides for all partitions whose buffers start with the stamped offsets.
     """
-    grouped, held, irregular, rest = BySource(rows), np.full(len(rows), -1), [], []
+    grouped = BySource(rows)
+    held = np.full(len(rows), -1)
+    irregular = []
+    rest = []
     found = np.zeros(len(rows), np.int8)
     for number, first, end in grouped.spans:
-        state, start = state_of(number), first
+        state = state_of(number)
+        start = first
         if state.live_to and not state.ready_batch:
             start += int(grouped.offset[first:end].searchsorted(state.live_to))
             found[first:start] = LIVE
@@ -260,11 +267,13 @@ class Released(NamedTuple):
 
 def release(rows: Rows, here: Here, state_of: Callable[[int], EventPartition]) -> Released:
     """Mark rows as delivered, and take the events of those that are `here` from the buffers."""
-    grouped, counts = BySource(rows), []
+    grouped = BySource(rows)
+    counts = []
     for number, start, end in grouped.spans:
         state = state_of(number)
         assert state.pending_offsets.next == grouped.offset.item(start), "g order must follow offset order"
-        before, state.delivered_to = state.delivered_to, grouped.offset.item(end - 1) + 1
+        before = state.delivered_to
+        state.delivered_to = grouped.offset.item(end - 1) + 1
         assert before < state.delivered_to, f"{source_name(state.source)} is delivered again below offset {before}"
         state.pending_offsets.deliver(end - start)
         counts.append((state, end - start))
@@ -274,7 +283,8 @@ def release(rows: Rows, here: Here, state_of: Callable[[int], EventPartition]) -
     if not isinstance(here, slice):
         grouped = BySource(rows.take(here.nonzero()[0]))
 
-    blocks, topics = [], []
+    blocks = []
+    topics = []
     for number, start, end in grouped.spans:
         state = state_of(number)
         topics.append(state.held[_TOPIC, : end - start])

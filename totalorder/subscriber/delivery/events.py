@@ -66,7 +66,9 @@ class EventBuffers:
     def __init__(
         self, effects: list[Effect], contradicts: Callable[[str], Contradiction], *, max_buffered: int
     ) -> None:
-        self._effects, self._contradicts, self._budget = effects, contradicts, Budget(effects, max_buffered)
+        self._effects = effects
+        self._contradicts = contradicts
+        self._budget = Budget(effects, max_buffered)
         self.sources: list[Source] = []
         """The partitions by number. Numbers are stable for the life of the machine."""
         self.pending_offsets: list[PendingOffsets] = []
@@ -140,7 +142,8 @@ class EventBuffers:
             self.repeated += repeated
             if repeated == len(records):
                 return False
-            records, topics = records[repeated:], topics and topics[repeated:]
+            records = records[repeated:]
+            topics = topics and topics[repeated:]
         state.received_to = records.end_offset
         if state.damage and any(damage.end > records.first_offset for damage in state.damage):
             is_intact = ~state.is_damaged(records.offsets)
@@ -222,7 +225,8 @@ class EventBuffers:
         """Raise RecordReplaced if the checksum of a released record differs from its stamp's."""
         if len(wrong := (records.crcs != rows.crc[here]).nonzero()[0]):
             number, offset, stamped = (line[here].item(wrong[0]) for line in (rows.source, rows.offset, rows.crc))
-            at, crc = record_label(self.sources[number], offset), records.crcs.item(wrong[0])
+            at = record_label(self.sources[number], offset)
+            crc = records.crcs.item(wrong[0])
             error = self._contradicts(f"{at} has a value with crc32 {crc:08x}, but its stamp has {stamped:08x}")
             raise RecordReplaced(error.what, remedy=f"{error.remedy}. {truncation_remedy(self.sources[number])}")
 
@@ -245,7 +249,9 @@ class SubscriptionBuffers(EventBuffers):
         max_foreign: float,
     ) -> None:
         super().__init__(effects, contradicts, max_buffered=max_buffered)
-        self._sets, self._stamps, self._max_foreign = sets, stamps, max_foreign
+        self._sets = sets
+        self._stamps = stamps
+        self._max_foreign = max_foreign
         self._unready: set[Source] = set()
         self._unstamped: dict[Source, int] = {}
         """The partitions whose first buffered event will get no stamp, for a reason that is not known yet."""
@@ -271,7 +277,8 @@ class SubscriptionBuffers(EventBuffers):
         if (state := self.read.get(source)) is None:
             return self._open(source, offset)
         state.read_from = state.received_to = offset
-        state.lost, state.compacted_to = [], 0
+        state.lost = []
+        state.compacted_to = 0
         self._unstamped.pop(source, None)
         state.release(state.records.count)
         self._budget.resume(state)
@@ -315,7 +322,8 @@ class SubscriptionBuffers(EventBuffers):
     # --- events -------------------------------------------------------------------------------------------------------
 
     def _hold(self, state: EventPartition, records: RecordBlock, topics: Sequence[str | None] | None) -> None:
-        source, ids = state.source, self._sets.ids
+        source = state.source
+        ids = self._sets.ids
         topic = (
             ids.get(source.topic, _UNKNOWN) if topics is None else [ids.get(name or "", _UNKNOWN) for name in topics]
         )
@@ -324,14 +332,17 @@ class SubscriptionBuffers(EventBuffers):
             wanted = self._wanted(held, state)
             self._check_unwanted(state, records.offsets, ~wanted, topics)
             state.foreign += 0 if topics is None else len(records)
-            held, records = held[:, wanted], records.only(wanted)
+            held = held[:, wanted]
+            records = records.only(wanted)
         if len(records):
             state.foreign = -math.inf
             state.hold(held, records)
             self.check_first(state)
             self._budget.added(state, records)
         elif state.foreign >= self._max_foreign and state.pending_offsets.next is None:
-            state.foreign, state.read_from, state.received_to = 0, GONE, GONE
+            state.foreign = 0
+            state.read_from = GONE
+            state.received_to = GONE
             self._effects.append(StopEvents(source=source))
 
     def skip_live(self, ends: Mapping[Source, int]) -> list[EventPartition]:
@@ -364,7 +375,8 @@ class SubscriptionBuffers(EventBuffers):
         super().remove(source, end, is_compacted=is_compacted)
         self.check_first(state := self.read[source])
         if self._unstamped.pop(source, None) is not None and (part := self._passed_first(state)) is not None:
-            offset, topic = state.first_held, state.first_topic
+            offset = state.first_held
+            topic = state.first_topic
             raise self._contradicts(
                 f"{record_label(source, offset)} of topic {self._sets.names[topic]!r} has no stamp, though "
                 f"{part.name} is complete through offset {part.frontier[source] - 1} of that partition"
@@ -387,7 +399,8 @@ class SubscriptionBuffers(EventBuffers):
         """Raise Contradiction if a discarded event has a pending stamp."""
         wrong = np.flatnonzero(unwanted & state.pending_offsets.has(offsets))
         if len(wrong):
-            offset, topic = int(offsets[wrong[0]]), state.source.topic if topics is None else topics[wrong[0]]
+            offset = int(offsets[wrong[0]])
+            topic = state.source.topic if topics is None else topics[wrong[0]]
             raise self._mistaken(state, offset, state.pending_offsets.topic_of(offset), topic)
 
     def _mistaken(self, state: EventPartition, offset: int, stamped: int, topic: str | None) -> Contradiction:
@@ -418,7 +431,8 @@ class SubscriptionBuffers(EventBuffers):
         """Return the stamps partition that is complete beyond the first buffered event without having stamped it."""
         if not state.records.count:
             return None
-        offset, topic = state.first_held, state.first_topic
+        offset = state.first_held
+        topic = state.first_topic
         if state.pending_offsets.next == offset or topic not in self._sets.topics:
             return None
         dropped = next((switch.g for switch in self._sets.switches if topic not in switch.topics), None)
@@ -455,7 +469,8 @@ class SubscriptionBuffers(EventBuffers):
             raise self._contradicts(
                 f"{record_label(source, offset)} is stamped as g {g}, but was already reported as lost"
             )
-        state, first = self.read.get(source), offsets_in(stamped).item(0)
+        state = self.read.get(source)
+        first = offsets_in(stamped).item(0)
         if state is None:
             state = self.begin(source, first)
         elif first < state.delivered_to:
@@ -544,7 +559,8 @@ class SubscriptionBuffers(EventBuffers):
         """Check expensive invariants (sequencer/wire/invariants.py). `rows` are the queued, undelivered rows."""
         in_order = by_source(rows)
         for number, (source, pending_offsets) in enumerate(zip(self.sources, self.pending_offsets, strict=True)):
-            name, state = source_name(source), self.read.get(source)
+            name = source_name(source)
+            state = self.read.get(source)
             stamped = in_order.get(number, NONE)
             stamped = stamped[:, np.argsort(offsets_in(stamped), kind="stable")]
             assert np.array_equal(stamped, pending_offsets.pending), (

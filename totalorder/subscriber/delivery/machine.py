@@ -78,7 +78,8 @@ class DeliveryMachine:
         skips_unordered: bool = False,
         after_gap: Mapping[int, StampsMark] | None = None,
     ) -> None:
-        self._id, self._domain = id, domain
+        self._id = id
+        self._domain = domain
         self._delivered_through = delivered_through
         self._create_successor = partial(
             DeliveryMachine,
@@ -93,7 +94,8 @@ class DeliveryMachine:
         )
 
         self._effects: list[Effect] = []
-        effects, contradicts = self._effects, self._contradicts
+        effects = self._effects
+        contradicts = self._contradicts
         self._life = life = Lifecycle()
         self._cursor = cursor = OrderCursor()
         self._sets = sets = TopicSets(contradicts)
@@ -325,9 +327,11 @@ class DeliveryMachine:
         for answer in former._of_topics:
             self._effects += self.answer(answer)
         self._life.process(Input.GRANT)
-        self._has_gap, self._answers_g = former._has_gap, former._answers_g
+        self._has_gap = former._has_gap
+        self._answers_g = former._answers_g
         if former.acknowledged_sequence < delivered:
-            self._former, self._former_through = former, delivered
+            self._former = former
+            self._former_through = delivered
         if passed := [switch for switch in former.changes if switch.g <= self._cursor.g]:
             self._switcher.report(passed[-1])
         self._advance()
@@ -471,7 +475,8 @@ class DeliveryMachine:
         """Return the acknowledged position."""
         if self._former is not None:
             return self._former.position()
-        acked, sets = self._acked, self._sets
+        acked = self._acked
+        sets = self._sets
         acked.settle()
         switches = [*acked.passed, *sets.switches]
         partitions, marks = self._stamps.resume(acked.topics, acked.scope, switches)

@@ -202,7 +202,8 @@ class Line:
 
     def _certain(self, rows: Rows, last: int) -> int:
         """Return how many leading rows, up to g `last`, have entries that show that no earlier row is missing."""
-        clock, count = dict(self._clock), 0
+        clock = dict(self._clock)
+        count = 0
         for topic, n, g, gates in zip(*rows.lists(TOPIC, N, G), rows.each_gates(), strict=True):
             if g > last or any(clock[gate] < least for gate, least in gates):
                 break
@@ -235,7 +236,8 @@ class Line:
 
     def _join_front(self, events: Arrivals) -> Rows:
         """Join the first block with those after it whose events have begun to arrive, and return it."""
-        placed, size = self._placed, len(self._placed[0])
+        placed = self._placed
+        size = len(self._placed[0])
         parts = [placed.popleft()]
         while placed and (size := size + len(placed[0])) <= _MAX_SIZE:
             if not events.has_come(placed[0].source.item(0), placed[0].offset.item(0)):
@@ -299,7 +301,8 @@ class Pool:
             return None
         # An event depends only on events with a smaller g, so one pass finds all deliverable rows.
         picked = np.zeros(len(self._rows), dtype=np.bool_)
-        reached, stuck = self._clock, set()
+        reached = self._clock
+        stuck = set()
         columns = (*rows.lists(TOPIC, N, SOURCE), found.tolist(), rows.each_gates())
         for at, (topic, n, source, status, gates) in enumerate(zip(*columns, strict=True)):
             if (

@@ -26,7 +26,8 @@ class StampsPartition:
         self.partition = partition
         self.name = f"{domain}.stamps[{partition}]"
         self.next_offset = mark.offset
-        self.reading, self.paused = True, False
+        self.reading = True
+        self.paused = False
         self.waiting = 0
         """The number of rows that are released but not delivered."""
         self.held_rows = 0

@@ -151,13 +151,16 @@ class BySource:
     """
 
     def __init__(self, rows: Rows) -> None:
-        self.rows, self.order, self.places = rows, np.empty(len(rows), np.int64), np.empty(len(rows), np.int64)
+        self.rows = rows
+        self.order = np.empty(len(rows), np.int64)
+        self.places = np.empty(len(rows), np.int64)
         self.spans = kernel.group(rows.source, self.order, self.places)
         self.offset: Ints = rows.offset[self.order]
 
     def pending(self) -> tuple[Ints, bool]:
         """Return the offsets, topic ids and g in `order`, and whether offsets and g rise within every partition."""
-        offset, g = self.offset, self.rows.g[self.order]
+        offset = self.offset
+        g = self.rows.g[self.order]
         table = np.array((offset, self.rows.topic[self.order], g))
         rises = (offset[1:] > offset[:-1]) & (g[1:] > g[:-1])
         rises[[end - 1 for _, _, end in self.spans[:-1]]] = True

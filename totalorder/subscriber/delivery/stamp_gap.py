@@ -71,11 +71,15 @@ def skip_gap(
     passed = [switch for switch in switches if switch.g <= beyond.g]
     ahead = switches[len(passed) :]
     known = [switch for switch in ahead if switch.g <= beyond.last_g]
-    topics, clock, since = reached.topics, reached.clock, reached.g
+    topics = reached.topics
+    clock = reached.clock
+    since = reached.g
     missed: set[str] = set()
     for switch in passed:
         missed |= _missed(topics, clock, switch.clock, _within(losses, since, switch.g), reached.topic_by)
-        topics, clock, since = switch.topics, switch.clock, switch.g
+        topics = switch.topics
+        clock = switch.clock
+        since = switch.g
     found = _clock_at(beyond, known)
     missed |= _missed(topics, clock, found, _within(losses, since, beyond.g), reached.topic_by)
     offsets = {**_next_offsets(known), **beyond.first_offsets}

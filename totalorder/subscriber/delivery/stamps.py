@@ -31,7 +31,10 @@ class Stamps:
     """All stamps partitions that the subscription has read. Read effects are appended to `effects`."""
 
     def __init__(self, domain: str, sets: TopicSets, effects: list[Effect], *, max_waiting: int) -> None:
-        self._domain, self._sets, self._effects, self._max_waiting = domain, sets, effects, max_waiting
+        self._domain = domain
+        self._sets = sets
+        self._effects = effects
+        self._max_waiting = max_waiting
         self.parts: dict[int, StampsPartition] = {}
         self.of_set: list[StampsPartition] = []
         """The partitions that hold the active set's stamps."""
@@ -61,7 +64,8 @@ class Stamps:
         """Read the partitions that an upcoming set needs. For a set after a split, `_split` calls this again."""
         if isinstance(switch.answer, Grant) and switch.stamps_partitions <= self._sets.stamps_partitions:
             for number in sorted(needed_partitions(self._sets.stamps_partitions, switch.topics, switch.scope)):
-                mark, first = StampsMark.of(switch.answer, number), self.after_gap.get(number)
+                mark = StampsMark.of(switch.answer, number)
+                first = self.after_gap.get(number)
                 if first is not None and first.batch <= mark.batch:
                     mark = replace(mark, offset=max(mark.offset, first.offset))
                 self.begin(number, mark)
@@ -114,7 +118,9 @@ class Stamps:
         rows = batch.rows
         if not len(rows):
             return Rows.empty()
-        parts, before, runs = [], -1.0, topic_runs(rows.topic)
+        parts = []
+        before = -1.0
+        runs = topic_runs(rows.topic)
         for interval in self._sets.intervals():
             self._sets.admit(batch, interval)
             wanted = [(topic, start, end) for topic, start, end in runs if topic in interval.topics]
@@ -131,10 +137,14 @@ class Stamps:
         """Return, in g order, the indexes of the runs' rows that lie in an interval and are not duplicates."""
         new = [rows.g[:0]]
         for topic, start, end in runs:
-            at, n, g = np.arange(start, end), rows.n[start:end], rows.g[start:end]
+            at = np.arange(start, end)
+            n = rows.n[start:end]
+            g = rows.g[start:end]
             if before >= 0 or through < math.inf:
                 within = (g > before) & (g <= through)
-                at, n, g = at[within], n[within], g[within]
+                at = at[within]
+                n = n[within]
+                g = g[within]
             new.append(at[self._sets.count(topic, n, g)])
         found = np.concatenate(new)
         return found[rows.g[found].argsort(kind="stable")]
@@ -143,7 +153,8 @@ class Stamps:
 
     def follow_split(self) -> bool:
         """Follow a split once all partitions being read have reached it. Returns whether any has reached one."""
-        sets, reading = self._sets, [part for part in self.parts.values() if part.reading]
+        sets = self._sets
+        reading = [part for part in self.parts.values() if part.reading]
         arrived = [part for part in reading if part.split_into]
         for part in arrived:
             part.complete_g = self.known_g  # it has no more rows before the split, however far the others are
@@ -155,7 +166,8 @@ class Stamps:
         return bool(arrived)
 
     def _split(self, partitions: int) -> None:
-        sets, before = self._sets, self._sets.stamps_partitions
+        sets = self._sets
+        before = self._sets.stamps_partitions
         needed = needed_partitions(partitions, sets.topics, sets.scope, before_split(before, sets.switches))
         parents = {number: self.parts[number % before] for number in sorted(needed)}
         marks = {number: parent.after_split(number) for number, parent in parents.items()}

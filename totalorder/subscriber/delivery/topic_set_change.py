@@ -16,7 +16,9 @@ class PatternScope:
     """
 
     def __init__(self, pattern: str, after_g: int, *, is_open: bool) -> None:
-        self.pattern, self.after_g, self.is_open = pattern, after_g, is_open
+        self.pattern = pattern
+        self.after_g = after_g
+        self.is_open = is_open
         self.early: frozenset[int] = frozenset()
         """The ids of the topics that have joined the set through their stamps, although its grant lacks them."""
         self._match = re.compile(pattern).fullmatch

@@ -71,9 +71,11 @@ class TopicSets:
 
     def begin(self, position: AcknowledgedProgress) -> None:
         """Load a saved position, except for its upcoming changes."""
-        self.stamps_partitions, self.min_subscriptions = position.stamps_partitions, position.min_subscriptions
+        self.stamps_partitions = position.stamps_partitions
+        self.min_subscriptions = position.min_subscriptions
         self.topic_by = position.topic_by
-        self.generation, self.chain_g = position.generation, position.switched_g
+        self.generation = position.generation
+        self.chain_g = position.switched_g
         self.topics = dict(position.topics)
         self._expected = {topic: n + 1 for topic, n in position.clock.items()}
         self._name(self.topics)
@@ -109,7 +111,8 @@ class TopicSets:
 
     def admit(self, batch: StampedBatch, interval: Interval) -> None:
         """Add the topics that have rows in an interval and match its pattern. Count the earlier rows first."""
-        scope, rows = interval.scope, batch.rows
+        scope = interval.scope
+        rows = batch.rows
         if scope is None:
             return
         after_g = max(scope.after_g, self._begin_g)
@@ -132,7 +135,8 @@ class TopicSets:
         """Activate the next set."""
         switch = self.switches.popleft()
         early = self.awaiting.union(self.topics[topic] for topic in self.early)
-        self.topics, self.scope = switch.topics, switch.scope
+        self.topics = switch.topics
+        self.scope = switch.scope
         self.awaiting = set(filter(self.scope.admits, early - set(self.topics.values()))) if self.scope else set()
         for topic in self.topics:
             # A partition that is reread may still return stamps from before the change. This marks them as old.
@@ -142,7 +146,8 @@ class TopicSets:
     def forget_dropped(self) -> set[int]:
         """Forget topics that no current or upcoming set has. Returns the stamps partitions that are still needed."""
         wanted = {topic: name for switch in self.switches for topic, name in switch.topics.items()} | {**self.topics}
-        self.names, self.ids = {}, {}
+        self.names = {}
+        self.ids = {}
         self._name(wanted)
         self._expected = {topic: n for topic, n in self._expected.items() if topic in wanted}
         return needed_partitions(self.stamps_partitions, self.topics, self.scope, self.switches)
@@ -158,7 +163,8 @@ class TopicSets:
 
     def check_joined(self, id: str) -> None:  # noqa: A002
         """Raise EventsLost if the next change adds a topic whose first events the pattern has missed (m = 2)."""
-        scope, switch = self.scope, self.switches[0]
+        scope = self.scope
+        switch = self.switches[0]
         if scope is None or scope.is_open or switch.scope is None or switch.scope.pattern != scope.pattern:
             return
         written = {source.topic for source, offset in switch.next_offsets.items() if offset}

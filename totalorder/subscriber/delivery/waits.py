@@ -92,7 +92,8 @@ def waits(
             found.append(_stamps(stamps, None, None, None, through))
     elif first is not None:
         row = first.row(0)
-        source, name = events.sources[row.source], sets.names[row.topic]
+        source = events.sources[row.source]
+        name = sets.names[row.topic]
         if events.has_come(row.source, row.offset) and events.missing(first) is None:
             found.append(_stamps(stamps, name, source, row.offset, row.g))
         else:
@@ -115,7 +116,8 @@ def _stamps(stamps: Stamps, topic: str | None, source: Source | None, offset: in
 
 
 def _unstamped(sets: TopicSets, stamps: Stamps, state: EventPartition) -> Wait | None:
-    offset, topic = state.first_held, state.first_topic
+    offset = state.first_held
+    topic = state.first_topic
     if topic not in sets.names or state.pending_offsets.next is not None:
         return None  # a stamped event is already queued in the order
     if not sets.partitions_of({topic: sets.names[topic]}) <= stamps.parts.keys():

@@ -63,7 +63,8 @@ def unstamped_part(
         answers: The records of the grants topic.
         through_batch: A batch to wait for. Without it, the scan ends at the last batch whose responses are known.
     """
-    rest, log = ahead, locator.log
+    rest = ahead
+    log = locator.log
     answered_g = max((answer.g for answer in answers), default=0)
     try:
         marks, _ = locator.find(origin.at(ahead.g), answers)

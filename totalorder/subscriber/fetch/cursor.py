@@ -68,7 +68,8 @@ class BlockCursor:
     )
 
     def __init__(self, source: Blocks, clock: Callable[[], float]) -> None:
-        self._source, self._clock = source, clock
+        self._source = source
+        self._clock = clock
         self.is_held = False
         self._until = self._timed_until = -math.inf
         """Until when events may be taken, and until when their time is the one that was last noted."""
@@ -182,7 +183,8 @@ class BlockCursor:
             taken = self._offered - self._before
             least = self._max_events if taken == self._block.size else _MIN_EVENTS
             self._max_events = min(_MAX_EVENTS, max(least, 2 * taken))
-            self._block, self._end = None, self._offered
+            self._block = None
+            self._end = self._offered
 
     def record(self) -> None:
         """Pass the taken events and the acknowledgement to the session. More may be taken afterwards."""
@@ -190,7 +192,9 @@ class BlockCursor:
         rows = range(self._recorded - self._before, last - self._before)
         if not rows and acknowledged == self._applied:
             return
-        is_new, self._applied, self._recorded = acknowledged > self._applied, acknowledged, last
+        is_new = acknowledged > self._applied
+        self._applied = acknowledged
+        self._recorded = last
 
         if rows:
             assert self._block is not None, "events were taken without a block"

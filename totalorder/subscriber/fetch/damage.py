@@ -34,7 +34,8 @@ class DamagedPartitions:
     """Decides when a suspension ends. A needed partition may wait `repair_wait_s` for the repair of a truncation."""
 
     def __init__(self, clock: Callable[[], float], repair_wait_s: float) -> None:
-        self._clock, self._repair_wait_s = clock, repair_wait_s
+        self._clock = clock
+        self._repair_wait_s = repair_wait_s
         self.suspended: dict[Source, Suspension] = {}
         self.accepted: list[Damage] = []
         """The ranges that the grants topic has recorded."""
@@ -57,7 +58,8 @@ class DamagedPartitions:
 
     def may_retry(self, source: Source) -> bool:
         """Return whether to fetch a suspended partition that delivery needs. Raises EventsLost if no repair comes."""
-        suspension, now = self.suspended[source], self._clock()
+        suspension = self.suspended[source]
+        now = self._clock()
         if suspension.truncation is None:
             return True
 
@@ -71,7 +73,9 @@ class GrantsCatchUp:
     """Makes events wait for the grants after a long pause, because a repair may have voided their stamps."""
 
     def __init__(self, transport: Transport, grants: Partition, clock: Callable[[], float]) -> None:
-        self._transport, self._grants, self._clock = transport, grants, clock
+        self._transport = transport
+        self._grants = grants
+        self._clock = clock
         self._due_at = math.inf
         self._end: int | None = None
 

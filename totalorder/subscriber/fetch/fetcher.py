@@ -114,7 +114,10 @@ class DomainFetcher:
         self._next_answer = 0
         self._needed: tuple[tuple[Source, ...], tuple[int, ...]] = (), ()
         self._closing: Iterator[None] | None = None
-        self._transport, self._domain, self._fed, self._reads = transport, domain, fed, reads
+        self._transport = transport
+        self._domain = domain
+        self._fed = fed
+        self._reads = reads
         self._names = DomainTopics(domain=domain)
         self._own, self._cuts = self._names.own(), Partition(self._names.cuts, 0)
         self._assemblers: dict[int, StampsAssembler] = {}
@@ -201,7 +204,8 @@ class DomainFetcher:
         except BrokerUnavailable:  # poll enforces the outage timeout
             self._closing = None
         except StopIteration:
-            self.has_gap, self._closing = False, None
+            self.has_gap = False
+            self._closing = None
             self._fed.take_gap(is_open=False)
 
     def poll(self, timeout_s: float) -> list[Record]:
@@ -268,7 +272,8 @@ class DomainFetcher:
 
     def _give_answer(self, record: Record) -> None:
         if record.offset > self._next_answer:
-            self.has_gap, self._closing = True, None
+            self.has_gap = True
+            self._closing = None
             self._fed.take_gap(is_open=True)
         self._next_answer = record.offset + 1
         if record.value is not None:
@@ -334,7 +339,8 @@ class DomainFetcher:
             self._fed.take_deleted(source, offsets.stop)
 
     def _suspend(self, source: Source, truncation: EventsLost | None = None) -> None:
-        partition, former = Partition.of(source), self._damaged.suspended.get(source)
+        partition = Partition.of(source)
+        former = self._damaged.suspended.get(source)
         offset = self._events.position(partition) if former is None else former.offset
         self._damaged.suspended[source] = Suspension(offset, truncation)
         self._events.stop(partition)
@@ -371,7 +377,8 @@ class DomainFetcher:
             self._transport.resume(partition)
 
     def _apply_to_events(self, effect: ReadEvents | StopEvents | PauseEvents | ResumeEvents) -> None:
-        source, partition = effect.source, Partition.of(effect.source)
+        source = effect.source
+        partition = Partition.of(effect.source)
         if isinstance(effect, StopEvents):
             self._damaged.suspended.pop(source, None)
             if self.event_partitions.pop(source, None) is not None:

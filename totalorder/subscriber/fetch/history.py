@@ -35,7 +35,9 @@ class HistoryCheck:
     """
 
     def __init__(self, transport: Transport, domain: str, others: Others) -> None:
-        self._transport, self._domain, self._others = transport, domain, others
+        self._transport = transport
+        self._domain = domain
+        self._others = others
         self._names = DomainTopics(domain=domain)
         self._found: set[Witness] = set()
 
@@ -72,7 +74,8 @@ class HistoryCheck:
 
     def _is_lost(self, witness: Witness) -> bool:
         log = self._scanner()
-        is_replaced, is_ahead = False, True
+        is_replaced = False
+        is_ahead = True
         for number, end in log.ends.items():
             probes: list[StampsProbe] = []
             for probe in _candidates(log, number, witness.g):

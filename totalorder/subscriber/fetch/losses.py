@@ -30,7 +30,8 @@ def not_skipped(loss: DeliverLost, loss_remedy: str, *, is_in_gap: bool = False)
     if is_in_gap and loss.n and loss.found != GONE:
         return _missing_from_within(loss)
 
-    source, remedy = loss.source, "Increase the retention of the topic"
+    source = loss.source
+    remedy = "Increase the retention of the topic"
     what = (
         f"Events lost: {record_label(source, loss.begin)} to {loss.end - 1} were removed from Kafka before they were "
         f"stamped (g {loss.g})"

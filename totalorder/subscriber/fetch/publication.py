@@ -109,19 +109,24 @@ class BoundaryFinder:
     """Uses a transport on which neither slices nor events are being read. For `others`, see StampsScanner."""
 
     def __init__(self, transport: Transport, domain: str, choice: TopicFilter, others: Others) -> None:
-        self._transport, self._choice, self._others = transport, choice, others
+        self._transport = transport
+        self._choice = choice
+        self._others = others
         self._names = DomainTopics(domain=domain)
         self._slices = Partition(self._names.slices, 0)
 
     def at(self, time_ms: int) -> Boundary:
         """Return the boundary. Raises EventsLost or SettingsError if the slice log does not reach back to the time."""
         time_ms = max(time_ms, 1)  # a new log starts at time 0
-        key, log = self._key_before(time_ms), SliceLog()
+        key = self._key_before(time_ms)
+        log = SliceLog()
         pieces = self._pieces(log, key.at)
 
         # 1. Follow the log up to the time.
         starts = _by_source(key.layout, key.ends)
-        sampled_ms, before, following = key.time_ms, dict(starts), None
+        sampled_ms = key.time_ms
+        before = dict(starts)
+        following = None
         for piece in pieces:
             if piece.time_ms >= time_ms:
                 following = piece
@@ -307,7 +312,8 @@ def _rest_of_sample(first: Slice, later: Iterable[Slice]) -> dict[Source, int]:
     The parts of a divided sample have consecutive times.
     """
     ends: dict[Source, int] = {}
-    last, resumed_ms = first, first.time_ms
+    last = first
+    resumed_ms = first.time_ms
     for piece in later:
         if last.size and piece.time_ms > last.time_ms + 1:
             break

@@ -24,7 +24,8 @@ class ReadyQueue:
     """
 
     def __init__(self, *, skips_lost: bool, loss_remedy: str) -> None:
-        self._skips_lost, self._loss_remedy = skips_lost, loss_remedy
+        self._skips_lost = skips_lost
+        self._loss_remedy = loss_remedy
         self.origin: Position | None = None
         """The origin of the events' positions. None before the first grant, or if the domain has no positions."""
         self.handled: Mapping[Source, int] = {}
@@ -141,23 +142,28 @@ class ReadyQueue:
 
     def max_g(self, max_events: int) -> int:
         """Return the greatest g among the first `max_events` deliverable items, or 0 if there are none."""
-        found, start = 0, self._at
+        found = 0
+        start = self._at
         for item in self._items:
             if max_events <= 0:
                 break
             if isinstance(item, DeliverLost):
                 if self._blocks(item):
                     break
-                found, max_events = max(found, item.g), max_events - 1
+                found = max(found, item.g)
+                max_events = max_events - 1
             else:
                 g = item.rows.g[start : start + max_events]
-                found, max_events = max(found, g.item(-1)), max_events - len(g)
+                found = max(found, g.item(-1))
+                max_events = max_events - len(g)
             start = 0
         return found
 
     def pop(self) -> tuple[Event | Lost, Deliveries | DeliverLost, int]:
         """Remove the first item. Returns it with its loss or block, and its index in that block."""
-        event, item, at = self._made or self.front, self._items[0], self._at
+        event = self._made or self.front
+        item = self._items[0]
+        at = self._at
         self._count -= 1
         self._block = None
         self._made = following = next(self._events, None)
@@ -180,11 +186,14 @@ class ReadyQueue:
 
     def take_block(self, count: int) -> Deliveries:
         """Remove and return the first `count` events of those that `block` returns."""
-        item, end = self._items[0], self._at + count
+        item = self._items[0]
+        end = self._at + count
         assert isinstance(item, Deliveries), "a loss is taken as events"
-        taken, self._block = self._part(item, end), None
+        taken = self._part(item, end)
+        self._block = None
         self._count -= len(taken)
-        self._at, self._made = end, None
+        self._at = end
+        self._made = None
         if end == len(item):
             self._bytes -= _bytes(self._items.popleft())
             self._at = 0

@@ -19,7 +19,8 @@ class RemovedRecords:
     """
 
     def __init__(self, transport: Transport, position: Callable[[Partition], int]) -> None:
-        self._transport, self._position = transport, position
+        self._transport = transport
+        self._position = position
         self._compacted: set[KafkaTopic] = set()
 
     def passed_to(self, missing: MissingEvent) -> int | None:

@@ -50,8 +50,12 @@ class PositionResolver:
         clock: Callable[[], float],
         timeout_s: float,
     ) -> None:
-        self._transport, self._answers, self._others, self._read_grants = transport, answers, others, read_grants
-        self._clock, self._timeout_s = clock, timeout_s
+        self._transport = transport
+        self._answers = answers
+        self._others = others
+        self._read_grants = read_grants
+        self._clock = clock
+        self._timeout_s = timeout_s
         self._deadline = 0.0
         self._scanned_g = 0
         """The end of the last batch that did not have the position."""
@@ -96,7 +100,8 @@ class PositionResolver:
     def _scan(
         self, position: LivePosition, scanned: TopicFilter, choice: TopicFilter
     ) -> Iterator[Iterator[CompleteBatch]]:
-        self._scanned_g, self._has_record = position.confirmed.g, False
+        self._scanned_g = position.confirmed.g
+        self._has_record = False
         partitions = self._transport.partitions(DomainTopics(domain=position.domain).stamps)
         locator = StartLocator(
             self._transport, position.domain, scanned, partitions, lambda *given: self._waited(position, choice, *given)
@@ -116,7 +121,8 @@ class PositionResolver:
         if after > present and (present or not any(locator.log.ends.values())):
             raise _in_future(position, f"the latest stamp has g {present}")
         marks, _ = locator.find(position.confirmed, self._answers)
-        log, partitions = locator.log, locator.partitions
+        log = locator.log
+        partitions = locator.partitions
         for whole in log.walk(marks, scanned, partitions=partitions, after=after, through_batch=_ALL_BATCHES):
             self._has_record |= _has_passed(whole, position)
             yield whole
@@ -143,12 +149,14 @@ class PositionResolver:
     def _by_window(self, position: LivePosition, batches: Iterator[CompleteBatch]) -> int:
         """Return the g of the window's last event. Raises Contradiction unless the stamps have the same events."""
         assert position.window is not None
-        checksum, left = 0, position.window.events
+        checksum = 0
+        left = position.window.events
         for whole in batches:
             for g, number, offset, crc in zip(*whole.rows.part(0, left).lists(G, SOURCE, OFFSET, CRC), strict=True):
                 source = whole.sources[number]
                 record = RecordRef(topic_ref(source.topic_id), source.partition, offset)
-                checksum, left = fold(checksum, *record, crc), left - 1
+                checksum = fold(checksum, *record, crc)
+                left = left - 1
                 is_event = position.kind == "e" and record == position.record
                 if is_event or not left:
                     if left or checksum != position.window.checksum or is_event != (position.kind == "e"):
@@ -159,7 +167,8 @@ class PositionResolver:
     def _by_slice(self, position: LivePosition, scanned: TopicFilter, choices: Sequence[TopicFilter]) -> int:
         """Return the g of the position's event, or else of the last event before the position."""
         assert position.record is not None
-        (piece, ends), found = self._slice_of(position), position.confirmed.g
+        piece, ends = self._slice_of(position)
+        found = position.confirmed.g
         begins = ends | {source: begin for source, begin, _ in piece.ranges if position.kind == "e"}
         stamps: dict[tuple[Source, int], int] = {}  # the g of the other events in the slice of the position's event
         with suppress(_TopicRetired), self._scan(position, scanned, choices[0]) as batches:
@@ -261,12 +270,15 @@ class PositionResolver:
     def _slice_of(self, position: LivePosition) -> tuple[Slice, dict[Source, int]]:
         """Return the position's slice and the end offsets at it. Raises unless the slice log has that slice."""
         assert position.record is not None
-        topic, time_ms = DomainTopics(domain=position.domain).slices, position.key[0] - (position.kind == "p")
+        topic = DomainTopics(domain=position.domain).slices
+        time_ms = position.key[0] - (position.kind == "p")
         if not self._transport.partitions(topic):
             raise _without_slice(position, f"there is no topic {topic}")
         at = Partition(topic, 0)
-        first, end = self._transport.beginning_offsets([at])[at], self._transport.end_offsets([at])[at]
-        log, key = SliceLog(), None
+        first = self._transport.beginning_offsets([at])[at]
+        end = self._transport.end_offsets([at])[at]
+        log = SliceLog()
+        key = None
         with suppress(EventsLost):  # retention came in between
             key = find_key(lambda *offsets: self._read(at, *offsets), first, end, lambda key: key.time_ms < time_ms)
         if key is None:

@@ -72,7 +72,10 @@ class StartLocator:
         partitions: int,
         others: Others,
     ) -> None:
-        self._transport, self._domain, self._choice, self._others = transport, domain, choice, others
+        self._transport = transport
+        self._domain = domain
+        self._choice = choice
+        self._others = others
         self.log = StampsScanner(transport, domain, partitions, others)
         self._search_among(partitions)
 
@@ -219,7 +222,8 @@ class StartLocator:
         while first > after_batch + 1 and is_whole and (fewer := self.log.before_split(self.partitions)) is not None:
             if fewer <= trimmed:
                 return
-            more, later = self.partitions, first
+            more = self.partitions
+            later = first
             self._search_among(fewer)
             first, is_whole = self._reach()
             if first > later:
@@ -273,8 +277,10 @@ class StartLocator:
 
         If those are named Kafka topics, it stops once the stamps have reached the first record of all their partitions.
         """
-        found, may_stop = [0], by_topic and self._choice.pattern is None
-        unseen, trimmed = set(self._choice.topics if may_stop else ()), set[Source]()
+        found = [0]
+        may_stop = by_topic and self._choice.pattern is None
+        unseen = set(self._choice.topics if may_stop else ())
+        trimmed = set[Source]()
 
         def is_found() -> bool:
             return may_stop and not unseen and not trimmed
@@ -304,7 +310,10 @@ class StartLocator:
         self, marks: Mapping[int, StampsMark], first: int, after: int, through: int | None, by_topic: bool
     ) -> Earliest:
         """Scan from `marks` for the last deleted event of the chosen topics. The result's g is at least `after`."""
-        begins, oldest, retained, left_out = dict[Source, int](), first, 0, 0
+        begins = dict[Source, int]()
+        oldest = first
+        retained = 0
+        left_out = 0
         if through is None:
             through = max(after, self._last_deleted(marks, begins, by_topic))
         for whole in self.log.walk(marks, self._choice, partitions=self.partitions, after=first) if through else ():
@@ -312,7 +321,8 @@ class StartLocator:
             self._fetch_starts({whole.sources[at] for at in np.unique(rows.source).tolist()}, begins)
             begin = np.array([begins.get(source, 0) for source in whole.sources], dtype=np.int64)
             is_deleted = rows.offset < begin[rows.source]
-            gone, kept = rows.g[is_deleted], rows.g[~is_deleted]
+            gone = rows.g[is_deleted]
+            kept = rows.g[~is_deleted]
             after = max(after, int(gone[-1]) if len(gone) else 0)
             if len(rows) and after >= rows.g[0]:
                 left_out = retained + int(np.searchsorted(kept, after))
@@ -397,7 +407,8 @@ class StartLocator:
 
     def _as_walked(self, marks: Mapping[int, StampsMark]) -> dict[int, StampsMark]:
         """Return the marks, corrected where the last scan found them misleading."""
-        restarts, begins = self.log.restarts, self.log.begins
+        restarts = self.log.restarts
+        begins = self.log.begins
         return {
             number: replace(mark, offset=begins[number], batch=restarts[number]) if number in restarts else mark
             for number, mark in marks.items()

@@ -46,7 +46,8 @@ class FetchedEvents:
     """
 
     def __init__(self, clock: Callable[[], float], max_records: int) -> None:
-        self.clock, self._max_records = clock, max_records
+        self.clock = clock
+        self._max_records = max_records
         self._runs: dict[Source, _Run] = {}
         self._records = self._bytes = 0
         self._unsorted: list[tuple[Source, RecordBlock]] = []
@@ -86,7 +87,8 @@ class FetchedEvents:
                 run.chunks.append(new)
                 run.end = new.end_offset
                 self._count(run, new.count, new.memory)
-        self._unsorted, self._unsorted_bytes = [], 0
+        self._unsorted = []
+        self._unsorted_bytes = 0
         if self._records > KEPT_RECORDS or self._bytes > KEPT_BYTES:
             self._evict()
 
@@ -111,12 +113,16 @@ class FetchedEvents:
 
     def take(self, source: Source, offset: int) -> tuple[RecordBlock, int]:
         """Remove and return the next records from `offset`, which `end_from` must accept, and the next offset."""
-        run, blocks, count, room = self._runs[source], [], 0, budget.BATCH_BYTES
+        run = self._runs[source]
+        blocks = []
+        count = 0
+        room = budget.BATCH_BYTES
         while run.chunks and count < self._max_records and room > 0:
             records = self._pop(run)
             if run.start > offset:
                 blocks.append(records)
-                count, room = count + len(records), room - len(records.data)
+                count = count + len(records)
+                room = room - len(records.data)
         if not run.chunks:
             run.start = run.end
         run.is_used |= bool(blocks)
@@ -172,7 +178,8 @@ class SharedReader:
     """
 
     def __init__(self, transport: Transport, fetched: FetchedEvents) -> None:
-        self._transport, self._fetched = transport, fetched
+        self._transport = transport
+        self._fetched = fetched
         self._cursors: dict[Partition, _PartitionCursor] = {}
         self._needed: dict[Source, int] = {}
         self._vanished: list[Partition] = []
@@ -214,7 +221,8 @@ class SharedReader:
     def pause(self, partition: Partition) -> None:
         """See Transport."""
         if (cursor := self._cursors.get(partition)) is not None:
-            cursor.is_paused, cursor.deadline = True, None
+            cursor.is_paused = True
+            cursor.deadline = None
             if cursor.offset is None:
                 self._transport.pause(partition)
 
@@ -233,7 +241,8 @@ class SharedReader:
     def vanished(self) -> list[Partition]:
         """See Transport. The live side stops reading a deleted topic, so `transport` then finds the deletion too."""
         self._note_vanished()
-        found, self._vanished = self._vanished, []
+        found = self._vanished
+        self._vanished = []
         return found
 
     def poll(self, timeout_s: float) -> Fetched:
@@ -271,12 +280,14 @@ class SharedReader:
     def _route(self, partition: Partition, cursor: _PartitionCursor) -> bool:
         """Decide which side reads a partition. Return whether the live side has more of it."""
         offset = self._transport.position(partition) if cursor.offset is None else cursor.offset
-        end, needed = self._fetched.end_from(cursor.source, offset), self._needed.get(cursor.source, 0)
+        end = self._fetched.end_from(cursor.source, offset)
+        needed = self._needed.get(cursor.source, 0)
         if end is not None and end >= needed:
             if cursor.offset is None:
                 self._transport.stop(partition)
                 self._fetched.skip(cursor.source, offset)  # Only the live side can notice a truncation now.
-            cursor.offset, cursor.deadline = offset, None
+            cursor.offset = offset
+            cursor.deadline = None
             return end > offset
         if end is not None:
             self._fetched.awaited.add(cursor.source)

@@ -45,7 +45,8 @@ def first_offset(transport: Transport, partition: Partition) -> int:
 
 def probe_of(record: Record, domain: str) -> StampsProbe:
     """Decode a stamps record. Raises WireError if it is malformed or belongs to another domain or partition."""
-    batch, where = decode_heading(record.value), f"{record.topic}[{record.partition}]@{record.offset}"
+    batch = decode_heading(record.value)
+    where = f"{record.topic}[{record.partition}]@{record.offset}"
     if (batch.domain, batch.partition) != (domain, record.partition):
         raise WireError(f"Invalid stamps record: {where} belongs to another domain or partition")
     part = headers_of(record).get("part", b"")
@@ -62,7 +63,9 @@ class StampsScanner:
     """
 
     def __init__(self, transport: Transport, domain: str, partitions: int, others: Others) -> None:
-        self._transport, self._domain, self._others = transport, domain, others
+        self._transport = transport
+        self._domain = domain
+        self._others = others
         self._topic = DomainTopics(domain=domain).stamps
         self._partitions = [Partition(self._topic, number) for number in range(partitions)]
         begins = transport.beginning_offsets(self._partitions)
@@ -119,7 +122,8 @@ class StampsScanner:
 
     def probes(self, number: int, begin: int, end: int) -> list[StampsProbe]:
         """Return the records that a partition has at the offsets `begin:end`."""
-        at, found = self._partitions[number], list[StampsProbe]()
+        at = self._partitions[number]
+        found = list[StampsProbe]()
         begin, end = max(begin, self.begins[number]), min(end, self.ends[number])
         if begin < end:
             self._transport.read(at, begin)

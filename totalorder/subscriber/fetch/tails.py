@@ -29,7 +29,8 @@ class LogTails:
     """Uses the transport of live delivery, before that reads anything."""
 
     def __init__(self, transport: Transport, options: Options) -> None:
-        self._transport, self._options = transport, options
+        self._transport = transport
+        self._options = options
         self._names = DomainTopics(domain=options.domain)
 
     def requests(self, begin: int) -> list[Record] | None:
@@ -52,7 +53,8 @@ class LogTails:
         """Read to the end. A negative `begin` counts from there."""
         from totalorder.kafka.errors import is_denied  # importing the library must not import a client
 
-        clock, timeout_s = self._options.clock, self._options.outage_timeout_s
+        clock = self._options.clock
+        timeout_s = self._options.outage_timeout_s
         deadline = clock() + timeout_s
 
         def polled(records: list[Record]) -> None:

@@ -45,7 +45,10 @@ class TimeBounds:
         others: Others,
         read_grants: Callable[[], Sequence[Answer]],
     ) -> None:
-        self._transport, self._choice, self._others, self._read_grants = transport, choice, others, read_grants
+        self._transport = transport
+        self._choice = choice
+        self._others = others
+        self._read_grants = read_grants
         self._names = DomainTopics(domain=domain)
         self._finder = BoundaryFinder(transport, domain, choice, others)
 

@@ -31,7 +31,9 @@ from totalorder.subscriber.options import Options
 _LOG = logging.getLogger("totalorder.subscriber")
 COMMIT_S, WATCH_S = 5.0, 1.0
 """The intervals between commits, and between checks for members."""
-_REQUEST_S, _CLOSE_S, _WARN_S = 5.0, 10.0, 60.0
+_REQUEST_S = 5.0
+_CLOSE_S = 10.0
+_WARN_S = 60.0
 
 
 def commits_of(domain: str, id: str, offsets: Offsets) -> groups.Commits:  # noqa: A002
@@ -60,9 +62,14 @@ class GroupCommitter:
         on_commit: Callable[[str], None],
     ) -> None:
         assert options.group_id is not None
-        self._name, self._domain, self._id = options.group_id, options.domain, options.id
-        self._servers, self._saved, self._on_commit = options.bootstrap_servers, saved, on_commit
-        self._closing, self._cancelled = threading.Event(), threading.Event()
+        self._name = options.group_id
+        self._domain = options.domain
+        self._id = options.id
+        self._servers = options.bootstrap_servers
+        self._saved = saved
+        self._on_commit = on_commit
+        self._closing = threading.Event()
+        self._cancelled = threading.Event()
         self._commits_last = False
         self._client = groups.GroupClient(
             options.bootstrap_servers, options.kafka or {}, timeout_s=_REQUEST_S, cancelled=self._cancelled
@@ -74,7 +81,8 @@ class GroupCommitter:
         """The foreign offsets that may be replaced without a warning: they were adopted, or reported already."""
         self._events: dict[Source, int] = {}
         """Offsets that are known to hold an event."""
-        self._problem, self._warn_at = "", 0.0
+        self._problem = ""
+        self._warn_at = 0.0
         self._in_use: SettingsError | None = None
         """Set if the last commit left out partitions that another id commits."""
 

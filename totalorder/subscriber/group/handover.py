@@ -29,7 +29,8 @@ from totalorder.subscriber.options import Options
 from totalorder.text import few
 
 _LOG = logging.getLogger("totalorder.subscriber")
-_POLL_S, _WARN_S = 0.2, 60.0
+_POLL_S = 0.2
+_WARN_S = 60.0
 _SIMILAR = 0.75
 _MAX_NAMED = 5
 
@@ -46,7 +47,8 @@ class Handover:
 
     def __init__(self, options: Options) -> None:
         assert options.group_id is not None
-        self.name, self._options = options.group_id, options
+        self.name = options.group_id
+        self._options = options
         self._client = groups.GroupClient(
             options.bootstrap_servers, options.kafka or {}, timeout_s=options.outage_timeout_s
         )
@@ -60,14 +62,16 @@ class Handover:
         self._checked_commits(topics)
 
     def _checked_commits(self, topics: Collection[str]) -> groups.Commits:
-        options, commits = self._options, self._client.offsets(self.name)
+        options = self._options
+        commits = self._client.offsets(self.name)
         if others := of_other_ids(commits, topics, Author(options.domain, options.id)):
             raise in_use(self.name, options.bootstrap_servers, others)
         return commits
 
     def _await_empty(self, topics: Collection[str]) -> None:
         """Wait without a limit until the group has no members."""
-        options, warn_at = self._options, 0.0
+        options = self._options
+        warn_at = 0.0
         while self._client.has_members(self.name):
             if is_cancelled():
                 raise SubscriptionEnded(f"Stopped while consumer group {self.name!r} still had members")

@@ -99,8 +99,13 @@ class Attempts:
     def __init__(self, host: Host, handler: Callable[..., object], plan: FailurePolicy, recorder: Recorder) -> None:
         if host.store is not None:
             _require_connection_argument(handler)
-        self._host, self._handler, self._plan, self._recorder = host, handler, plan, recorder
-        self._store, self._is_async, self._journal = host.store, host.is_async, host.source.journal
+        self._host = host
+        self._handler = handler
+        self._plan = plan
+        self._recorder = recorder
+        self._store = host.store
+        self._is_async = host.is_async
+        self._journal = host.source.journal
         self._unrelated = sys.exception()
         self._histories: dict[int, _History] = {}
         self._unparked: set[int] = set()
@@ -139,7 +144,8 @@ class Attempts:
 
     def _after(self, failure: _Failure, event: Item, attempt: int, history: _History) -> float | None:
         """Return the delay before the next attempt, or None to park the event. Raises if neither is allowed."""
-        kind, error = failure.kind, failure.error
+        kind = failure.kind
+        error = failure.error
         if self._journal is not None:
             self._journal.note_failure(event.sequence, attempt, error)
         history.has_handler_raised |= failure.in_handler
@@ -167,7 +173,8 @@ class Attempts:
             return ""
         location = f"{event.kafka_topic}:{event.partition}:{event.offset}"
         command = f"totalorder subscriptions reset {self._host.id} --domain {event.origin.domain} --skip {location}"
-        options, database = self._host.source.options, ""
+        options = self._host.source.options
+        database = ""
         if self._store is not None:
             if flags := self._store.reset_flags(options.bootstrap_servers):
                 command += f" {shlex.join(flags)}"

@@ -31,8 +31,11 @@ class Feeder:
     """Connects a Subscriber's source with the window. Only one thread at a time may call it."""
 
     def __init__(self, host: Host, retry: Retry | None) -> None:
-        self._host, self._guard, self._source = host, host.guard, host.source
-        self._retry, self._retries = retry, Retries(host.store)
+        self._host = host
+        self._guard = host.guard
+        self._source = host.source
+        self._retry = retry
+        self._retries = Retries(host.store)
         self.is_exhausted = False
         """Whether no more events will come."""
         self.blocked_by: str | None = None
@@ -97,12 +100,15 @@ class Feeder:
 
     def room(self, status: Status) -> int:
         """Return how many events may be taken now, and report an event that keeps the window full."""
-        oldest, room, now = status.oldest, min(_MAX_BATCH, WINDOW_EVENTS - status.events), time.monotonic()
+        oldest = status.oldest
+        room = min(_MAX_BATCH, WINDOW_EVENTS - status.events)
+        now = time.monotonic()
         if oldest is not None and self.pending is not None:
             span = self.pending.sequence - oldest.sequence + self._source.filtered - self._filtered
             room *= status.bytes < WINDOW_BYTES and span < _WINDOW_FILTERED
         if room > 0 or oldest is not self._blocker[0]:
-            self._blocker, self.blocked_by = (oldest, now), None
+            self._blocker = (oldest, now)
+            self.blocked_by = None
         elif oldest is not None and self.blocked_by is None and now >= self._blocker[1] + _BLOCKED_S:
             self.blocked_by = event_label(oldest)
         if self.blocked_by is not None and now >= self._warn_at:
@@ -184,7 +190,8 @@ class Feeder:
         self._save_at = self._source.clock() + wait_s
 
     def _write(self, events: list[Item]) -> StoreUnavailable | None:
-        source, last = self._source, events[-1]
+        source = self._source
+        last = events[-1]
         parked = [sequence for sequence in self._parking_marks if sequence <= last.sequence]
         marks = [DONE + name_of(event) for event in events] + [self._parking_marks[sequence] for sequence in parked]
         with self._guard:

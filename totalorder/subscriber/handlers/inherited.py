@@ -27,7 +27,8 @@ class MarkedEventFilter:
     """
 
     def __init__(self, source: Source, marks: Marks) -> None:
-        self._source, self._marks = source, marks
+        self._source = source
+        self._marks = marks
         self._unseen = set(marks.inherited)
         self._seen: deque[tuple[int, str]] = deque()
         """The marks whose events have come but are not known to be committed, with their delivery numbers."""
@@ -79,7 +80,8 @@ class MarkedEventFilter:
         return True
 
     def _settle(self) -> None:
-        source, skipped = self._source, self._skipped
+        source = self._source
+        skipped = self._skipped
         if not self._marks.inherited or source.clock() < self._settle_at:
             return
         committed = source.committed_sequence()

@@ -28,7 +28,8 @@ class KeyReader:
             if not isinstance(event, Event):
                 entries.append((event, None, 0))
                 continue
-            key, size = event.key, len(event.value or b"") + len(event.key or b"")
+            key = event.key
+            size = len(event.value or b"") + len(event.key or b"")
             for name, value in event.headers:
                 size += len(name) + len(value or b"")
             if self._keys is None:

@@ -17,7 +17,8 @@ class Retries:
     """Counts failures by kind, logs each retry, and replaces the store's connections when the policy requires it."""
 
     def __init__(self, store: StoreConnections | None, *, can_park: bool = False) -> None:
-        self._store, self._can_park = store, can_park
+        self._store = store
+        self._can_park = can_park
         self._failures = Counter[Kind]()
 
     def after(self, kind: Kind, error: Exception, retry: Retry | None, what: str) -> float | End:

@@ -24,7 +24,10 @@ class Job(Generic[T]):
     __slots__ = ("attempts", "followers", "index", "is_finished", "item", "keys", "size", "waits")
 
     def __init__(self, index: int, item: T, keys: Keys, size: int) -> None:
-        self.index, self.item, self.keys, self.size = index, item, keys, size
+        self.index = index
+        self.item = item
+        self.keys = keys
+        self.size = size
         self.attempts = self.waits = 0
         self.followers: list[Job[T]] = []
         """The jobs that wait for this one, once for each key. `waits` counts the other direction."""
@@ -91,7 +94,9 @@ class Scheduler(Generic[T]):
         job.is_finished = True
         self.running -= 1
         self._admitted -= 1
-        latest, window, last = self._latest, self.window, None
+        latest = self._latest
+        window = self.window
+        last = None
         for key in job.keys or ():
             if latest.get(key) is job:
                 del latest[key]
@@ -121,5 +126,6 @@ class Scheduler(Generic[T]):
 
     def collect(self) -> list[T]:
         """Return the events by which the finished prefix has grown since the last call."""
-        prefix, self._prefix = self._prefix, []
+        prefix = self._prefix
+        self._prefix = []
         return prefix

@@ -21,7 +21,8 @@ class SequentialLoop:
 
     def __init__(self, host: Host, handler: Callable[..., object], plan: FailurePolicy) -> None:
         self._host, self._attempts = host, Attempts(host, handler, plan, self)
-        self._handler, self._advance = handler, host.advancer()
+        self._handler = handler
+        self._advance = host.advancer()
         self._current: Item | None = None
 
     async def run(self) -> None:
@@ -39,11 +40,13 @@ class SequentialLoop:
 
     async def _finish(self, event: Item, failed: _Failure | None = None) -> bool:
         """Attempt the event until it is handled or parked. Returns False if the subscriber stops before that."""
-        host, attempt = self._host, 1
+        host = self._host
+        attempt = 1
         while (wait_s := await self._attempts.attempt(event, attempt, failed=failed)) is not None:
             if not await host.rest(wait_s):
                 return False
-            attempt, failed = attempt + 1, None
+            attempt = attempt + 1
+            failed = None
 
         if host.store is None:
             if not host.acknowledge_at_once(event):
@@ -55,7 +58,9 @@ class SequentialLoop:
 
     async def _handle_ready(self, event: Item | None) -> bool:
         """Likewise handle this event and those that are ready after it, if a first attempt is only the call."""
-        host, handler, is_async = self._host, self._handler, self._host.is_async
+        host = self._host
+        handler = self._handler
+        is_async = self._host.is_async
         advance = self._advance
         while event is not None:
             try:

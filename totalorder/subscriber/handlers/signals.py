@@ -40,7 +40,9 @@ class _Handler:
     """The signal handler of one `run`. Several of them form a chain, and may end in any order."""
 
     def __init__(self, stop: Callable[[], None], awaited: Callable[[], str], *, passes_on: bool) -> None:
-        self._stop, self._awaited, self._passes_on = stop, awaited, passes_on
+        self._stop = stop
+        self._awaited = awaited
+        self._passes_on = passes_on
         self.former: dict[int, Any] = {}
         self.is_active = True
         self.deferred: BaseException | None = None

@@ -47,8 +47,11 @@ class HandlerWatch:
     """
 
     def __init__(self, host: Host, oldest: Callable[[], Item | None], running: Callable[[], object]) -> None:
-        self._host, self._find_oldest, self._has_handlers = host, oldest, running
-        self._lock, self._ended = threading.Lock(), threading.Event()
+        self._host = host
+        self._find_oldest = oldest
+        self._has_handlers = running
+        self._lock = threading.Lock()
+        self._ended = threading.Event()
         self._oldest: _Oldest | None = None
 
     @contextmanager
@@ -59,7 +62,8 @@ class HandlerWatch:
         thread = threading.Thread(target=self._watch, name="totalorder-watch", daemon=True)
         thread.start()
         try:
-            source.oldest_unfinished, source.unfinished_s = self._find_oldest, self._age_s
+            source.oldest_unfinished = self._find_oldest
+            source.unfinished_s = self._age_s
             yield
         finally:
             source.oldest_unfinished, source.unfinished_s = before

@@ -51,8 +51,12 @@ class Workers(ABC):
     _max_waking = math.inf
 
     def __init__(self, host: Host, scheduler: Scheduler[Item], attempt: Attempt, count: int) -> None:
-        self._host, self._guard, self._source = host, host.guard, host.source
-        self._attempt, self._count, self._journal = attempt, count, host.source.journal
+        self._host = host
+        self._guard = host.guard
+        self._source = host.source
+        self._attempt = attempt
+        self._count = count
+        self._journal = host.source.journal
         self.scheduler = scheduler
         self.error: BaseException | None = None
         """The first error. No handler starts after it."""
@@ -107,11 +111,14 @@ class Workers(ABC):
     def update(self, *, is_held: bool) -> Status:
         """Start the retries that are due, and return the status. With `is_held`, no handler starts for now."""
         with self._lock:
-            scheduler, self._is_held = self.scheduler, is_held
-            retry_at, window = scheduler.resume(self._source.clock()), scheduler.window
+            scheduler = self.scheduler
+            self._is_held = is_held
+            retry_at = scheduler.resume(self._source.clock())
+            window = scheduler.window
             self._recruit()
             is_idle = not scheduler.running and not self._may_start()
-            oldest, sizes = window[0].item if window else None, (len(window), scheduler.bytes, len(scheduler.ready))
+            oldest = window[0].item if window else None
+            sizes = (len(window), scheduler.bytes, len(scheduler.ready))
             return Status(scheduler.collect(), oldest, *sizes, is_idle, retry_at)
 
     def _note_error(self, error: BaseException) -> float:
@@ -173,7 +180,8 @@ class Threads(Workers):
             if self._asleep:
                 self._asleep.pop().release()
             elif (worker := len(self._threads)) < self._count:
-                name, arguments = f"totalorder-handler-{worker}", (run_blocking, self._work(worker))
+                name = f"totalorder-handler-{worker}"
+                arguments = (run_blocking, self._work(worker))
                 thread = threading.Thread(target=self._context.copy().run, args=arguments, name=name, daemon=True)
                 try:
                     thread.start()
@@ -186,9 +194,11 @@ class Threads(Workers):
             self._waking += 1
 
     async def _work(self, worker: int) -> None:
-        lock, alarm = self._lock, threading.Lock()
+        lock = self._lock
+        alarm = threading.Lock()
         alarm.acquire()
-        job, wait_s = None, None
+        job = None
+        wait_s = None
         while True:
             # A thread that blocked here would own the lock while it waits for the GIL, and all others would queue up.
             while not lock.acquire(False):
@@ -268,13 +278,16 @@ class Tasks(Workers):
 
     def _recruit(self) -> None:
         while self._free and self._waking < len(self.scheduler.ready) and self._may_start():
-            worker, self._waking = self._free.pop(), self._waking + 1
+            worker = self._free.pop()
+            self._waking = self._waking + 1
             # Not create_task: an eager task factory would run handlers in the middle of this call.
             self._tasks[worker] = asyncio.Task(self._work(worker), context=self._context.copy())
 
     async def _work(self, worker: int) -> None:
         self._waking -= 1
-        job, wait_s, yield_at = None, None, time.monotonic() + _TURN_S
+        job = None
+        wait_s = None
+        yield_at = time.monotonic() + _TURN_S
         try:
             while (job := self._exchange(job, wait_s)) is not None:
                 try:

@@ -40,8 +40,13 @@ class Confirmation:
         checkpoints: CheckpointQueue,
         options: Options,
     ) -> None:
-        self._stamped, self._machine, self._feed, self._ledger = stamped, machine, feed, ledger
-        self._positions, self._checkpoints, self._options = positions, checkpoints, options
+        self._stamped = stamped
+        self._machine = machine
+        self._feed = feed
+        self._ledger = ledger
+        self._positions = positions
+        self._checkpoints = checkpoints
+        self._options = options
         self._has_store = options.positions is not None
         self.on_stamp: Callable[[Source, int, int, int], None] | None = None
         """Called with the partition, offset, n and g of each delivered event once they are known, or 0 for none."""
@@ -50,7 +55,8 @@ class Confirmation:
 
     def run(self) -> bool:
         """Confirm as much as possible. Returns whether the machine has got a checkpoint."""
-        ready, ledger = self._stamped.ready, self._ledger
+        ready = self._stamped.ready
+        ledger = self._ledger
         removed: dict[Source, int] = {}
         while ready and ledger.pending:
             if self._confirm_block():
@@ -102,7 +108,8 @@ class Confirmation:
 
     def pass_block(self, block: Deliveries) -> None:
         """Note that the application has these stamped events, however it got them."""
-        events, rows = block.columns, block.rows
+        events = block.columns
+        rows = block.rows
         self._machine.delivered_run(events, rows.g.item(-1))
         self._positions.passed(rows.g.item(-1))
         if self.on_stamp is not None:

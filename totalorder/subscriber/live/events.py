@@ -165,7 +165,8 @@ class LivePart(NamedTuple):
 
     def texts(self, rows: range) -> list[str]:
         """Return `position_text` of some of the events."""
-        positions, some = self.positions, slice(rows.start, rows.stop)
+        positions = self.positions
+        some = slice(rows.start, rows.stop)
         if positions is None or self.origin is None:
             return list(map(position_text, self.made(rows)))
         if isinstance(positions, StampedPositions):
@@ -180,7 +181,9 @@ class LivePart(NamedTuple):
 
 def position_text(event: Event) -> str:
     """Return the text of an event's position. That of a live event whose stamp came first is a Position's."""
-    kind, origin, parts = type(event), event.origin, parts_of(event)
+    kind = type(event)
+    origin = event.origin
+    parts = parts_of(event)
     if origin is None or not (kind is Event or (kind is LiveEvent and parts is not None and parts.window is None)):
         return str(event.position)
     return f"{origin.domain}/{origin.log}/{event.g if parts is None else parts.g}"
@@ -190,7 +193,8 @@ class LazyEvents(Sequence[Event]):
     """LiveEvents that are built when they are asked for: some rows, at least one, of each of several parts."""
 
     def __init__(self, parts: list[tuple[LivePart, range]]) -> None:
-        self.parts, self._count = parts, sum(len(rows) for _, rows in parts)
+        self.parts = parts
+        self._count = sum(len(rows) for _, rows in parts)
 
     def __len__(self) -> int:
         return self._count
@@ -200,7 +204,8 @@ class LazyEvents(Sequence[Event]):
         return chain.from_iterable(steps)
 
     def __getitem__(self, at: int | slice) -> Any:
-        wanted, found = range(self._count)[at], []
+        wanted = range(self._count)[at]
+        found = []
         start, stop = (wanted, wanted + 1) if isinstance(wanted, int) else (wanted.start, wanted.stop)
         for part, rows in self.parts:
             if some := rows[max(0, start) : max(0, stop)]:

@@ -33,8 +33,10 @@ class LiveFeed:
     """Carries out a live machine's reads on a transport of its own. A search has `outage_timeout_s`."""
 
     def __init__(self, transport: Transport, options: Options, machine: LiveMachine) -> None:
-        self._transport, self._machine = transport, machine
-        self._clock, self._timeout_s = options.clock, options.outage_timeout_s
+        self._transport = transport
+        self._machine = machine
+        self._clock = options.clock
+        self._timeout_s = options.outage_timeout_s
         self._names = DomainTopics(domain=options.domain)
         self._control = Partition(self._names.control, 0)
         self._sources: dict[Partition, Source] = {}
@@ -91,7 +93,8 @@ class LiveFeed:
             self._warn(f"the topic {self._names.slices} does not exist")
             return
         log = Partition(self._names.slices, 0, topic_id)
-        first, end = self._transport.beginning_offsets([log])[log], self._transport.end_offsets([log])[log]
+        first = self._transport.beginning_offsets([log])[log]
+        end = self._transport.end_offsets([log])[log]
 
         def accepts(key: KeyRecord) -> bool:
             return (reach is not None and key.at < end - reach) or self._is_before(key, before)
@@ -100,9 +103,13 @@ class LiveFeed:
             key = find_key(RangeCache(partial(self._read_onward, log)), first, end, accepts) if before else None
         except EventsLost:
             return  # retention or a deletion came in between
-        self._log, self._is_log_paused, self.is_from_start = log, False, key is None
+        self._log = log
+        self._is_log_paused = False
+        self.is_from_start = key is None
         self._transport.read(log, first if key is None else key.at)
-        self._open_at, self._invalid, self._warned = 0.0, 0, ""
+        self._open_at = 0.0
+        self._invalid = 0
+        self._warned = ""
         if not before and not first:
             self._machine.queue.begin_domain()
 
@@ -181,7 +188,8 @@ class LiveFeed:
         return count
 
     def _give_slices(self, slices: list[RecordBlock]) -> None:
-        queue, work = self._machine.queue, self._machine.queue.work
+        queue = self._machine.queue
+        work = self._machine.queue.work
         for records in slices:
             queue.knows_own = self._machine.selection.is_applied
             self._machine.log_records(records)
@@ -206,7 +214,9 @@ class LiveFeed:
             self._is_log_paused = is_full
             (self._transport.pause if is_full else self._transport.resume)(self._log)
 
-        fetched, count, slices = self._poll(timeout_s), 0, list[RecordBlock]()
+        fetched = self._poll(timeout_s)
+        count = 0
+        slices = list[RecordBlock]()
         self._note_holes()
         for at, records in fetched:
             count += records.count
@@ -340,7 +350,8 @@ class LiveFeed:
         """Warn about the first invalid record, and again each time that their number has doubled."""
         log = self._machine.queue.log
         if log.last_invalid is not None and log.invalid > 2 * self._invalid:
-            self._invalid, (offset, error) = log.invalid, log.last_invalid
+            self._invalid = log.invalid
+            offset, error = log.last_invalid
             _LOG.warning("ignored offset %d of %s, as the job does: %s", offset, self._names.slices, error.what)
 
     # --- missing records ----------------------------------------------------------------------------------------------

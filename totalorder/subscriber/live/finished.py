@@ -16,7 +16,8 @@ class FinishedOffsets:
     """Follows the ledger's acknowledgements. Those of confirmed deliveries are left to the saved position."""
 
     def __init__(self, machine: LiveMachine, ledger: Ledger) -> None:
-        self._machine, self._ledger = machine, ledger
+        self._machine = machine
+        self._ledger = ledger
         self._offsets: dict[Source, int] = {}
         self._acknowledged = -math.inf
         """The last delivery number that `_offsets` covers."""
@@ -47,7 +48,8 @@ class FinishedOffsets:
 
     def _passed_offsets(self) -> dict[Source, int]:
         """Return where the next slice begins, which is also after transaction markers and other topics' events."""
-        queue, unfetched = self._machine.queue, self._machine.late.unfetched
+        queue = self._machine.queue
+        unfetched = self._machine.late.unfetched
         if queue.log.layout is None or queue.log.layout.topic_by == "topic":
             passed = queue.passed
         else:  # `status` does not know which Kafka topics `kafka_topics` leaves out

@@ -149,7 +149,8 @@ class Ledger:
         through = 0
         while self._confirmed and (count := bisect_right(self._confirmed[0][0], self.acknowledged)):
             numbers, first, g, n = self._confirmed.popleft()
-            through, self.acknowledged_g = first + count - 1, int(g[count - 1])
+            through = first + count - 1
+            self.acknowledged_g = int(g[count - 1])
             if count < len(numbers):
                 self._confirmed.appendleft((numbers[count:], first + count, g[count:], n[count:]))
         return through

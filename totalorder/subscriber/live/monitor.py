@@ -34,7 +34,9 @@ class LiveMonitor:
     """The session calls `check` a few times a second while it is polled."""
 
     def __init__(self, machine: LiveMachine, ledger: Ledger, options: Options) -> None:
-        self._machine, self._ledger, self._options = machine, ledger, options
+        self._machine = machine
+        self._ledger = ledger
+        self._options = options
         self._last = self._oldest = self._count(options.clock())
         self._counts: deque[_Count] = deque()
         """The counts after `_oldest`, about one for each second with deliveries."""
@@ -51,15 +53,18 @@ class LiveMonitor:
     @property
     def share(self) -> float | None:
         """The share of recent deliveries that came before their stamps, or None before the first."""
-        oldest, newest = self._oldest, self._count(0.0)
-        live, stamped = newest.live - oldest.live, newest.stamped - oldest.stamped
+        oldest = self._oldest
+        newest = self._count(0.0)
+        live = newest.live - oldest.live
+        stamped = newest.stamped - oldest.stamped
         return live / (live + stamped) if live + stamped else None
 
     def check(self, now: float, obstacle: Obstacle | None, *, is_paused: bool) -> None:
         """Log what is due. `obstacle` is what keeps the next event from being delivered live."""
         before = self._last
         self._last = count = self._count(now)
-        has_live, has_stamped = count.live > before.live, count.stamped > before.stamped
+        has_live = count.live > before.live
+        has_stamped = count.stamped > before.stamped
         if has_live or has_stamped:
             self._remember(count)
         self._check_limit()
@@ -82,12 +87,14 @@ class LiveMonitor:
             self._oldest = self._counts.popleft()
 
     def _note_late(self, now: float, obstacle: Obstacle | None, *, is_delivering: bool) -> None:
-        self._late_since, self._late_at = min(self._late_since, now), now
+        self._late_since = min(self._late_since, now)
+        self._late_at = now
         late_s = now - self._late_since
         is_first_backlog = not self._last.live and self._last.stamped > 0
         if self._has_warned or late_s < (_QUIET_S if is_first_backlog else _WARN_S) or now < self._warned_at + _QUIET_S:
             return
-        self._has_warned, self._warned_at = True, now
+        self._has_warned = True
+        self._warned_at = now
         if obstacle is not None:
             reason = f"{obstacle.value}. Events wait for their stamps from `totalorder sequence`"
         else:

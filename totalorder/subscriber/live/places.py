@@ -61,7 +61,9 @@ def expanded(parts: PositionParts | FlatParts) -> PositionParts:
     if isinstance(parts, PositionParts):
         return parts
     g, time_ms, tau, rank, topic_id, partition, offset = parts[:7]
-    key, record, window = (time_ms, tau, rank, partition, offset), (topic_id, partition, offset), parts[7:]
+    key = (time_ms, tau, rank, partition, offset)
+    record = (topic_id, partition, offset)
+    window = parts[7:]
     return PositionParts(g, "e" if window else "k", key, record, window or None)
 
 
@@ -93,10 +95,12 @@ class StampedPositions(NamedTuple):
 
     def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[PositionParts | FlatParts]:
         """Return the positions of some of the events. `located` has their topic ids, partitions and offsets."""
-        keys, stamps = self.keys[rows], self.g[rows].tolist()
+        keys = self.keys[rows]
+        stamps = self.g[rows].tolist()
         if self.are_ascending and tuple(self.keys[0].tolist()) > self.before:
             return zip(stamps, *keys[:, :PARTITION].T.tolist(), *located, strict=True)
-        found, before = [], max(self.before, greatest(self.keys[: rows.start]))
+        found = []
+        before = max(self.before, greatest(self.keys[: rows.start]))
         records = zip(*located, strict=True)
         if (keys[:, RANK] == UNKNOWN).all() and (keys[:, TIME] == keys[0, TIME]).all():  # a backlog, or no slice
             _, kind, key, _, _ = _stamped(before, 0, ("", 0, 0), key_in(keys[0].tolist()))
@@ -122,9 +126,11 @@ class LivePositions(NamedTuple):
 
     def of(self, rows: slice, located: Sequence[Sequence[Any]]) -> Iterable[FlatParts]:
         """See StampedPositions."""
-        g, last_g = self.g, self.last_g[rows]
+        g = self.g
+        last_g = self.last_g[rows]
         counts = np.arange(first := self.earlier + rows.start + 1, first + len(last_g))
-        spans, checksums = np.maximum(counts, last_g - g).tolist(), self.checksums[rows].tolist()
+        spans = np.maximum(counts, last_g - g).tolist()
+        checksums = self.checksums[rows].tolist()
         window = spans, counts.tolist(), repeat(self.scope), checksums, repeat(self.prefix)
         return zip(repeat(g), *self.keys[rows, :PARTITION].T.tolist(), *located, *window)
 

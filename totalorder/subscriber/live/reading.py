@@ -23,7 +23,8 @@ class LiveReading(LiveSession[ReaderSession]):
 
     def __init__(self, stamped: ReaderSession, transport: Transport, options: Options) -> None:
         super().__init__(stamped, transport, options)
-        self._transport, self._choice = transport, stamped.choice
+        self._transport = transport
+        self._choice = stamped.choice
 
     def started(self) -> None:
         """Prepare live delivery once the start position is known. Raises Error if the domain has no slice log."""

@@ -25,7 +25,8 @@ def replay(done: Ahead, deliverer: Deliverer, poll: Callable[[], bool], options:
     Raises:
         SequencerUnavailable: The events differ from those of `done`, or only the job can order them.
     """
-    ledger, clock = deliverer.ledger, options.clock
+    ledger = deliverer.ledger
+    clock = options.clock
     timeout_s = options.start_timeout_s if options.id else options.outage_timeout_s
     who = f"subscriber {options.id!r}" if options.id else "a reader"
 
@@ -37,7 +38,9 @@ def replay(done: Ahead, deliverer: Deliverer, poll: Callable[[], bool], options:
         )
 
     ledger.last_delivered = -done.events
-    rest, advanced_at, has_warned = done, clock(), False
+    rest = done
+    advanced_at = clock()
+    has_warned = False
     while rest.events:
         if (events := deliverer.skip(rest.events)) is not None:
             rest = rest_after(rest, events.sources, events.source, events.records.offsets, events.records.crcs)

@@ -37,12 +37,14 @@ class StampSchedule:
     def note_read(self, now: float, interval_s: float = CONFIRM_S) -> None:
         """Start the next interval."""
         self._read_at, self._frontier_ms = now, self._machine.frontier_ms
-        self.due_at, self._interval_s = now + interval_s, interval_s
+        self.due_at = now + interval_s
+        self._interval_s = interval_s
 
     def limit(self, interval_s: float) -> None:
         """Shorten the current interval if it is longer than this."""
         if interval_s < self._interval_s:
-            self.due_at, self._interval_s = self._read_at + interval_s, interval_s
+            self.due_at = self._read_at + interval_s
+            self._interval_s = interval_s
 
     def is_due(self, now: float) -> bool:
         """Return whether to read the stamps. Otherwise `due_at` is later than `now`."""
@@ -111,7 +113,8 @@ class LogSchedule:
     def end_rest(self, now: float) -> None:
         """Note that the log is read again."""
         self._rested_s = now - self._began_at if self.is_resting else 0.0
-        self.due_at, self._has_read = math.inf, False
+        self.due_at = math.inf
+        self._has_read = False
 
     def note_own(self, now: float) -> None:
         """Note that a poll has returned events or requests."""
@@ -122,4 +125,5 @@ class LogSchedule:
         """Note that a poll has returned records of the log. See SliceQueue.work."""
         if self._rested_s:
             self._affordable_s = max(_BUSY_GAP_S, self._rested_s * _MAX_WORK / max(1, work))
-        self._rested_s, self._has_read = 0.0, True
+        self._rested_s = 0.0
+        self._has_read = True

@@ -71,7 +71,9 @@ class LiveSession(Observer, ABC, Generic[S]):
     """Whether the stamped session must notice new topics soon, to subscribe to them."""
 
     def __init__(self, stamped: S, transport: Transport, options: Options) -> None:
-        self.stamped, self._options, self._clock = stamped, options, options.clock
+        self.stamped = stamped
+        self._options = options
+        self._clock = options.clock
         self.machine = LiveMachine(
             domain=options.domain,
             subscriber_id=options.id or None,
@@ -108,7 +110,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         """Whether delivery is paused."""
         self._schedule = StampSchedule(self.machine)
         self._is_replaying = False
-        self._frontier_g, self._stalled_at = -1, math.inf
+        self._frontier_g = -1
+        self._stalled_at = math.inf
         self._searched_g = -1
         """The g of the last landmarks for which the whole log was searched."""
 
@@ -341,7 +344,8 @@ class LiveSession(Observer, ABC, Generic[S]):
 
     def _choose_side(self) -> None:
         """Stamps also pile up in a partly written batch, or with late limits, but that is no backlog."""
-        now, g = self._clock(), self.stamped.frontier_g
+        now = self._clock()
+        g = self.stamped.frontier_g
         if self.stamped.ready or g != self._frontier_g or not self.stamped.machine.waiting_stamps:
             self._frontier_g, self._stalled_at = g, now + _STALLED_S
         backlog = len(self.stamped.ready) + self.stamped.machine.waiting_stamps - self.ledger.pending

@@ -89,7 +89,8 @@ class SessionState:
         """Make the transition for a signal, if there is one."""
         transition = TRANSITIONS[self.current].get(signal)
         if transition is not None and (now := self._clock()) >= self._since + transition.after_s:
-            self.current, self._since = transition.state, now
+            self.current = transition.state
+            self._since = now
 
     def weigh(self, stamped: int, buffered: int) -> None:
         """Compare the number of undelivered events that have stamps with the number that the buffers hold."""

@@ -126,7 +126,8 @@ class LiveSubscription(LiveSession[Session]):
 
     def _accept_stalled_batch(self, early: Resumption) -> None:
         """Start from the last whole batch, if the saved position lies in one that waits for a partition's event."""
-        stamped, landmarks_g = self.stamped, self.machine.queue.landmarks_g
+        stamped = self.stamped
+        landmarks_g = self.machine.queue.landmarks_g
         if not 0 <= landmarks_g < self.gate.from_g <= early.done.g or stamped.ready:
             return
         # A position has no offsets for a retired topic, so live delivery would repeat its events.
@@ -189,7 +190,9 @@ class LiveSubscription(LiveSession[Session]):
 
     def _check_rivals(self, wait_s: float) -> None:
         """Raise Fenced if a request that is certain to take over the id has had no response for this long."""
-        subscription, selection, now = self.stamped.subscription, self.machine.selection, self._clock()
+        subscription = self.stamped.subscription
+        selection = self.machine.selection
+        now = self._clock()
         selection.requests = [(at, one) for at, one in selection.requests if subscription.is_takeover(at, one)][:1]
         self._rival_at = min(self._rival_at, now) if selection.requests else math.inf
         if now >= self._rival_at + wait_s:
@@ -285,7 +288,8 @@ class LiveSubscription(LiveSession[Session]):
 
     def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Read the stamps until the condition holds. If one poll is not enough, request a batch."""
-        deadline, polls = self._clock() + timeout_s, 0
+        deadline = self._clock() + timeout_s
+        polls = 0
         while not condition():
             if self._clock() >= deadline:
                 return False
@@ -322,7 +326,8 @@ class LiveSubscription(LiveSession[Session]):
 
     def adjusted(self, metrics: Metrics, now_s: float) -> Metrics:
         """Return the stamped session's metrics as the application sees them."""
-        ledger, unconfirmed = self.ledger, self.ledger.pending
+        ledger = self.ledger
+        unconfirmed = self.ledger.pending
         return replace(
             metrics,
             delivered=self.last_delivered - metrics.filtered,

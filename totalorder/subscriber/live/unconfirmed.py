@@ -82,13 +82,15 @@ class Unconfirmed:
             return self._rows_of_few(events)
         numbers = [self._numbers.get(source) or self._number(source) for source in events.sources]
         number, term = np.array((numbers, [self._terms[each] for each in numbers])).take(events.source, axis=1)
-        rows, records = np.empty(len(events), _ROW), events.records
+        rows = np.empty(len(events), _ROW)
+        records = events.records
         rows["checksum"] = fold_all(self.checksum, term, records.offsets, records.crcs)
         rows["source"], rows["offset"], rows["crc"] = number, records.offsets, records.crcs
         return rows
 
     def _rows_of_few(self, events: EventColumns) -> Rows:
-        packed, checksum = bytearray(), self.checksum
+        packed = bytearray()
+        checksum = self.checksum
         for source, row in zip(events.each_source(), events.records.table.tolist(), strict=True):
             number = self._numbers.get(source) or self._number(source)
             checksum = fold(checksum, self._terms[number], 0, row[OFFSET], row[CRC])
@@ -116,7 +118,8 @@ class Unconfirmed:
         """Return how many of the first events are the oldest deliveries, as far as those have consecutive numbers."""
         first, stop = self._sequences[0]
         events = events[: stop - first]
-        ours, theirs = np.frombuffer(self._rows[: len(events) * _ROW.itemsize], _ROW), events.records
+        ours = np.frombuffer(self._rows[: len(events) * _ROW.itemsize], _ROW)
+        theirs = events.records
         is_equal = (ours["offset"] == theirs.offsets) & (ours["crc"] == theirs.crcs)
         is_equal &= ours["source"] == events.look_up(self._numbers)
         return len(events) if is_equal.all() else int(is_equal.argmin())

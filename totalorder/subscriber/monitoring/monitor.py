@@ -101,7 +101,9 @@ class Monitor:
     """Decides when a wait is logged and when it is a stall. `id` is None for a Reader."""
 
     def __init__(self, *, id: str | None, domain: str, stalled_after_s: float) -> None:  # noqa: A002
-        self._id, self._domain, self._stalled_after_s = id, domain, stalled_after_s
+        self._id = id
+        self._domain = domain
+        self._stalled_after_s = stalled_after_s
         self.news: deque[News] = deque()
         """Notifications for the callbacks. No event is delivered until they have run."""
         self._seen_s = 0.0

@@ -25,7 +25,8 @@ class Reporter(Monitor):
         self.on_tick: list[Callable[[], None]] = []
         """Functions that the polling thread calls about once a second."""
         self.redelivered = self.losses = 0
-        self._clock, self._silent_s = clock, silent_s
+        self._clock = clock
+        self._silent_s = silent_s
         self._check_at = 0.0
         self._changes: deque[tuple[int, tuple[str, ...]]] = deque()
         """Topic changes that delivery to the application has not passed yet."""
@@ -60,7 +61,8 @@ class Reporter(Monitor):
     def stamped(self, batch: StampedBatch, now_s: float) -> None:
         """Record that a batch of stamps arrived at wall-clock time `now_s`."""
         self.note_stamps(batch.partition, now_s - batch.time_ms / 1000)
-        before, self._incarnation = self._incarnation, max(batch.incarnation, self._incarnation)
+        before = self._incarnation
+        self._incarnation = max(batch.incarnation, self._incarnation)
         if self._id is not None and 0 < before < batch.incarnation:  # for a Reader, a recovery is just history
             text = f"the sequencer of domain {self._domain!r} was replaced by a recovered one"
             self._report(logging.WARNING, f"{text}, incarnation {batch.incarnation}")
@@ -85,7 +87,9 @@ class Reporter(Monitor):
                 f"so the order of events of {named(passed.topics)} after g {passed.after_g} through g {effect.g} is "
                 "unknown"
             )
-        others, self._unreported_losses, self._lost_at = self._unreported_losses, 0, now
+        others = self._unreported_losses
+        self._unreported_losses = 0
+        self._lost_at = now
         since = f", and {others} more losses since the last report" if others else ""
         self._report(logging.WARNING, f"{self._who} skips records that Kafka has deleted: {label}{more}, {at}{since}")
 

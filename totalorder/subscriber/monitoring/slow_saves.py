@@ -40,7 +40,9 @@ class SlowSaves:
             return False
 
         if self._opened_at is None:
-            self._opened_at, self._saving_s, self._events = started, 0.0, 0
+            self._opened_at = started
+            self._saving_s = 0.0
+            self._events = 0
         self._saving_s += ended - started
         self._events += events
         self._window_s = ended - self._opened_at

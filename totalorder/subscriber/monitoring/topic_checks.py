@@ -155,7 +155,8 @@ class UnstampedPartitions:
         ]
 
     def _check_topic(self, name: str, read: Collection[tuple[str, int]]) -> None:
-        count, known = self._transport.partitions(name, once=True), self._counts.get(name)
+        count = self._transport.partitions(name, once=True)
+        known = self._counts.get(name)
         partitions = [Partition(name, number) for number in range(count) if (name, number) not in read]
         ends = self._transport.end_offsets(partitions, once=True) if partitions else {}
         if self._published.get(name) not in ends:
@@ -168,9 +169,11 @@ class UnstampedPartitions:
 
     def _next(self, topics: Collection[str], read: Collection[str]) -> list[str]:
         """Return the next topics to check, round-robin: first those with no partition being read, then the others."""
-        names, turn = sorted(topics), self._turn
+        names = sorted(topics)
+        turn = self._turn
         self._turn += 1
-        unread, others = [name for name in names if name not in read], [name for name in names if name in read]
+        unread = [name for name in names if name not in read]
+        others = [name for name in names if name in read]
         return _in_turn(unread, turn) + _in_turn(others, turn)
 
 

@@ -49,8 +49,10 @@ class PositionCommitter:
     ) -> None:
         self.machine = machine
         """The session replaces it after a stamp gap."""
-        self._positions, self._receipt_log = positions, receipt_log
-        self._stored, self._former = stored, former
+        self._positions = positions
+        self._receipt_log = receipt_log
+        self._stored = stored
+        self._former = former
         self.must_reset_store = resets_store
         """Whether the store still has to be reset to this process's start position."""
         self._generation = 0
@@ -71,7 +73,9 @@ class PositionCommitter:
 
     def predicted(self, generation: int, origin: Position, saved: SavedPosition, done: Ahead) -> None:
         """Like `granted`, for a grant that has yet to come. The store's row must be claimed already."""
-        self._generation, self._origin, self._positions.keeps_former = generation, origin, True
+        self._generation = generation
+        self._origin = origin
+        self._positions.keeps_former = True
         if done.events:
             self.inherited = saved
             self._ahead = saved.ahead or Ahead(0)
@@ -84,7 +88,8 @@ class PositionCommitter:
 
     def granted(self, granted: Granted, origin: Position | None) -> None:
         """Save later positions under this grant's generation, relative to `origin`."""
-        self._generation, self._origin = granted.generation, origin
+        self._generation = granted.generation
+        self._origin = origin
         if self.must_reset_store:
             # The store is reset only after an ownership check. A process that takes over from now on sees that it must
             # reset the store, and the store of one that took over earlier is left alone (docs/adr/0023).
@@ -189,7 +194,8 @@ class PositionCommitter:
         closed: bool = False,
     ) -> None:
         through = max(through, self.machine.delivered_through)
-        generation, headers = self._generation, self._receipt_log.headers
+        generation = self._generation
+        headers = self._receipt_log.headers
         self._positions.save(
             position,
             generation=generation,

@@ -72,9 +72,12 @@ class DjangoPositions(PositionStore):
     _failures = (db.Error,)
 
     def __init__(self, using: str = "default", *, adopt: bool = False) -> None:
-        self._alias, self.adopt, self._vendor = using, adopt, _vendor_of(using)
+        self._alias = using
+        self.adopt = adopt
+        self._vendor = _vendor_of(using)
         self._is_postgresql = self._vendor == "postgresql"
-        self._lock, self._users = threading.Lock(), 0
+        self._lock = threading.Lock()
+        self._users = 0
         self._idle: list[Any] = []
         """The store's own connection, while a subscriber is open and no thread uses it."""
         self._threads: dict[threading.Thread, Any] = {}
@@ -109,7 +112,8 @@ class DjangoPositions(PositionStore):
 
     def _retire_connections(self) -> None:
         with self._lock:
-            unused, self._idle = self._idle, []
+            unused = self._idle
+            self._idle = []
             unused += [self._threads.pop(thread) for thread in list(self._threads) if not thread.is_alive()]
             self._outdated = set(self._threads)
         for connection in unused:
@@ -198,7 +202,8 @@ class DjangoPositions(PositionStore):
     # --- the application's transactions -------------------------------------------------------------------------------
 
     def _transaction(self, *, is_async: bool) -> Transaction:  # noqa: ARG002
-        thread, connection = threading.current_thread(), db.connections[self._alias]
+        thread = threading.current_thread()
+        connection = db.connections[self._alias]
         if connection.in_atomic_block or not connection.settings_dict["AUTOCOMMIT"]:
             raise SettingsError(
                 "run() cannot commit: it was called within a transaction of Django, or AUTOCOMMIT is off",

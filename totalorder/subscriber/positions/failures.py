@@ -157,7 +157,8 @@ def _sqlstate(error: BaseException) -> str | None:
 
 
 def _postgresql_cause(error: BaseException) -> Cause | None:
-    code, message = _sqlstate(error), str(error)
+    code = _sqlstate(error)
+    message = str(error)
     if code == "0A000" and any(phrase in message for phrase in _AFTER_MIGRATION_OR_FAILOVER):
         return Cause.UNAVAILABLE
     if code in _OF_VALUES and _OF_VALUES[code] in message:

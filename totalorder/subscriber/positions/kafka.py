@@ -31,7 +31,8 @@ class KafkaTransaction:
     """An open transaction of a KafkaPositions. As a context manager, it commits unless the block raises."""
 
     def __init__(self, positions: "KafkaPositions") -> None:
-        self._positions, self._writer = positions, positions._writer
+        self._positions = positions
+        self._writer = positions._writer
         self._row: State | None = None
         """The row that an acknowledgement in this transaction has written."""
         self._kept: list[tuple[Any, ...]] = []
@@ -221,7 +222,8 @@ class KafkaPositions(PositionStore):
         self._servers = bootstrap_servers
 
     def _use(self, writer: StateWriter, *, adopt: bool) -> None:
-        self._writer, self.adopt = writer, adopt
+        self._writer = writer
+        self.adopt = adopt
         self._lock = threading.RLock()  # an AsyncSubscriber polls in another thread
         self._open: KafkaTransaction | None = None
         self._row: State | None = None
@@ -293,7 +295,8 @@ class KafkaPositions(PositionStore):
             is_same_order = row is not None and (order is None or _is_in(row, store._pattern(order)))
             if holder.generation and (row is None or not is_same_order or _is_older(row, vars(holder))):
                 self._open = self._nonce = None
-                self._row, self._nonce = self._checked(self._writer.take_over(), holder), holder.nonce
+                self._row = self._checked(self._writer.take_over(), holder)
+                self._nonce = holder.nonce
                 self._taken_over()
 
     def _reconnect(self, lost: TransactionLost, row: State | None) -> bool:

@@ -37,10 +37,14 @@ class KafkaPositionLog:
         stored: bool,
         witnesses: Witnesses | None = None,
     ) -> None:
-        self.partition, self._witnesses = partition, witnesses or Witnesses()
+        self.partition = partition
+        self._witnesses = witnesses or Witnesses()
         self._obsolete: dict[bytes, int] = {}
         """For some keys, the offset through which their records do not show a takeover."""
-        self._transport, self._id, self._nonce, self._stored = transport, id, nonce, stored
+        self._transport = transport
+        self._id = id
+        self._nonce = nonce
+        self._stored = stored
         self.saved: AcknowledgedProgress | None = None
         """The last position that this process saved."""
         self.reserved_g = 0
@@ -136,7 +140,8 @@ class KafkaPositionLog:
             skipped=self.skipped,
         )
         self._transport.send(self.partition, saved.key, encode_saved(saved), headers=headers, timeout_s=timeout_s)
-        self.saved, self.reserved_g = position, through
+        self.saved = position
+        self.reserved_g = through
         self.last = saved
         if self.keeps_former:
             return

@@ -31,7 +31,9 @@ from totalorder.subscriber.positions.store import (
 )
 from totalorder.subscriber.witness import Witness
 
-DONE, PARKING, WORKER = "done/", "parking/", "worker/"
+DONE = "done/"
+PARKING = "parking/"
+WORKER = "worker/"
 _OWN = "domain = :domain AND subscriber = :id"
 _CREATE = """
 CREATE TABLE totalorder_marks (
@@ -95,7 +97,8 @@ class Marks:
     """The marks of one subscriber id, as seen by one process. Call `take_over` first."""
 
     def __init__(self, store: PositionStore, holder: Holder) -> None:
-        self._store, self._holder = store, holder
+        self._store = store
+        self._holder = holder
         self._values = {
             "domain": holder.domain,
             "id": holder.id,
@@ -182,7 +185,8 @@ class Marks:
 
         Raises Fenced if another process has taken over, and AlreadyDone if a mark is committed.
         """
-        store, unrelated = self._store, sys.exception()
+        store = self._store
+        unrelated = sys.exception()
         marks = [DONE + name_of(event) for event in events]
         notes = [with_note(self._holder.nonce, _witness_of(event)) for event in events]
         values = {**self._values, "worker": f"{WORKER}{worker}"}

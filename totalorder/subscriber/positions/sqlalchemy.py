@@ -100,7 +100,9 @@ class SqlAlchemyPositions(PositionStore):
                 "engine shares a single connection: the store's queries would commit the application's transactions",
                 remedy="Create the engine without poolclass",
             )
-        self._engine, self._async_engine, self.adopt = engine, async_engine, adopt
+        self._engine = engine
+        self._async_engine = async_engine
+        self.adopt = adopt
         self._is_postgresql = engine.dialect.name == "postgresql"
         self._commits_first = False
         """Whether the pool's listeners run a query, after which a transaction cannot change its isolation level."""
@@ -202,7 +204,8 @@ class SqlAlchemyPositions(PositionStore):
 
         is_renewed = False
         while True:
-            connection, commits_first = self._blocking.connect(), self._commits_first
+            connection = self._blocking.connect()
+            commits_first = self._commits_first
             try:
                 return _configured(connection, waits=waits, commits_first=commits_first)
             except ConnectionFailed as error:
@@ -256,7 +259,8 @@ class _OwnConnection:
     """A transaction of the store itself. Its methods block, whatever the driver."""
 
     def __init__(self, connections: Connections, connection: Connection) -> None:
-        self._connections, self._connection = connections, connection
+        self._connections = connections
+        self._connection = connection
 
     def run(self, function: Callable[[Connection], T]) -> T:
         return self._connections.call(function, self._connection)

@@ -41,7 +41,8 @@ def begin(connections: Connections) -> Transaction:
 
 def _is_unobserved(engine: Engine) -> bool:
     """Return whether the engine has no listener, log or setting that must see each checkout or statement."""
-    pool, dialect = engine.pool, engine.dialect
+    pool = engine.pool
+    dialect = engine.dialect
     if dialect.driver not in _DRIVERS or dialect.is_async or type(pool) is not QueuePool:
         return False
     listeners = pool.dispatch.checkout, pool.dispatch.checkin, pool.dispatch.reset
@@ -53,7 +54,8 @@ class ReusableConnection(HandlerConnection):
     """A blocking connection of psycopg or psycopg2. The store's statements go straight to the driver."""
 
     def __init__(self, connections: Connections) -> None:
-        self._connections, self._epoch = connections, connections.epoch
+        self._connections = connections
+        self._epoch = connections.epoch
         pooled = connections.check_out()
         super().__init__(connections.engine, pooled)
         self._pooled, self._options = pooled, self.get_execution_options()
@@ -94,7 +96,8 @@ class ReusableConnection(HandlerConnection):
 
     def execute_directly(self, statement: str, values: Mapping[str, object]) -> tuple[int, Sequence[Sequence[Any]]]:
         """See Execute. If the connection is lost, SQLAlchemy finds out at the rollback."""
-        cursor, (sql, parameters) = self._cursor, compiled(statement, self.dialect)
+        cursor = self._cursor
+        sql, parameters = compiled(statement, self.dialect)
         self.continuity = None
         try:
             cursor.execute(sql, parameters(values))

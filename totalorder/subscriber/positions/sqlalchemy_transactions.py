@@ -169,7 +169,8 @@ class HandlerConnection(Connection):
     def commit(self) -> None:
         """See Connection."""
         super().commit()
-        self._is_committed, self.is_checked = True, False
+        self._is_committed = True
+        self.is_checked = False
 
     def close(self) -> None:
         """Return the connection to its pool, unless it may be unusable.

@@ -50,7 +50,8 @@ class SqlitePositions(PositionStore):
     _failures = (sqlite3.Error,)
 
     def __init__(self, path: str | PathLike[str], *, adopt: bool = False) -> None:
-        self._path, self.adopt = fspath(path), adopt
+        self._path = fspath(path)
+        self.adopt = adopt
         if self._path in ("", ":memory:"):
             raise SettingsError(
                 f"path = {self._path!r} is not a file",

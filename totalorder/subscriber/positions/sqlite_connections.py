@@ -29,7 +29,8 @@ class _Usage:
     """What was done with a connection. SQLite reports each statement when it prepares it, so a repeat costs nothing."""
 
     def __init__(self, file: tuple[int, int] | None, keep: "Callable[[_Connection], bool]") -> None:
-        self.file, self.keep = file, keep
+        self.file = file
+        self.keep = keep
         self.is_altered = self.has_inserted = self.is_committed = self.is_idle = self.is_lent = False
         self.earlier_changes = 0
         self.authorizer: Callable[..., int] | None = None
@@ -102,7 +103,8 @@ class _Connection(sqlite3.Connection):
         usage.is_idle = False
         usage.is_lent = True
         if self.row_factory is not None or self.text_factory is not str:
-            self.row_factory, self.text_factory = None, str
+            self.row_factory = None
+            self.text_factory = str
         self.execute("BEGIN IMMEDIATE")  # because upgrading a lock does not wait
         if usage.has_inserted:  # an INSERT that is ignored would report the `lastrowid` of an earlier event
             for statement in _RESET_ROWID:
@@ -128,7 +130,8 @@ class SqliteConnections:
     """Opens transactions in one file, from any thread. While it is reserved, it keeps one idle connection."""
 
     def __init__(self, path: str) -> None:
-        self._path, self._lock = path, threading.RLock()
+        self._path = path
+        self._lock = threading.RLock()
         self._idle: _Connection | None = None
         self._users = 0
         _instances.add(self)
@@ -156,7 +159,8 @@ class SqliteConnections:
 
     def begin(self) -> _Connection:
         """Return a connection with an open transaction that has the write lock. The caller closes it."""
-        file, connection = self._file(), self._take()
+        file = self._file()
+        connection = self._take()
         if connection is not None and (file is None or connection._usage.file != file):
             sqlite3.Connection.close(connection)  # its commits would go to a file that was deleted or replaced
             connection = None
@@ -188,13 +192,15 @@ class SqliteConnections:
 
     def _take(self) -> _Connection | None:
         with self._lock:
-            connection, self._idle = self._idle, None
+            connection = self._idle
+            self._idle = None
             return connection
 
     def _keep(self, connection: _Connection) -> bool:
         with self._lock:
             if self._users and self._idle is None:
-                self._idle, connection._usage.is_idle = connection, True
+                self._idle = connection
+                connection._usage.is_idle = True
             return self._idle is connection
 
 

@@ -383,7 +383,8 @@ class PositionStore(ABC):
         if last is before and last_holder is holder and last_witness is (witness := witness_of(position)):
             values = last_values | {"place": str(position), "before": last_values["place"]}
         else:
-            values, witness = _values(holder, position) | {"before": str(before)}, witness_of(position)
+            values = _values(holder, position) | {"before": str(before)}
+            witness = witness_of(position)
         self._moved = holder, position, witness, values
 
         if (not forward or before < position) and execute(_MOVE, values)[0] == 1:
@@ -445,12 +446,22 @@ class StoreConnections:
     """A store's database connections, for the handlers and for CDC. See PositionStore's methods."""
 
     def __init__(self, store: PositionStore) -> None:
-        self._store, self.failures, self.create_table = store, store._failures, store._create_table
-        self.own, self.within, self.wrapping_errors = store._own, store._within, store._wrapping_errors
-        self.own_connection, self.flush, self.unavailable = store._own_connection, store._flush, store._unavailable
-        self.max_transactions, self.reserved_in_loop = store._max_transactions, store._reserved_in_loop
-        self.reconnect, self.is_lost, self.keep = store._renew_connections, store._is_lost, store._keep
-        self.is_postgresql, self.reset_flags = store._is_postgresql, store._reset_flags
+        self._store = store
+        self.failures = store._failures
+        self.create_table = store._create_table
+        self.own = store._own
+        self.within = store._within
+        self.wrapping_errors = store._wrapping_errors
+        self.own_connection = store._own_connection
+        self.flush = store._flush
+        self.unavailable = store._unavailable
+        self.max_transactions = store._max_transactions
+        self.reserved_in_loop = store._reserved_in_loop
+        self.reconnect = store._renew_connections
+        self.is_lost = store._is_lost
+        self.keep = store._keep
+        self.is_postgresql = store._is_postgresql
+        self.reset_flags = store._reset_flags
 
     def transaction(self, *, is_async: bool) -> Transaction | Awaitable[Transaction]:
         """Open a connection and a transaction for a handler."""

@@ -51,7 +51,10 @@ class StoreSync:
     """One process's view of a position store. Call `begin` first, and again at each grant."""
 
     def __init__(self, store: PositionStore, *, id: str, domain: str, nonce: str, start: object = "saved") -> None:  # noqa: A002
-        self._store, self._id, self._nonce, self._start = store, id, nonce, start
+        self._store = store
+        self._id = id
+        self._nonce = nonce
+        self._start = start
         self._process = Holder(id=id, domain=domain, generation=0, nonce=nonce)
         self.marks = Marks(store, self._process)
         self._peeked = PositionRow("", 0, "")
@@ -116,7 +119,8 @@ class StoreSync:
     def resume(self, generation: int, done: Position, *, is_unconfirmed: bool) -> None:
         """Like `begin`, after `claim`. The row is at `done`, or with `is_unconfirmed` at a later, unstamped event."""
         self._holder = self._holder_at(generation)
-        self.done, self._is_unconfirmed = done, is_unconfirmed
+        self.done = done
+        self._is_unconfirmed = is_unconfirmed
         self._live_row = self._claimed_row if isinstance(self._claimed_row, LivePosition) else None
         self.marks.take_over(discards=False)
 
@@ -144,7 +148,8 @@ class StoreSync:
             self.end_transaction()
             check_held(holder, self._store.claim(holder, kafka))
         elif resets_store:
-            holder, self._peeked = replace(holder, note=""), PositionRow("", 0, "")
+            holder = replace(holder, note="")
+            self._peeked = PositionRow("", 0, "")
             self.done, discards = kafka, not self.marks.is_at(self._start)
             if not self._store.reset(holder, kafka) and not self._store.begin(holder, kafka):
                 self._store.reset(holder, kafka)
@@ -180,7 +185,8 @@ class StoreSync:
         does not match the id's history, because events would be silently missing. Raises Fenced if a later process
         holds the id, whatever its position.
         """
-        store, who = self._store, f"subscriber {holder.id!r}"
+        store = self._store
+        who = f"subscriber {holder.id!r}"
         if row is None:
             if delivered_g and not store.adopt:
                 raise StateError(
@@ -276,7 +282,8 @@ class StoreSync:
             return self.sequence if self.sequence > before else 0
         sequence, g = self.confirm(self.sequence)
         if g is not None:
-            self.done, self._is_unconfirmed = self.done.at(max(self.done.g, g)), False
+            self.done = self.done.at(max(self.done.g, g))
+            self._is_unconfirmed = False
         return sequence
 
     def _note(self, position: AnyPosition) -> None:
@@ -309,10 +316,12 @@ class StoreSync:
         is_covered = position <= self.done
         if self._acked or (is_covered and self._live_row is None):
             return is_covered  # in the first case, an application transaction is open or was rolled back
-        position, waits = max(position, self.done), waits and not is_covered
+        position = max(position, self.done)
+        waits = waits and not is_covered
         later = (NotCommitted, AlreadyDone) if waits else (StoreUnavailable, NotCommitted, AlreadyDone)
         with suppress(*later):
             self._store.move(self._holder, self._live_row or self.done, position, waits=waits, forward=False)
-            self.done, self._live_row = position, None
+            self.done = position
+            self._live_row = None
             return True
         return is_covered

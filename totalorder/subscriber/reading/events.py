@@ -42,7 +42,8 @@ class ReaderBuffers(EventBuffers):
         """Mark a batch's events as pending and read their partitions. Returns its rows with local partition numbers."""
         rows = whole.rows
         if len(rows):
-            grouped, numbers = BySource(rows), np.zeros(len(whole.sources), np.int64)
+            grouped = BySource(rows)
+            numbers = np.zeros(len(whole.sources), np.int64)
             stamped, is_rising = grouped.pending()
             for at, start, end in grouped.spans:
                 numbers[at] = self._add_pending(
@@ -128,7 +129,8 @@ class ReaderBuffers(EventBuffers):
         in_line = by_source(rows)
         assert in_line.keys() <= {self._numbers[source] for source in self.read}, "a queued row's partition is not read"
         for source, state in self.read.items():
-            name, stamped = source_name(source), in_line.get(self._numbers[source], NONE)
+            name = source_name(source)
+            stamped = in_line.get(self._numbers[source], NONE)
             state.check_whole(self._budget.max_buffered)
             assert np.array_equal(stamped, state.pending_offsets.pending[:, : stamped.shape[1]]), (
                 f"the pending events of {name} differ from the queued rows"

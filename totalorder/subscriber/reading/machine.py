@@ -54,8 +54,11 @@ class ReaderMachine:
         max_buffered: int = 1_000,
         max_waiting: int = 50_000,
     ) -> None:
-        self._domain, self._choice = domain, choice
-        self._after, self._through, self._until_ms = after, through, until_ms
+        self._domain = domain
+        self._choice = choice
+        self._after = after
+        self._through = through
+        self._until_ms = until_ms
         self._effects: list[Effect] = []
         self._batches = Batches(
             domain,
@@ -224,7 +227,8 @@ class ReaderMachine:
         first = self._line.first
         if first is not None:
             row = first.row(0)
-            topic, source = self._batches.names[row.topic], self._events.sources[row.source]
+            topic = self._batches.names[row.topic]
+            source = self._events.sources[row.source]
             return [Wait(kind="event", topic=topic, source=source, offset=row.offset, g=row.g)]
         if self._all_known:
             return []
@@ -330,11 +334,13 @@ class ReaderMachine:
 
     def _skip_compacted(self, rows: Rows) -> None:
         self.compacted += len(rows)
-        sources, names = self._events.sources, self._batches.names
+        sources = self._events.sources
+        names = self._batches.names
         self._effects.append(DeliverCompacted(rows=rows, first=self.delivered + 1, sources=sources, names=names))
 
     def _deliveries(self, rows: Rows, records: RecordBlock) -> Deliveries:
-        first, self.delivered = self.delivered + 1, self.delivered + len(rows)
+        first = self.delivered + 1
+        self.delivered = self.delivered + len(rows)
         return Deliveries(
             rows=rows,
             records=records,
@@ -345,7 +351,8 @@ class ReaderMachine:
         )
 
     def _lose_event(self, row: Row, found: int) -> None:
-        source, offset = self._events.sources[row.source], row.offset
+        source = self._events.sources[row.source]
+        offset = row.offset
         loss = self._next_loss(self._batches.names[row.topic], source, (offset, offset + 1), row.n, row.g, found)
         self._effects.append(loss._replace(cause=self._events.cause_of(source, offset)))
 

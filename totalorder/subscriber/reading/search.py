@@ -51,7 +51,9 @@ class Search:
     """
 
     def __init__(self, begin: int, end: int, before: Callable[[StampsProbe], bool]) -> None:
-        self.begin, self.end, self._before = begin, end, before
+        self.begin = begin
+        self.end = end
+        self._before = before
         self._low, self._high = begin, end
         self.last: StampsProbe | None = None
         """The last record found that satisfies `before`, if any."""

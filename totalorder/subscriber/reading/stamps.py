@@ -77,10 +77,13 @@ class Batches:
         contradicts: Callable[[str], Contradiction],
         max_waiting: int,
     ) -> None:
-        self._domain, self._choice, self._effects = domain, choice, effects
+        self._domain = domain
+        self._choice = choice
+        self._effects = effects
         self.partitions = partitions
         """The partition count at the batches being read. A split increases it."""
-        self._contradicts, self._max_waiting = contradicts, max_waiting
+        self._contradicts = contradicts
+        self._max_waiting = max_waiting
         self._after = after
         self.g = 0
         """The end of the last batch returned."""
@@ -166,7 +169,9 @@ class Batches:
             self._pop(part)
         rows = self._in_order([self._chosen(batch) for batch in fronts])
         assert fronts[0].batch > self._last_batch, f"batch {fronts[0].batch} is returned after batch {self._last_batch}"
-        first, before, self._last_batch = fronts[0], self.g, fronts[0].batch
+        first = fronts[0]
+        before = self.g
+        self._last_batch = fronts[0].batch
         if len(rows) and not before < int(rows.g[0]) <= int(rows.g[-1]) <= first.g:
             raise self._contradicts(
                 f"batch {first.batch} covers g after {before} through {first.g}, but has a stamp outside that range"

@@ -16,7 +16,8 @@ class TopicFilter:
     """A set of topic names, or a regular expression that must match the whole name."""
 
     def __init__(self, topics: tuple[str, ...] = (), pattern: str | None = None) -> None:
-        self.topics, self.pattern = frozenset(topics), pattern
+        self.topics = frozenset(topics)
+        self.pattern = pattern
         self._pattern = re.compile(pattern) if pattern is not None else None
         self._known: dict[str, bool] = {}
 

@@ -60,7 +60,8 @@ class CarriedReceipts:
             numbers = row.offset, row.n, row.g, span.generation, span.first + at, time_ms
             flags = map(int, (row.g <= span.delivered_through or is_inferred, span.is_lost, span.is_compacted))
             self._rows.append(_ENCODE([span.names[row.topic], *span.sources[row.source], *numbers, *flags]))
-            error, is_late = _ENCODE(report.errors.get(at, "")), int(span.is_out_of_order)
+            error = _ENCODE(report.errors.get(at, ""))
+            is_late = int(span.is_out_of_order)
             self._outcomes.append(f"[{error},{span.index + at},{outcome},{attempts},{is_late},{is_inferred}]")
             digest = _value_at(report.digest, at)
             self._digests.append(None if digest == NO_DIGEST else [digest, _value_at(report.digest_sum, at)])
@@ -78,7 +79,8 @@ class CarriedReceipts:
         if not self._rows:
             return []
         version = BEFORE_GRANT_VERSION if self._is_before_grant else VERSION
-        rows, outcomes = ",".join(self._rows), ",".join(self._outcomes)
+        rows = ",".join(self._rows)
+        outcomes = ",".join(self._outcomes)
         digests = f',"digests":{_ENCODE(self._digests)}' if any(self._digests) else ""
         value = f'{{"v":{version},{self._process},"rows":[{rows}],"outcomes":[{outcomes}]{digests}}}'
         return [(HEADER, value.encode())]
@@ -107,7 +109,8 @@ def _decode(value: bytes, domain: str, id: str) -> Receipts:  # noqa: A002
     columns = dict(zip((*_NUMBERS, *_FLAGS), fields, strict=True))
     topics = [text(row[0]) for row in rows]
     sources = [Source(text(row[1]), text(row[2]), number(row[3])) for row in rows]
-    distinct_topics, distinct_sources = tuple(dict.fromkeys(topics)), tuple(dict.fromkeys(sources))
+    distinct_topics = tuple(dict.fromkeys(topics))
+    distinct_sources = tuple(dict.fromkeys(sources))
     return Receipts(
         domain=domain,
         id=id,

@@ -65,7 +65,8 @@ class DeliveryJournal:
         self.handled = self.written = 0
         self._taken_ms, self._started_ms = StepLog(), StepLog()
         """When each event was taken from the source, and when its concurrent handler started, or 0."""
-        self._redelivered, self._filtered = StepLog(), StepLog()
+        self._redelivered = StepLog()
+        self._filtered = StepLog()
         self._judged = self._passed = 0
         """The last event that the filter has judged, and the last one that has passed it."""
         self._entries: dict[int, _Entry] = {}
@@ -190,7 +191,8 @@ class DeliveryJournal:
     def report(self, first: int, last: int) -> Report:
         """Return what is known of these events, whose outcomes must be final."""
         report = Report(self._taken_ms.between(first, last), self._redelivered.between(first, last))
-        started_ms, is_filtered = self._started_ms.between(first, last), self._filtered.between(first, last)
+        started_ms = self._started_ms.between(first, last)
+        is_filtered = self._filtered.between(first, last)
         if last >= self._pending_from:
             report = self._with_pending(report, np.arange(first, last + 1), started_ms)
         if _is_any(is_filtered):
@@ -221,7 +223,8 @@ class DeliveryJournal:
         outcome, attempts, inferred = (np.full(len(numbers), each) for each in (report.outcome, report.attempts, 0))
         errors = {}
         for number in found:
-            entry, row = self._entries[number], number - numbers.start
+            entry = self._entries[number]
+            row = number - numbers.start
             outcome[row] = self._final(entry.outcome, number)
             attempts[row], inferred[row] = entry.attempts, entry is _INFERRED
             if entry.error:
@@ -243,7 +246,8 @@ class DeliveryJournal:
         """Free what is known of the events up to this one."""
         if through <= self._forgotten:
             return
-        numbers, self._forgotten = range(self._forgotten + 1, through + 1), through
+        numbers = range(self._forgotten + 1, through + 1)
+        self._forgotten = through
         for log in (self._taken_ms, self._started_ms, self._redelivered, self._filtered, self._digests):
             log.forget(through)
         for number in self._entries_in(numbers):

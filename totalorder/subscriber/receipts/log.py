@@ -58,8 +58,13 @@ class ReceiptLog:
         labels: Mapping[str, str] = {},
     ) -> None:
         self._labels = labels
-        self._transport, self._domain, self._id, self._nonce = transport, domain, id, nonce
-        self._clock, self._wall_clock, self._acknowledged = clock, wall_clock, acknowledged
+        self._transport = transport
+        self._domain = domain
+        self._id = id
+        self._nonce = nonce
+        self._clock = clock
+        self._wall_clock = wall_clock
+        self._acknowledged = acknowledged
         self._partition: Partition | None = None
         self.journal = DeliveryJournal(wall_clock)
         self.after_g = 0
@@ -104,7 +109,8 @@ class ReceiptLog:
             span.number, span.noted_ms = span.first, self._now_ms()
         else:
             span.number = span.first if self.live is None else None
-            self._newest, self._newest_item = span, item
+            self._newest = span
+            self._newest_item = item
 
     def note_inferred(self, item: Deliveries | DeliverLost, count: int, generation: int) -> None:
         """Record that the first `count` events are dropped, because a previous process has finished them."""
@@ -119,14 +125,18 @@ class ReceiptLog:
         `records` are those that the application got before these stamps. They go into the receipts in place of the
         stamps' records, so that the audits can see a difference.
         """
-        span, self._newest = self._newest, None
+        span = self._newest
+        self._newest = None
         if span is None:
             return
-        span.number, span.is_out_of_order = number, is_out_of_order
+        span.number = number
+        span.is_out_of_order = is_out_of_order
         self._has_late |= is_out_of_order
         if records is not None:
             span.table, span.start, span.end = span.table[:, span.start : span.end], 0, len(span)
-            span.records, span.is_live, span.is_lost = records, True, False
+            span.records = records
+            span.is_live = True
+            span.is_lost = False
         elif len(self._held) > 1 and self._held[-1] is span and _continues(self._held[-2], span):
             self._held.pop()
             self._held[-1].end = span.end
@@ -149,12 +159,14 @@ class ReceiptLog:
         """Release every delivery with the outcome that it has now. No more will be acknowledged."""
         self._release_through(self.journal.end(self._last_acknowledged()), None)
         self._held.clear()
-        self._newest, self._count = None, self._released_count
+        self._newest = None
+        self._count = self._released_count
 
     def _release_through(self, last: int, limit: int | None) -> None:
         held = self._held
         while held and (number := held[0].number) is not None and (limit is None or self._released_count < limit):
-            span, count = held[0], len(held[0])
+            span = held[0]
+            count = len(held[0])
             is_replayed = number <= 0  # see `live.replay`
             if span.noted_ms is None:
                 count = min(count, (0 if is_replayed else last) - number + 1)
@@ -165,7 +177,8 @@ class ReceiptLog:
             if span is self._newest:
                 self._newest = None
             if is_replayed:
-                span.noted_ms, span.is_inferred = self._now_ms(), True
+                span.noted_ms = self._now_ms()
+                span.is_inferred = True
             if not self._released:
                 self._send_at = self._clock() + _SEND_AFTER_S
             self._add_released(span, number)

@@ -124,7 +124,8 @@ def report_of(span: Span, count: int, journal: DeliveryJournal) -> Report:
 
 def outcome_columns(reports: Sequence[Report], sizes: Sequence[int]) -> dict[str, Any]:
     """Join reports of these sizes into fields of `Receipts`."""
-    error, errors = np.zeros(sum(sizes), np.int32), {"": 0}
+    error = np.zeros(sum(sizes), np.int32)
+    errors = {"": 0}
     for report, start in zip(reports, accumulate(sizes, initial=0), strict=False):
         for row, name in report.errors.items():
             error[start + row] = errors.setdefault(name, len(errors))
@@ -149,7 +150,8 @@ def columns_of(spans: Sequence[Span], journal: DeliveryJournal, granted_after_g:
         numbers += _joined([getattr(span, field) - at for span, at in zip(spans, starts, strict=True)], sizes, np.int64)
         return numbers
 
-    topics, sources = _Directory[str](), _Directory[Source]()
+    topics = _Directory[str]()
+    sources = _Directory[Source]()
     n, g, offset = (np.concatenate([span.column(field) for span in spans]) for field in (N, G, OFFSET))
     sequence = counted("first")
     columns |= {
@@ -222,7 +224,8 @@ class _Directory(Generic[T]):
         # Consecutive columns from one block or machine share a lookup table.
         for _, alike in groupby(columns, lambda column: id(column[1])):
             parts = list(alike)
-            numbers, values = np.concatenate([part for part, _ in parts]), parts[0][1]
+            numbers = np.concatenate([part for part, _ in parts])
+            values = parts[0][1]
             found.append(renumber(numbers, partial(self._index, values)))
         return np.concatenate(found)
 

@@ -36,7 +36,9 @@ class StepLog:
         """Give this value to `number` and all later numbers. It replaces one that was set for the same number."""
         if value == self.last:
             return
-        self.last, self._since, newest = value, number, self._newest
+        self.last = value
+        self._since = number
+        newest = self._newest
         if newest and newest[-2] == number:
             newest[-1] = value
             return
@@ -57,7 +59,8 @@ class StepLog:
             return self.last
 
         self._unpack_through(last)
-        numbers, values = self._numbers, self._values
+        numbers = self._numbers
+        values = self._values
         begin, end = numbers.searchsorted((first, last), side="right").tolist()
         assert begin, "a forgotten value was read"
         if begin == end:

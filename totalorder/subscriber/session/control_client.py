@@ -38,7 +38,10 @@ class ControlClient:
 
     def __init__(self, transport: Transport, options: Options, wait: Callable[[], None]) -> None:
         self._signer = options.signer()
-        self._transport, self._id, self._nonce, self._wait = transport, options.id, options.nonce, wait
+        self._transport = transport
+        self._id = options.id
+        self._nonce = options.nonce
+        self._wait = wait
         self._control = Partition(DomainTopics(domain=options.domain).control, 0)
         self.latest = 0
         """The newest generation of the id that any process holds or held."""
@@ -154,7 +157,9 @@ class ControlClient:
         """
         generation = self.latest + 1
         self._request = make(generation)
-        self._outcome, self._passed, self._pending = None, False, (generation, -1)
+        self._outcome = None
+        self._passed = False
+        self._pending = (generation, -1)
         self._pending = generation, self._send(self._request, timeout_s)
 
     @property
@@ -188,7 +193,8 @@ class ControlClient:
         # A send that fails or is interrupted may still have written the request.
         self._outcome, self._passed, self._pending = None, False, (generation, -1)
         offset = self._send(request)
-        self._pending, self.is_offered = (generation, offset), True
+        self._pending = (generation, offset)
+        self.is_offered = True
         return offset
 
     def _await_offer(self) -> tuple[int, Grant | Ended | Rejection | None]:
@@ -202,7 +208,8 @@ class ControlClient:
     def assume(self, prediction: Prediction) -> None:
         """Rely on the offered request being granted. `note` raises if it is not."""
         assert self.is_open, "only an unanswered request needs a prediction"
-        self.prediction, self.is_offered = prediction, False
+        self.prediction = prediction
+        self.is_offered = False
 
     def _check_rejected(self, rejection: Rejection, generation: int) -> None:
         if self._lapsed:

@@ -52,10 +52,15 @@ class RequestDeadline:
     """
 
     def __init__(self, transport: Transport, options: Options, fetcher: DomainFetcher, reporter: Reporter) -> None:
-        self._transport, self._options, self._fetcher, self._reporter = transport, options, fetcher, reporter
-        self._clock, self._names = options.clock, DomainTopics(domain=options.domain)
+        self._transport = transport
+        self._options = options
+        self._fetcher = fetcher
+        self._reporter = reporter
+        self._clock = options.clock
+        self._names = DomainTopics(domain=options.domain)
         self._deadline = self._idle_s = 0.0
-        self._need, self._warn_at = "", math.inf
+        self._need = ""
+        self._warn_at = math.inf
         self._warns: Callable[[], bool] = lambda: True
         self._progress_at = math.inf
         self._stamps_end: int | None = None
@@ -175,7 +180,8 @@ def _offline_partitions(options: Options) -> list[str]:
     """Return the domain's offline partitions, as far as this client may list and describe its topics."""
     from totalorder.kafka.connection.metadata import MetadataClient  # importing the library must not import a client
 
-    servers, kafka = options.bootstrap_servers, options.kafka or {}
+    servers = options.bootstrap_servers
+    kafka = options.kafka or {}
     if not options.has_brokers or not (listed := DomainTopicList(options.domain, servers, kafka).look_up(None)):
         return []
 

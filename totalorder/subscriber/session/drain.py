@@ -22,7 +22,10 @@ class DrainTracker:
         self, transport: Transport, fetcher: DomainFetcher, grants: Partition, known_g: Callable[[], int]
     ) -> None:
         """`known_g` returns the greatest g that any stamps partition has reached."""
-        self._transport, self._fetcher, self._grants, self._known_g = transport, fetcher, grants, known_g
+        self._transport = transport
+        self._fetcher = fetcher
+        self._grants = grants
+        self._known_g = known_g
         self._ends: dict[Partition, int] = {}
         self._event_ends: dict[Partition, int] | None = None
         self._last: int | None = None

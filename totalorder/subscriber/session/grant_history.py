@@ -10,7 +10,8 @@ class GrantHistory:
 
     def __init__(self, *, id: str, nonce: str) -> None:  # noqa: A002
         self.answers: list[Answer] = []
-        self._id, self._nonce = id, nonce
+        self._id = id
+        self._nonce = nonce
 
     def note(self, answer: Answer) -> None:
         """Add the next response. A stale duplicate does not replace the record that shows how far responses reach."""

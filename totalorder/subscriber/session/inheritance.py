@@ -34,8 +34,11 @@ class InheritanceCheck:
         stored: StoreSync | None,
         witnesses: Witnesses,
     ) -> None:
-        self._transport, self._options, self._waiting = transport, options, waiting
-        self._stored, self._witnesses = stored, witnesses
+        self._transport = transport
+        self._options = options
+        self._waiting = waiting
+        self._stored = stored
+        self._witnesses = witnesses
         self._history = HistoryCheck(transport, options.domain, waiting.meanwhile)
         self._row: AnyPosition | None = None
         self._note = ""
@@ -133,7 +136,8 @@ class InheritanceCheck:
         """Refuse a row without a witness if it covers an event that no delivery reservation in Kafka covers."""
         if self._row is None or self._note or saved is None:
             return
-        after, row_g = max(saved.g, reserved_g), confirmed_of(self._row).g
+        after = max(saved.g, reserved_g)
+        row_g = confirmed_of(self._row).g
         if row_g > grant.g:
             why = f"that is ahead of the domain, whose order ends at g {grant.g}"
         elif row_g > after and (g := self._first_event(saved, after, row_g, grant, answers)):
@@ -154,7 +158,8 @@ class InheritanceCheck:
         if not topics:
             return 0
 
-        choice, domain = TopicFilter(tuple(sorted(topics))), self._options.domain
+        choice = TopicFilter(tuple(sorted(topics)))
+        domain = self._options.domain
         locator = StartLocator(self._transport, domain, choice, grant.stamps_partitions, self._waiting.meanwhile)
         try:
             marks, _ = locator.find(self._origin.at(after), answers)

@@ -27,9 +27,12 @@ class OwnershipCheck:
     def __init__(
         self, transport: Transport, options: Options, pump: Callable[[float], object], given: Mapping[Partition, int]
     ) -> None:
-        self._transport, self._pump, self._given = transport, pump, given
+        self._transport = transport
+        self._pump = pump
+        self._given = given
         self._grants = Partition(DomainTopics(domain=options.domain).grants, 0)
-        self._clock, self._wall_clock = options.clock, options.wall_clock
+        self._clock = options.clock
+        self._wall_clock = options.wall_clock
         self._awake = self._clock(), self._wall_clock()
         self.slept = False
         """Whether the process was inactive for so long that it may have missed a takeover."""

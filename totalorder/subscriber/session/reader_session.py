@@ -67,7 +67,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
 
     def start(self) -> None:
         """Find the start position and start reading."""
-        options, choice = self._options, self.choice
+        options = self._options
+        choice = self.choice
         partitions = self._transport.partitions(self._names.stamps)
         if not partitions or not self._transport.partitions(self._names.grants):
             raise Error(
@@ -78,7 +79,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self._origin = self.ready.origin = witnessed(origin, self.witnesses)
         self._check_bounds()
         self._received_at = self._clock()
-        start, until = options.start, options.until
+        start = options.start
+        until = options.until
         history = HistoryCheck(self._transport, options.domain, self._meanwhile)
         for name, bound in (("start", start), ("until", until)):
             if isinstance(bound, AnyPosition):
@@ -124,7 +126,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self._has_machine = True
         self._apply(self._machine.start())
         self.take_gap(is_open=self._fetcher.has_gap)
-        answers, self._answers = self._answers, []
+        answers = self._answers
+        self._answers = []
         for answer in answers:
             self._apply(self._machine.answer(answer))
         self.observer.started()
@@ -132,7 +135,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
 
     def _check_bounds(self) -> None:
         """Raise SettingsError if `start` or `until` belongs to another order or is impossible."""
-        start, until = self._options.start, self._options.until
+        start = self._options.start
+        until = self._options.until
         check_start_point(start, self.origin, now_ms=self._now_ms)
         if isinstance(until, AnyPosition):
             until.check_order(self.origin)
@@ -167,7 +171,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
 
     def _progress_at(self, start: LivePosition) -> Ahead:
         """Return the start's g if its stamp comes soon. Otherwise return the events that live delivery must pass."""
-        options, ahead = self._options, ahead_of(start, self.choice)
+        options = self._options
+        ahead = ahead_of(start, self.choice)
         may_replay = ahead is not None and options.until is None and not options.late_limits
         if self._tails is None or not options.live or (ahead is not None and not ahead.events):
             return Ahead(self._resolve(start, options.outage_timeout_s).g)

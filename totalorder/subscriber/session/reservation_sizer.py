@@ -19,7 +19,9 @@ class ReservationSizer:
         self._interval_s = _LIVE_RESERVE_S if is_live else _RESERVE_S
         self.ahead = 1
         """The number of ready events that the next reservation covers."""
-        self._reserved_at, self._delivered_before, self._waited_s = -math.inf, 0, 0.0
+        self._reserved_at = -math.inf
+        self._delivered_before = 0
+        self._waited_s = 0.0
 
     def waited(self, seconds: float) -> None:
         """Exclude time spent waiting for Kafka or ordering events, which is not the application's time."""
@@ -27,7 +29,8 @@ class ReservationSizer:
 
     def suit(self, now: float, last_delivered: int, least: int) -> None:
         """Size the next reservation, for at least `least` events after delivery number `last_delivered`."""
-        took_s, taken = now - self._reserved_at - self._waited_s, last_delivered - self._delivered_before
+        took_s = now - self._reserved_at - self._waited_s
+        taken = last_delivered - self._delivered_before
         if taken:
             max_events = min(_MAX_AHEAD, 2 * max(self.ahead, taken))
             self.ahead = math.ceil(min(max_events, taken * self._interval_s / took_s)) if took_s > 0 else max_events
@@ -35,4 +38,6 @@ class ReservationSizer:
 
     def reserved(self, now: float, last_delivered: int) -> None:
         """Restart the measurement after a reservation was written or failed."""
-        self._reserved_at, self._delivered_before, self._waited_s = now, last_delivered, 0.0
+        self._reserved_at = now
+        self._delivered_before = last_delivered
+        self._waited_s = 0.0

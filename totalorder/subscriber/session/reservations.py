@@ -33,8 +33,13 @@ class Reservations:
         last_delivered: Callable[[], int],
         known_g: Callable[[], int],
     ) -> None:
-        self._ready, self._positions, self._committer, self._ownership = ready, positions, committer, ownership
-        self._pace, self._clock, self._last_delivered = pace, clock, last_delivered
+        self._ready = ready
+        self._positions = positions
+        self._committer = committer
+        self._ownership = ownership
+        self._pace = pace
+        self._clock = clock
+        self._last_delivered = last_delivered
         self._known_g = known_g
         self.allowed_g = 0
         """Events up to this g may be delivered."""
@@ -46,7 +51,8 @@ class Reservations:
 
         A fast application empties the ready queue many times per interval, so a backlog is reserved beyond the queue.
         """
-        g, beyond = self._ready.max_g(self._pace.ahead), self._pace.ahead - len(self._ready)
+        g = self._ready.max_g(self._pace.ahead)
+        beyond = self._pace.ahead - len(self._ready)
         return max(g, min(g + beyond, self._known_g())) if len(self._ready) >= _BACKLOG else g
 
     def reserve_ready(self, least: int) -> bool:

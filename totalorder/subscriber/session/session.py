@@ -356,9 +356,13 @@ class Session(StampedSession[DeliveryMachine]):
     def _note_delivered(self, item: Deliveries | DeliverLost) -> int:
         """Record an item that has left the ready queue, and return its number of deliveries."""
         if isinstance(item, DeliverLost):
-            size, g, self.last_delivered = 1, item.g, item.sequence
+            size = 1
+            g = item.g
+            self.last_delivered = item.sequence
         else:
-            size, g, self.last_delivered = len(item), int(item.rows.g.max()), item.first + len(item) - 1
+            size = len(item)
+            g = int(item.rows.g.max())
+            self.last_delivered = item.first + len(item) - 1
         self.delivered_g = max(self.delivered_g, g)
         self._receipt_log.note(item, 0, size, self.subscription.generation)
         self._skip_compacted()
@@ -504,7 +508,9 @@ class Session(StampedSession[DeliveryMachine]):
             self.subscription.request_again(self._is_awake)
         elif (beyond := gap_recovery.beyond(self._while_skipping_gap)) is not None and not self._fetcher.has_gap:
             self._machine, effects = self._machine.successor(beyond)
-            self._committer.machine, self._gap_recovery, self._draining = self._machine, None, None
+            self._committer.machine = self._machine
+            self._gap_recovery = None
+            self._draining = None
             self._apply(effects)
 
     def _while_skipping_gap(self, others: list[Record], received: bool) -> None:
@@ -582,7 +588,8 @@ class Session(StampedSession[DeliveryMachine]):
 
     def _delivered(self, effect: Deliveries | DeliverLost) -> None:
         """Queue deliveries for the application, except those that a previous process has finished."""
-        done, size = self._committer.done_of(effect), 1 if isinstance(effect, DeliverLost) else len(effect)
+        done = self._committer.done_of(effect)
+        size = 1 if isinstance(effect, DeliverLost) else len(effect)
         if done:
             # A previous process delivered these and may have been killed before it sent their receipts.
             self._receipt_log.note_inferred(effect, done, self.subscription.generation)

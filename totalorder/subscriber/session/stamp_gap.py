@@ -28,8 +28,11 @@ class StampGapRecovery:
         machine: DeliveryMachine,
         lost: EventsLost,
     ) -> None:
-        self._transport, self._options, self._subscription = transport, options, subscription
-        self._machine, self._lost = machine, lost
+        self._transport = transport
+        self._options = options
+        self._subscription = subscription
+        self._machine = machine
+        self._lost = lost
         self._too_old = subscription.generation
         """The stamps for grants up to this generation may have been deleted."""
         self._attempts = 0
@@ -47,7 +50,8 @@ class StampGapRecovery:
         changes = self._machine.changes
         if changes[-1].lapse:
             raise self.stop("its lease has expired")
-        self._attempts, self._too_old = self._attempts + 1, self._subscription.generation
+        self._attempts = self._attempts + 1
+        self._too_old = self._subscription.generation
         if self._attempts > _MAX_ATTEMPTS:
             raise self.stop("retention deleted more stamps during every search for a restart point")
         topics = sorted(set(self._machine.topics).union(*(change.topics.values() for change in changes)))

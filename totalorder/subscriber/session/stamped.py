@@ -50,8 +50,10 @@ class StampedSession(FetchListener, Generic[M]):
     """Set in a subscription that sends receipts."""
 
     def __init__(self, transport: Transport, options: Options, *, loss_remedy: str) -> None:
-        self._transport, self._options = transport, options
-        self._clock, self._wall_clock = options.clock, options.wall_clock
+        self._transport = transport
+        self._options = options
+        self._clock = options.clock
+        self._wall_clock = options.wall_clock
         self._names = DomainTopics(domain=options.domain)
         self._grants = Partition(self._names.grants, 0)
         repair_wait_s = options.outage_timeout_s if options.on_lost == "skip" else 0.0
@@ -144,7 +146,8 @@ class StampedSession(FetchListener, Generic[M]):
 
     def attach(self, observer: Observer, fetched: FetchedEvents, tails: LogTails) -> None:
         """Report to live delivery, and use the records that it has fetched. Call it before the start."""
-        self.observer, self._tails = observer, tails
+        self.observer = observer
+        self._tails = tails
         self._fetcher.share_events(fetched)
 
     def poll_aside(self, topic: str, timeout_s: float) -> list[Record]:
@@ -171,7 +174,8 @@ class StampedSession(FetchListener, Generic[M]):
         newest = self.witnesses.newest
         is_in_order = batch.batch > self._last_batch or (newest is not None and batch.g < newest.g)
         if batch.g and is_in_order and batch.incarnation >= self._incarnation:
-            self._last_batch, self._incarnation = max(self._last_batch, batch.batch), batch.incarnation
+            self._last_batch = max(self._last_batch, batch.batch)
+            self._incarnation = batch.incarnation
             self.witnesses.add(Witness(batch.g, batch.time_ms))
 
     def explain(self, error: BaseException) -> HistoryLost | None:
@@ -179,7 +183,8 @@ class StampedSession(FetchListener, Generic[M]):
 
         A restore shows as a truncated log or as any contradiction. The session cannot read afterwards.
         """
-        origin, witness = self._origin, self.witnesses.newest
+        origin = self._origin
+        witness = self.witnesses.newest
         if witness is None or not isinstance(error, Contradiction | EventsLost | Rejected | WireError):
             return None
         deadline = self._clock() + _EXPLAIN_S

@@ -106,9 +106,15 @@ class Takeover:
         stored: StoreSync | None,
         witnesses: Witnesses,
     ) -> None:
-        self._witnesses, self._inheritance = witnesses, InheritanceCheck(transport, options, waiting, stored, witnesses)
-        self._transport, self._options, self._nonce, self._stored = transport, options, options.nonce, stored
-        self._subscription, self._waiting, self._receipt_log = subscription, waiting, receipt_log
+        self._witnesses = witnesses
+        self._inheritance = InheritanceCheck(transport, options, waiting, stored, witnesses)
+        self._transport = transport
+        self._options = options
+        self._nonce = options.nonce
+        self._stored = stored
+        self._subscription = subscription
+        self._waiting = waiting
+        self._receipt_log = receipt_log
         self._history = GrantHistory(id=options.id, nonce=options.nonce)
         self._early = EarlyStart(transport, options, subscription, waiting, self._history, stored)
         self._points = StartPoints(transport, options, waiting, self._history)
@@ -152,7 +158,8 @@ class Takeover:
         self._waiting.read_through(grants)
         if self._options.receipts:
             self._receipt_log.open(self._waiting.partition_of_id(names.receipts, _RECEIPTS_REMEDY))
-        self._origin, self._positions = witnessed(origin, self._witnesses), positions
+        self._origin = witnessed(origin, self._witnesses)
+        self._positions = positions
         return self._origin, positions
 
     def take_over(self, choice: TopicFilter, tails: LogTails | None) -> StartupState:
@@ -211,7 +218,9 @@ class Takeover:
         """Send the request, and continue without its response. Raises NeedsJob."""
         check_options(self._options)
         assert tails is not None
-        early, row, positions = self._early, self._inheritance.row, self._positions
+        early = self._early
+        row = self._inheritance.row
+        positions = self._positions
         self._waiting.read_through(positions.partition)
         try:
             saved, reserved_g = positions.newest(self._position_records.values())
@@ -251,7 +260,8 @@ class Takeover:
         This must be read after the grant. Before a previous process delivers beyond that reservation, it reads grants
         and finds this process's grant. A process that starts before its grant tags all events up to its request.
         """
-        saved, reserved_g = None, 0
+        saved = None
+        reserved_g = 0
         self._waiting.restart()
         self._waiting.read_through(positions.partition)
         records = self._inheritance.without_lost(list(self._position_records.values()), positions)
@@ -281,7 +291,9 @@ class Takeover:
         )
 
     def _locate(self, basis: Basis, claim: _Claim, choice: TopicFilter, group: "Handover | None") -> _Start:
-        options, grant, unsaved = self._options, claim.grant, self._history.never_saved()
+        options = self._options
+        grant = claim.grant
+        unsaved = self._history.never_saved()
         match basis:
             case Basis.START:
                 return self._at_point("start", options.start, grant, choice)
@@ -348,7 +360,8 @@ class Takeover:
 
     def _with_row(self, start: _Start, claim: _Claim) -> _Start:
         """Claim the store's row. If it has a live position, find its stamp before the machine starts to read stamps."""
-        stored, grant = self._stored, claim.grant
+        stored = self._stored
+        grant = claim.grant
         if stored is None or grant.min_subscriptions != 1:
             return start  # `StoreSync.begin` refuses such a domain
 
@@ -360,7 +373,9 @@ class Takeover:
 
     def _with_unstamped(self, start: _Start, claim: _Claim, choice: TopicFilter) -> _Start:
         """Continue the live delivery of the previous process, unless its pattern has gained topics since."""
-        grant, saved, options = claim.grant, claim.saved, self._options
+        grant = claim.grant
+        saved = claim.saved
+        options = self._options
         assert saved is not None
         stored_g = 0 if self._stored is None else self._stored.claimed_g
         position = self._points.with_new_topics(saved.position, grant, choice, stored_g)

@@ -49,8 +49,12 @@ class SubscriptionManager:
         """The control offset of the last renewal. It identifies the response, since anyone could forge id and nonce."""
         self._is_unsigned = False
         """Whether the last renewal with a response was rejected as unsigned."""
-        self._transport, self._options, self._reporter = transport, options, reporter
-        self._nonce, self._clock, self._names = options.nonce, options.clock, DomainTopics(domain=options.domain)
+        self._transport = transport
+        self._options = options
+        self._reporter = reporter
+        self._nonce = options.nonce
+        self._clock = options.clock
+        self._names = DomainTopics(domain=options.domain)
         self._wait = partial(wait, _GRANT, "it did not respond to the request")
         self._requests = ControlClient(transport, options, self._wait)
         self._hurried = -1
@@ -207,7 +211,8 @@ class SubscriptionManager:
     def assume(self, prediction: Prediction) -> None:
         """Continue as if the offered request had been granted."""
         self._requests.assume(prediction)
-        self.generation, self.grant = prediction.generation, prediction.base
+        self.generation = prediction.generation
+        self.grant = prediction.base
 
     def is_takeover(self, offset: int, request: Subscribe) -> bool:
         """Return whether a request of this id has no response yet, and will be granted to another process."""
@@ -252,7 +257,8 @@ class SubscriptionManager:
 
     def finish(self, finished: Finished) -> None:
         """Record that the machine has reached the end of the subscription."""
-        self.finished, self.renew_at = finished, math.inf
+        self.finished = finished
+        self.renew_at = math.inf
 
     @property
     def is_over(self) -> bool:
@@ -267,14 +273,17 @@ class SubscriptionManager:
         """Return the error that explains why the subscription ended."""
         at = f" at g {self.finished.g}" if self.finished is not None else ""
         if self.ending:
-            how, remedy = "was unsubscribed by this process", "Create a new Subscriber to subscribe again"
+            how = "was unsubscribed by this process"
+            remedy = "Create a new Subscriber to subscribe again"
         elif self.finished is not None and self.finished.reason == "expired" and self._is_unsigned:
-            how, remedy = f"expired{at}: {_UNSIGNED}", GET_A_KEY
+            how = f"expired{at}: {_UNSIGNED}"
+            remedy = GET_A_KEY
         elif self.finished is not None and self.finished.reason == "expired":
             how = f"expired{at}: its lease of {self._options.lease_s} s was not renewed in time"
             remedy = "Create a new Subscriber to resume. Call poll() more often, or increase lease_s"
         else:
-            how, remedy = f"was unsubscribed{at} by another process", "Create a new Subscriber to subscribe again"
+            how = f"was unsubscribed{at} by another process"
+            remedy = "Create a new Subscriber to subscribe again"
         return SubscriptionEnded(
             f"Subscription ended: id {self._options.id!r} in domain {self._options.domain!r} {how}", remedy=remedy
         )

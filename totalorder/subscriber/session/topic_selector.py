@@ -39,9 +39,13 @@ class TopicSelector:
         wait: Callable[[str], None],
         trigger_batch: Callable[[], None],
     ) -> None:
-        self._transport, self._clock, self._wait, self._trigger_batch = transport, clock, wait, trigger_batch
+        self._transport = transport
+        self._clock = clock
+        self._wait = wait
+        self._trigger_batch = trigger_batch
         self._cuts = Partition(DomainTopics(domain=domain).cuts, 0)
-        self._domain, self._own = domain, DomainTopics(domain=domain).own()
+        self._domain = domain
+        self._own = DomainTopics(domain=domain).own()
         self._named: set[KafkaTopic] = set()
         self._retired: set[KafkaTopic] = set()
         self._topic_by = "topic"
@@ -78,7 +82,8 @@ class TopicSelector:
             if self._choice is None:
                 self._drop_pattern()
             raise
-        self._choice, self._moved = choice, True
+        self._choice = choice
+        self._moved = True
         return wanted
 
     def _drop_pattern(self) -> None:
@@ -92,7 +97,9 @@ class TopicSelector:
         If there is no key cut, trigger a batch and wait for one. A subscriber that already has matching topics
         (`is_held`) continues with those and learns of others later.
         """
-        at, count, self._knows = self._cuts, KEY_EVERY, False
+        at = self._cuts
+        count = KEY_EVERY
+        self._knows = False
         begin, end = (of([at])[at] for of in (self._transport.beginning_offsets, self._transport.end_offsets))
         self._transport.read(at, max(begin, end - count))
         triggered_at = None

@@ -23,7 +23,8 @@ class Receiver:
         from totalorder.kafka.log.reader import LogReader  # importing the library must not import a client
         from totalorder.kafka.topic_ids import NamedPartition
 
-        servers, memory = options.bootstrap_servers, options.memory
+        servers = options.bootstrap_servers
+        memory = options.memory
         self._reader: LogReader = memory.log_reader() if memory else LogReader(servers, options.kafka or {}, _TIMEOUT_S)
         self._partition = NamedPartition(partition.topic, partition.number)
         self._key = key_of(options.id)
@@ -62,7 +63,8 @@ class Sender:
         """Write messages, and return the offset after them if the broker reports it."""
         from totalorder.kafka.log.writer import LogWriter  # importing the library must not import a client
 
-        options, at = self._options, self._partition
+        options = self._options
+        at = self._partition
         if self._writer is None and options.memory is not None:
             self._writer = options.memory.log_writer(at)
         if self._writer is None:

@@ -90,7 +90,8 @@ class Election:
         """Applies the next record, and returns whether it counted. A lost claim and an earlier term do not count."""
         if notice.term < self.term or (notice.kind == "claim" and notice.term == self.term):
             return False
-        self.term, self._heard_at = notice.term, now
+        self.term = notice.term
+        self._heard_at = now
         self.active = None if notice.kind == "release" else notice.candidate
         return True
 

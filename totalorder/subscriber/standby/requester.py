@@ -38,7 +38,8 @@ class Requester(ABC):
     """
 
     def __init__(self, peer: str, silence: Reason) -> None:
-        self._peer, self._silence = peer, silence
+        self._peer = peer
+        self._silence = silence
         self._name = secrets.token_hex(8)
         self._digest = ""
         self._changed = threading.Condition()
@@ -152,7 +153,8 @@ class Requester(ABC):
                     self._changed.wait_for(lambda: self._awaits_response or self._is_closed)
                     if self._is_closed:
                         return
-                    skip_to, self._skip_to = self._skip_to, None
+                    skip_to = self._skip_to
+                    self._skip_to = None
 
                 if skip_to is not None:
                     receiver.offset = skip_to

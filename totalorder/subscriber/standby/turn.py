@@ -44,9 +44,13 @@ class Turn:
     """
 
     def __init__(self, transport: Transport, me: Candidate, options: Options, is_working: Callable[[], bool]) -> None:
-        self._transport, self._me, self._is_working = transport, me, is_working
-        self._who, self._key = f"subscriber {options.id!r} of domain {options.domain!r}", key_of(options.id)
-        self._id, self._topic = options.id, DomainTopics(domain=options.domain).positions
+        self._transport = transport
+        self._me = me
+        self._is_working = is_working
+        self._who = f"subscriber {options.id!r} of domain {options.domain!r}"
+        self._key = key_of(options.id)
+        self._id = options.id
+        self._topic = DomainTopics(domain=options.domain).positions
         self._options = options
         self._election = Election(me)
         self._responder: Responder | None = None
@@ -74,7 +78,8 @@ class Turn:
 
     def respond(self, open_call: OpenCall) -> None:
         """Serves the standbys' `sync` until the turn ends, if they can share this process's database."""
-        options, partition = self._options, self._partition
+        options = self._options
+        partition = self._partition
         if is_database(options.positions):
             self._responder = Responder(Receiver(options, partition), Sender(options, partition), self._me, open_call)
 
@@ -97,7 +102,8 @@ class Turn:
         return Partition(self._topic, stamps_partition(self._id, count))
 
     def _contend(self) -> None:
-        election, is_logged = self._election, False
+        election = self._election
+        is_logged = False
         self._read_to(self._end_offset(), is_news=False)
         polled_at = time.monotonic()
         while not election.is_won:

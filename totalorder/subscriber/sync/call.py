@@ -68,7 +68,10 @@ class SyncCall:
             )
         guard.check_process()
         check()
-        self._source, self._guard, self._check, self._timeout_s = source, guard, check, timeout_s
+        self._source = source
+        self._guard = guard
+        self._check = check
+        self._timeout_s = timeout_s
         self._tracker = source.tracker
         self._began_at = self._checked_at = self._unfinished_since = time.monotonic()
         self._unfinished: Event | Lost | None = None

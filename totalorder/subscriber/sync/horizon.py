@@ -57,7 +57,8 @@ class Horizon:
 
     def stamped(self, batch: int, g: int, ends: Offsets) -> None:
         """Note that a new batch ends at `g` and at these offsets. It takes over `ends`."""
-        self._batch, self.known_g = batch, g
+        self._batch = batch
+        self.known_g = g
         _append(self._batches, _Step(g, ends), _MAX_QUEUED if self.is_used else 1)
 
     def started(self, g: int, offsets: Mapping[Source, int]) -> None:
@@ -70,7 +71,8 @@ class Horizon:
 
     def next_offset(self, source: Source) -> int:
         """Return the first offset of a partition that is neither delivered nor in a gap."""
-        offset, gap = self.delivered.get(source, 0), self._gaps.get(source)
+        offset = self.delivered.get(source, 0)
+        gap = self._gaps.get(source)
         return gap.end if gap is not None and gap.begin <= offset < gap.end else offset
 
     def gap(self, source: Source, begin: int, end: int) -> None:
@@ -110,7 +112,8 @@ class Horizon:
 
     def rest(self, target: Mapping[Source, int], passed: Mapping[Source, int]) -> Offsets:
         """Return the part of a target that is still pending. `passed` is `delivered` or `acknowledged`."""
-        rest, g = {}, target.get(ORDER, 0)
+        rest = {}
+        g = target.get(ORDER, 0)
         for source, end in target.items():
             if source == ORDER or end <= (offset := passed.get(source, 0)):
                 continue

@@ -16,7 +16,9 @@ class ReadingTracker(EndTracker):
 
     def __init__(self, session: ReaderSession, options: Options) -> None:
         super().__init__(options, lambda: Scope(choice.topics, choice.pattern, self._topic_by, 0))
-        self._session, choice, session.watcher = session, session.choice, self
+        self._session = session
+        choice = session.choice
+        session.watcher = self
         self._topic_by = ""
         self._request: Request | None = None
         self._present = self._through = 0
@@ -32,7 +34,8 @@ class ReadingTracker(EndTracker):
         """Fetch the end offsets, after the session has started. Raises SyncTimeout after `outage_timeout_s`."""
         from totalorder.kafka.log.ends import stamped_ends  # importing the library must not import a client
 
-        options, ended = self._options, threading.Event()
+        options = self._options
+        ended = threading.Event()
         self._present, cut = self._through, _ = self._session.newest
         request = self.open(ended.set, needs_acks=False)
         # The stamps name only the partitions that advance, so they do not show how far an idle one is stamped.

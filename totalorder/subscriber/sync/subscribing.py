@@ -24,7 +24,10 @@ class SubscriptionTracker(EndTracker, SubscriberTracker[Request]):
         self, session: Session, live: LiveSubscription | None, options: Options, returned: Callable[[], int]
     ) -> None:
         super().__init__(options, self._current_scope)
-        self._session, self._live, self._returned, session.watcher = session, live, returned, self
+        self._session = session
+        self._live = live
+        self._returned = returned
+        session.watcher = self
         self._finished = 0
         self._watched_until = 0.0
         self._grant: Grant | None = None
@@ -69,7 +72,9 @@ class SubscriptionTracker(EndTracker, SubscriberTracker[Request]):
 
     def observe(self, *, reads_store: bool, is_idle: bool = True) -> None:
         """Pass the session's progress to the horizon. Hold the call guard, and call it only between deliveries."""
-        session, live, horizon = self._session, self._live, self.horizon
+        session = self._session
+        live = self._live
+        horizon = self.horizon
         if session.subscription.is_over:
             return  # pending events may have been discarded
         with self.lock:

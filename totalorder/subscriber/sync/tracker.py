@@ -63,7 +63,8 @@ class EndTracker(Observer):
     """
 
     def __init__(self, options: Options, scope: Callable[[], Scope]) -> None:
-        self.horizon, self.lock = Horizon(), threading.RLock()
+        self.horizon = Horizon()
+        self.lock = threading.RLock()
         self.requests: list[Request] = []
         self._options, self._scope, self._changed = options, scope, threading.Condition(self.lock)
         self._is_closed = False
@@ -113,7 +114,8 @@ class EndTracker(Observer):
 
     def settle(self) -> None:
         """Wake the requests that are done or have failed. Call it with `lock` after a change of the horizon."""
-        horizon, pending = self.horizon, []
+        horizon = self.horizon
+        pending = []
         for request in self.requests:
             if request.rest:
                 passed = horizon.acknowledged if request.needs_acks else horizon.delivered
@@ -140,9 +142,11 @@ class EndTracker(Observer):
                 if at != ORDER
             ]
         if self._outage is not None and (request.rest is None or pending):
-            what, remedy = f"Kafka. {self._outage.what}", self._outage.remedy
+            what = f"Kafka. {self._outage.what}"
+            remedy = self._outage.remedy
         elif request.rest is None:
-            what, remedy = "Kafka to return the end offsets", "Check the brokers, or use a longer timeout"
+            what = "Kafka to return the end offsets"
+            remedy = "Check the brokers, or use a longer timeout"
         elif pending:
             what = f"the delivery of {few(names, _MAX_NAMED) or f'the events through g {pending[ORDER]}'}"
             remedy = idle or (
@@ -189,7 +193,8 @@ class EndTracker(Observer):
 
     def _ends(self, kafka: "DomainEnds") -> Offsets:
         topics, pattern, topic_by, g = self._scope()
-        ends, self._outage = kafka.ends(topics, pattern, topic_by), None
+        ends = kafka.ends(topics, pattern, topic_by)
+        self._outage = None
         return ends | {ORDER: g}
 
     def _aim(self, kafka: "DomainEnds", requests: list[Request]) -> None:
@@ -205,7 +210,8 @@ class EndTracker(Observer):
             ends = {source: end for request in self.requests for source, end in (request.rest or {}).items()}
             nexts = ((source, self.horizon.next_offset(source)) for source in ends.keys() - {ORDER})
             offsets = {source: at for source, at in nexts if self._records.get(source, -1) < at < ends[source]}
-        stalled, self._stalled = dict(offsets.items() & self._stalled.items()), offsets
+        stalled = dict(offsets.items() & self._stalled.items())
+        self._stalled = offsets
         if not stalled:
             return
         # Search up to the current end: if compaction has removed a pending event, a later record replaces it.

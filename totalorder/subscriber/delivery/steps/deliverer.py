@@ -77,7 +77,8 @@ class Deliverer:
             elif status == LOST:
                 self._effects.append(self._loss(run.row(0), first + start, after[start]))
             else:
-                sources, names = self._events.sources, self._sets.names
+                sources = self._events.sources
+                names = self._sets.names
                 self._effects.append(
                     DeliverCompacted(
                         rows=run, first=first + start, sources=sources, names=names, early=self._sets.early

@@ -90,7 +90,8 @@ class GrantFollower:
             return
 
         self.require_ahead(answer)
-        scope, pattern = self._sets.last.scope, self._pattern_for(answer)
+        scope = self._sets.last.scope
+        pattern = self._pattern_for(answer)
         if self._sets.generation:
             self._link(answer, pattern)
         elif isinstance(answer, Grant) and own:
@@ -110,7 +111,8 @@ class GrantFollower:
         """
         if not isinstance(answer, Grant):
             return None
-        pattern, last = self._pattern_of(answer.generation), self._sets.last
+        pattern = self._pattern_of(answer.generation)
+        last = self._sets.last
         if answer.nonce == self._nonce:
             return pattern
         if last.topics:

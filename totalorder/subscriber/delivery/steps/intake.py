@@ -46,7 +46,8 @@ class StampIntake:
 
     def _follow_admitted(self) -> None:
         """Prepare for the first rows of topics that a pattern has added to a set."""
-        admitted, self._sets.admitted = self._sets.admitted, []
+        admitted = self._sets.admitted
+        self._sets.admitted = []
         for topic, clock in admitted:
             self._events.seek_stamped(self._sets.names[topic])
             if clock is not None:

@@ -36,7 +36,8 @@ class LossNotices:
 
     def _concerns(self, notice: Skipped) -> bool:
         """Return whether a loss may affect the active set. Any loss may if topics come from keys or headers."""
-        topics, scope = self._sets.topics, self._sets.scope
+        topics = self._sets.topics
+        scope = self._sets.scope
         if scope is not None and notice.g > scope.after_g and scope.admits(notice.topic):
             return True
         return bool(topics) and (self._sets.topic_by != "topic" or notice.topic in topics.values())

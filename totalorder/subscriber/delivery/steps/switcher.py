@@ -57,7 +57,8 @@ class SetSwitcher:
         """Return whether a change is upcoming and all events before it are delivered."""
         if not self._sets.switches:
             return False
-        switch, topics = self._sets.switches[0], self._sets.topics
+        switch = self._sets.switches[0]
+        topics = self._sets.topics
         if switch.stamps_partitions > self._sets.stamps_partitions:
             return False
         if switch.lapse and self._life.state is State.PREDICTED:
@@ -86,7 +87,8 @@ class SetSwitcher:
 
     def _switch(self) -> None:
         """Activate the next set, now that the old one is delivered up to the change."""
-        sets, switch = self._sets, self._sets.switches[0]
+        sets = self._sets
+        switch = self._sets.switches[0]
         for topic in sets.topics.keys() & switch.topics.keys():
             if self._cursor.clock[topic] != switch.clock[topic]:
                 raise self._contradicts(f"{sets.topics[topic]!r} has {self._cursor.clock[topic]} events at {switch.g}")
@@ -109,7 +111,8 @@ class SetSwitcher:
 
     def _seek_matching(self, switch: TopicSetChange) -> None:
         """After a change, read granted topics from the grant's offsets and the others from their stamps."""
-        sets, retired = self._sets, self.retired
+        sets = self._sets
+        retired = self.retired
         sets.awaiting -= {one.topic for one in retired if one.g < switch.g}
         retired_ids = {one.topic_id for one in retired}
         for source, offset in switch.next_offsets.items():

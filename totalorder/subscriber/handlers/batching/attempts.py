@@ -80,7 +80,8 @@ class BatchAttempts(Attempts):
     ) -> None:
         super().__init__(host, handler, plan, recorder)
         assert host.store is not None, "only a store has transactions"
-        self._connections, self._boundaries = host.store, Boundaries(host.source.clock)
+        self._connections = host.store
+        self._boundaries = Boundaries(host.source.clock)
         self._suspects: set[int] = set()
         """The events that have failed in a batch, by delivery number."""
         self._doubts: dict[int, _Doubt] = {}
@@ -121,7 +122,8 @@ class BatchAttempts(Attempts):
         self, failure: _Failure, events: Sequence[Item], progress: _TransactionProgress
     ) -> Sequence[Item]:
         """Note which events are suspected, and return those to try again at once."""
-        kind, count = failure.kind, progress.handled
+        kind = failure.kind
+        count = progress.handled
         LOG.debug("a batch from %s failed: %s", event_label(events[0]), describe_error(failure.error))
         if RULES[kind].reconnects:
             self._connections.reconnect()
@@ -169,8 +171,11 @@ class BatchAttempts(Attempts):
         progress: _TransactionProgress,
     ) -> _Failure | None:
         """Call the handlers until one fails or the batch has to end."""
-        journal, clock, is_interrupted = self._journal, self._host.source.clock, self._recorder.is_interrupted
-        last, deadline = _last_that_fits(events), clock() + MAX_S
+        journal = self._journal
+        clock = self._host.source.clock
+        is_interrupted = self._recorder.is_interrupted
+        last = _last_that_fits(events)
+        deadline = clock() + MAX_S
         may_be_single = self._plan.park is not None or self._suspects or self._doubts
 
         for event in events:

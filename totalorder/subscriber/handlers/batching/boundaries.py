@@ -70,7 +70,8 @@ def kafka_boundary(transaction: Any) -> Iterator[Boundary]:
 
 class _SqliteBoundary(Boundary):
     def __init__(self, connection: Any, report: Callable[[str], None]) -> None:
-        self._connection, self._report = connection, report
+        self._connection = connection
+        self._report = report
         self._factories = connection.row_factory, connection.text_factory
         self._reason: str | None = None
         if connection.execute(SQLITE_DEFERS).fetchall():

@@ -22,7 +22,9 @@ class BatchLoop(SequentialLoop):
     """One call of `run`."""
 
     def __init__(self, host: Host, handler: Callable[..., object], plan: FailurePolicy, batch_size: int) -> None:
-        self._host, self._source, self._journal = host, host.source, host.source.journal
+        self._host = host
+        self._source = host.source
+        self._journal = host.source.journal
         self._attempts = self._batches = BatchAttempts(host, handler, plan, self)
         self._batch_size = batch_size
         self._current: Item | None = None
@@ -30,7 +32,8 @@ class BatchLoop(SequentialLoop):
 
     async def run(self) -> None:
         """Handle events until the subscriber stops. Ending with an unacknowledged event makes it unusable."""
-        host, size = self._host, self._batch_size
+        host = self._host
+        size = self._batch_size
         at_once = size * max(1, min(_BATCHES_AT_ONCE, _EVENTS_AT_ONCE // size))
         try:
             while (events := await host.next_events(at_once)) is not None:
@@ -44,7 +47,8 @@ class BatchLoop(SequentialLoop):
 
     async def _handle(self, waiting: list[Item]) -> bool:
         """Handle events that were taken together. Returns False if the subscriber has stopped before the last."""
-        host, clock = self._host, self._source.clock
+        host = self._host
+        clock = self._source.clock
         self._current, rest_at = waiting[0], clock() + MAX_S
         if self._journal is not None:
             self._journal.open_window(waiting[0].sequence)
@@ -71,7 +75,8 @@ class BatchLoop(SequentialLoop):
         if len(waiting) > 1 and not any(map(self._batches.needs_own_transaction, waiting[:2])):
             return (await self._batches.attempt_batch(waiting)).events
 
-        event, attempt = waiting[0], 1
+        event = waiting[0]
+        attempt = 1
         if self._journal is not None:
             self._journal.note_start(event.sequence)
         while (wait_s := await self._attempts.attempt(event, attempt)) is not None:

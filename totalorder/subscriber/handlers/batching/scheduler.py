@@ -27,7 +27,9 @@ class Batch(Job[T]):
 
     def __init__(self, members: list[Job[T]]) -> None:
         super().__init__(members[0].index, members[0].item, (), 0)
-        self.members, self.done, self.had_conflict = members, 0, False
+        self.members = members
+        self.done = 0
+        self.had_conflict = False
 
 
 class BatchScheduler(Scheduler[T]):
@@ -35,7 +37,9 @@ class BatchScheduler(Scheduler[T]):
 
     def __init__(self, batch_size: int, workers: int, is_single: Callable[[T], bool]) -> None:
         super().__init__()
-        self._batch_size, self._workers, self._is_single = batch_size, workers, is_single
+        self._batch_size = batch_size
+        self._workers = workers
+        self._is_single = is_single
         self._held = 0
         """The number of jobs in running batches."""
         self._fitting = batch_size
@@ -45,7 +49,8 @@ class BatchScheduler(Scheduler[T]):
 
     def take(self, before: float = math.inf) -> Job[T]:
         """Start the oldest ready job, and any that can share its transaction and have an index below `before`."""
-        first, limit = self.ready[0][1], min(self._fitting, self._ceiling)
+        first = self.ready[0][1]
+        limit = min(self._fitting, self._ceiling)
         if limit == 1 or not self._may_join(first, before):
             return super().take()
 
@@ -71,7 +76,8 @@ class BatchScheduler(Scheduler[T]):
 
     def _keyed(self, limit: int, before: float) -> list[Job[T]]:
         """Remove one worker's share of the jobs from `ready`, and return them with those that wait only for them."""
-        ready, share = self.ready, math.ceil((len(self.ready) + self._held) / self._workers)
+        ready = self.ready
+        share = math.ceil((len(self.ready) + self._held) / self._workers)
         members: list[Job[T]] = []
         unblocked: list[tuple[int, Job[T]]] = []
         satisfied: dict[int, int] = {}
@@ -131,11 +137,13 @@ class BatchScheduler(Scheduler[T]):
         doubled = min(self._batch_size, max(2, 2 * batch.done))
         self._fitting = max(self._fitting, doubled) if batch.done == len(batch.members) else doubled
         if batch.had_conflict:
-            self._ceiling, self._calm = max(1, len(batch.members) // 4), 0
+            self._ceiling = max(1, len(batch.members) // 4)
+            self._calm = 0
         else:
             self._note_calm(batch.done)
 
     def _note_calm(self, events: int) -> None:
         self._calm += events
         if self._calm >= _CALM_EVENTS:
-            self._ceiling, self._calm = min(self._batch_size, 2 * self._ceiling), 0
+            self._ceiling = min(self._batch_size, 2 * self._ceiling)
+            self._calm = 0

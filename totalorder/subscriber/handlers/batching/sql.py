@@ -23,8 +23,10 @@ class Database:
     """What the batches of one call of `run` know about the database. Any thread may replace the catalog."""
 
     def __init__(self, clock: Callable[[], float], report: Callable[[str], None]) -> None:
-        self.clock, self.report = clock, report
-        self.catalog, self.expires_at = Catalog(), -math.inf
+        self.clock = clock
+        self.report = report
+        self.catalog = Catalog()
+        self.expires_at = -math.inf
 
 
 class SqlBoundary(Boundary, ABC):
@@ -34,13 +36,15 @@ class SqlBoundary(Boundary, ABC):
     """Whether a handler can use the driver's connection unnoticed."""
 
     def __init__(self, database: Database, dialect: str) -> None:
-        self._database, self._dialect = database, dialect
+        self._database = database
+        self._dialect = dialect
         self._catalog: Catalog | None = None
         self._statements: list[str] = []
         """Those of the current event, apart from the harmless ones."""
         self.harmless: set[str] = set()
         """The statements that need no check. An event that has only these needs no call of `cross`."""
-        self._is_own, self._subtransactions = False, 0
+        self._is_own = False
+        self._subtransactions = 0
         self._max_subtransactions = _MAX_SUBTRANSACTIONS if dialect == "postgresql" else math.inf
 
     def note_statement(self, statement: str) -> None:
@@ -57,7 +61,8 @@ class SqlBoundary(Boundary, ABC):
 
     async def cross(self) -> bool:
         """See Boundary."""
-        statements, self._statements = self._statements, []
+        statements = self._statements
+        self._statements = []
         if self._catalog is None:
             if (reason := self._state_left_by(statements, frozenset())) is not None:
                 return self._end(reason)  # the catalog is not needed

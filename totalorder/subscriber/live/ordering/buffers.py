@@ -30,7 +30,8 @@ class Buffers:
     """
 
     def __init__(self, max_buffered: int, *, limits_bytes: bool = True) -> None:
-        self.max_buffered, self._limits_bytes = max_buffered, limits_bytes
+        self.max_buffered = max_buffered
+        self._limits_bytes = limits_bytes
         self.record_bytes = 1
         """The mean size of the records that arrived last."""
         self.is_full = False
@@ -88,7 +89,8 @@ class Buffers:
 
     def take_reads(self) -> list[Read]:
         """Return the read effects since the last call."""
-        reads, self._reads = self._reads, []
+        reads = self._reads
+        self._reads = []
         return reads
 
     def read_only(self, starts: Iterable[tuple[Source, int]]) -> None:
@@ -156,7 +158,8 @@ class Buffers:
             sizes = (records.sizes + ROW_BYTES).cumsum()
             count = min(len(records), int(sizes.searchsorted(share)) + 1) if size > 0 else 0
             if count < len(records):
-                buffer.position, buffer.is_paused = records.offsets.item(count), False
+                buffer.position = records.offsets.item(count)
+                buffer.is_paused = False
                 self._reads.append(ReadEvents(source=source, offset=buffer.position))
             if count:
                 buffer.records.append(RecordBlock.joined([records[:count]]))
@@ -210,7 +213,9 @@ class Buffers:
             return
 
         kept = buffer.records.between(buffer.start, offset)
-        buffer.records, buffer.position, buffer.is_paused = RecordQueue(), offset, False
+        buffer.records = RecordQueue()
+        buffer.position = offset
+        buffer.is_paused = False
         for block in kept:
             buffer.records.append(block)
         self._reads.append(ReadEvents(source=source, offset=offset))

@@ -44,7 +44,8 @@ class StampedKeys:
     """
 
     def __init__(self, sources: Sequence[Source], latest: Callable[[Source, int, int], int | None]) -> None:
-        self._sources, self._latest = sources, latest
+        self._sources = sources
+        self._latest = latest
         self._known_to = self._taus = np.zeros(0, np.int64)
         """For each partition, the offset after its last event with a known τ, and that τ."""
         self._partitions = self._ranks = np.zeros(0, np.int64)
@@ -56,7 +57,8 @@ class StampedKeys:
         `number` is that of each event's partition in the slices, which are consecutive.
         """
         self._grow()
-        records, table = events.records, np.concatenate([each.table for each in slices], axis=1)
+        records = events.records
+        table = np.concatenate([each.table for each in slices], axis=1)
         located = np.empty(len(events), np.int64)
         slice_kernel.locate(table, len(self._sources), number, records.offsets, located)
 

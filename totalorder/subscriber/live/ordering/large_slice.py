@@ -85,7 +85,8 @@ class LargeSlice:
             return Part(rest, {}, [])
         limit_tau, limit_rank = min((last_taus[source], self._rank(source)) for source in unfinished)
 
-        ranges, taus = dict(rest), last_taus.copy()
+        ranges = dict(rest)
+        taus = last_taus.copy()
         for source, found in fetched.items():
             count = found.taus.searchsorted(limit_tau, side="right" if self._rank(source) <= limit_rank else "left")
             if count < len(found.taus):

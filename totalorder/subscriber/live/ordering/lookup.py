@@ -16,7 +16,9 @@ class SliceLookup:
     """It is valid until the queue restarts."""
 
     def __init__(self, queue: SliceQueue, buffers: Buffers) -> None:
-        self._slices, self._partitions, self._buffers = queue.slices, queue.partitions, buffers
+        self._slices = queue.slices
+        self._partitions = queue.partitions
+        self._buffers = buffers
         self._keys = StampedKeys(queue.partitions.sources, self._latest_timestamp)
         self._keyed_at = 0
         """The log offset of the slice in which `keys_of` last found an event."""
@@ -32,14 +34,17 @@ class SliceLookup:
 
     def keys_of(self, events: EventColumns) -> Ints:
         """Return the sort keys of the events that the stamps deliver next. See StampedKeys."""
-        partitions, offsets = self._partitions, events.records.offsets
+        partitions = self._partitions
+        offsets = events.records.offsets
         numbers = events.look_up(partitions.numbers)
-        number, offset = numbers.item(-1), offsets.item(-1)
+        number = numbers.item(-1)
+        offset = offsets.item(-1)
         if not partitions.passed[number] <= offset < partitions.ends[number]:
             is_queued = (partitions.passed[numbers] <= offsets) & (offsets < partitions.ends[numbers])
             if not len(queued := is_queued.nonzero()[0]):
                 return unknown_keys(len(events))
-            number, offset = numbers.item(queued[-1]), offsets.item(queued[-1])
+            number = numbers.item(queued[-1])
+            offset = offsets.item(queued[-1])
 
         slices = []
         for each in islice(self._slices, bisect_left(self._slices, self._keyed_at, key=attrgetter("offset")), None):

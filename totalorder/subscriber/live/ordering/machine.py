@@ -118,7 +118,8 @@ class LiveMachine:
 
         Returns None if the log has not been read that far, and 0 if the event precedes the part that was read.
         """
-        partitions, slices = self.queue.partitions, self.queue.slices
+        partitions = self.queue.partitions
+        slices = self.queue.slices
         number = partitions.numbers.get(source, 0)
         if partitions.first.item(number) < 0:
             return None
@@ -136,7 +137,8 @@ class LiveMachine:
 
     def log_records(self, records: RecordBlock) -> None:
         """Process the next records of the slice log."""
-        layout, values = self.queue.log.layout, records.values()
+        layout = self.queue.log.layout
+        values = records.values()
         if self._takeovers.has_takeover(values, 0 if layout is None else layout.heartbeat_ms):
             self._refetch_unsampled()
 
@@ -152,7 +154,8 @@ class LiveMachine:
 
     def records(self, source: Source, records: RecordBlock) -> None:
         """Process the next records of an event partition or of `CONTROL`."""
-        builder, slices = self.builder, self.queue.slices
+        builder = self.builder
+        slices = self.queue.slices
         is_awaited = source in builder.awaited
         is_needed_whole = is_awaited and builder.large is None and builder.may_order(slices[0])
         self.buffers.add(source, records, slices[0].ends[source] if is_needed_whole else 0)
@@ -224,10 +227,12 @@ class LiveMachine:
 
         Returns the events, their keys and the `g_bound` of each. They stay in the machine until `drop_run`.
         """
-        run, bound = self._ordered, self.queue.passed_g
+        run = self._ordered
+        bound = self.queue.passed_g
         max_events = run.count_reaching(budget.BATCH_BYTES, max_events)
         last_ms = run.time_ms(max_events - 1)
-        times, bounds = list[int](), list[int]()
+        times = list[int]()
+        bounds = list[int]()
         for queued in self.queue.slices:
             bound += queued.positions
             if times and (queued.time_ms > last_ms or bound > g_limit):
@@ -280,7 +285,8 @@ class LiveMachine:
         self._advance()
 
     def _advance(self) -> None:
-        floors, slices = self._floors, self.queue.slices
+        floors = self._floors
+        slices = self.queue.slices
         self.builder.stop_waiting()
         if self._has_new_floors:
             self._ordered, self._overdue = self._ordered.above(floors.of), self._overdue.above(floors.of)
@@ -317,7 +323,8 @@ class LiveMachine:
         self.frontier_ms = max(self.frontier_ms, queued.time_ms)
         if self._ordered.left and self._ordered.time_ms() <= queued.time_ms:
             self._ordered.drop(self._ordered.count_through(queued.time_ms))
-        self.builder.awaited, self.builder.large = {}, None
+        self.builder.awaited = {}
+        self.builder.large = None
         self._is_stale = True
 
     def _trim(self) -> None:

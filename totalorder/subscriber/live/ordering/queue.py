@@ -37,13 +37,15 @@ class SliceQueue:
 
     def __init__(self, domain: str, floors: Floors, on_pop: Callable[[QueuedSlice], None]) -> None:
         self._control = DomainTopics(domain=domain).control
-        self._floors, self._on_pop = floors, on_pop
+        self._floors = floors
+        self._on_pop = on_pop
         self.slices: deque[QueuedSlice] = deque()
         self.partitions = PartitionTable()
         self.landmarks: Mapping[Source, int] = {}
         self.landmarks_g = -1
         self.retiring: set[str] = set()
-        self.offsets, self.work = 0, 0.0
+        self.offsets = 0
+        self.work = 0.0
         self.knows_own = False
         self.restart()
 
@@ -100,7 +102,8 @@ class SliceQueue:
 
     def begin_domain(self) -> None:
         """Note that nothing has been stamped yet, and that the log is being read from its very first record."""
-        self.is_located, self.landmarks_g = True, 0
+        self.is_located = True
+        self.landmarks_g = 0
 
     def add(self, offsets: Sequence[int], values: Sequence[bytes | None]) -> None:
         """Process the next records of the slice log."""
@@ -116,21 +119,27 @@ class SliceQueue:
         It stops at a queued request, which could make their partitions the reader's own. It also stops once few have
         been merged, because adding the rest at once is then faster.
         """
-        layout, partitions, start, credit = self.log.layout, self.partitions, 0, _FEW_RECORDS - 1
-        numbers, is_own = self._numbers.data, partitions.is_own.data
+        layout = self.log.layout
+        partitions = self.partitions
+        start = 0
+        credit = _FEW_RECORDS - 1
+        numbers = self._numbers.data
+        is_own = partitions.is_own.data
         while start < len(records) and credit > 0 and self.log.layout is layout:
             if partitions.ends.item(CONTROL_NUMBER) > partitions.passed.item(CONTROL_NUMBER):
                 break
             merged, stop = merge_foreign(self.log, records, start, lambda place: is_own[numbers[place]])
             self.work += _MERGED_WORK * (stop - start)
             self._add([*merged, *records[stop : stop + 1]])
-            credit, start = credit + stop - start - len(merged) - 1, stop + 1
+            credit = credit + stop - start - len(merged) - 1
+            start = stop + 1
         return start
 
     def _add(self, records: Sequence[LogRecord]) -> None:
         if not records:
             return
-        has_stamped, layout = False, self.log.layout
+        has_stamped = False
+        layout = self.log.layout
         self.work += len(records)
         for pieces in self.log.add_all(records):
             if self.log.layout is not layout and self.log.layout is not None:
@@ -194,13 +203,15 @@ class SliceQueue:
 
     def _count_stamped(self) -> int:
         """Return the number of slices up to the last one that has a record below the landmarks."""
-        partitions, found = self.partitions, 0
+        partitions = self.partitions
+        found = 0
         unreached = int((np.minimum(partitions.landmarks, partitions.ends) - partitions.passed).clip(0).sum())
         for count, queued in enumerate(self.slices, 1):
             if not unreached:
                 break
             if below := queued.count_below(partitions.landmarks):
-                found, unreached = count, unreached - below
+                found = count
+                unreached = unreached - below
         return found
 
     def _drop_stamped(self, count: int) -> None:

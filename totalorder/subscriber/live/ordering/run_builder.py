@@ -36,7 +36,10 @@ class RunBuilder:
     def __init__(
         self, queue: SliceQueue, buffers: Buffers, floors: Floors, selection: Selection, *, orders: bool
     ) -> None:
-        self._queue, self._buffers, self._floors, self._selection = queue, buffers, floors, selection
+        self._queue = queue
+        self._buffers = buffers
+        self._floors = floors
+        self._selection = selection
         self._orders = orders
         self.late = LateRanges(buffers)
         self.restart()
@@ -78,10 +81,13 @@ class RunBuilder:
 
     def _complete_slices(self) -> list[QueuedSlice]:
         """Return the first slices whose records have all arrived and that need no special handling."""
-        slices, found, size = self._queue.slices, list[QueuedSlice](), 0
+        slices = self._queue.slices
+        found = list[QueuedSlice]()
+        size = 0
         if len(slices) == 1 or self.late.given_up or self.late.unfetched:
             return found
-        layout, max_events = slices[0].layout, min(_RUN, budget.BATCH_BYTES // self._buffers.record_bytes)
+        layout = slices[0].layout
+        max_events = min(_RUN, budget.BATCH_BYTES // self._buffers.record_bytes)
         for queued in slices:
             if size >= max_events or queued.layout is not layout or CONTROL in queued.ends:
                 break
@@ -93,11 +99,13 @@ class RunBuilder:
 
     def _order(self, slices: list[QueuedSlice]) -> Run | None:
         self.stop_waiting()
-        wanted, floors = self._unstamped_ranges(slices), self._floors.offsets
+        wanted = self._unstamped_ranges(slices)
+        floors = self._floors.offsets
         if may_order := self.may_order(slices[0]):
             omitted = self._omit_late(wanted)
         else:
-            wanted, omitted = {at: (max(begin, floors.get(at, 0)), end) for at, (begin, end) in wanted.items()}, {}
+            wanted = {at: (max(begin, floors.get(at, 0)), end) for at, (begin, end) in wanted.items()}
+            omitted = {}
         if (records := self._events_in(wanted, is_whole=may_order)) is None:
             return None
 
@@ -130,7 +138,9 @@ class RunBuilder:
 
     def _unstamped_ranges(self, slices: list[QueuedSlice]) -> dict[Source, tuple[int, int]]:
         """Return the whole range of each own partition, unless the stamps have passed all of it."""
-        begins, ends, floors = dict[Source, int](), dict[Source, int](), self._floors.offsets
+        begins = dict[Source, int]()
+        ends = dict[Source, int]()
+        floors = self._floors.offsets
         for earlier, later in zip(reversed(slices), slices, strict=True):
             begins.update(earlier.begins)
             ends.update(later.ends)
@@ -158,7 +168,8 @@ class RunBuilder:
 
     def _run_of(self, slices: list[QueuedSlice], wanted: Ranges, records: Blocks, taus: Mapping[Source, int]) -> Run:
         assert self._selection.selects is not None
-        run, floors = ordered_run(slices, records, self._selection.selects, taus), self._floors.offsets
+        run = ordered_run(slices, records, self._selection.selects, taus)
+        floors = self._floors.offsets
         return run.above(self._floors.of) if any(wanted[at][0] < floors.get(at, 0) for at in records) else run
 
     def _await(self, source: Source) -> None:
@@ -171,7 +182,8 @@ class RunBuilder:
         Ordering needs the whole ranges. Without `is_whole`, the only question is whether anything follows what the
         stamps have delivered, so that a slice that ends in aborted records does not wait for a stamp that never comes.
         """
-        buffers, found = self._buffers, dict[Source, tuple[RecordQueue, int, int]]()
+        buffers = self._buffers
+        found = dict[Source, tuple[RecordQueue, int, int]]()
         for source, (begin, end) in wanted.items():
             if (buffer := buffers.get(source)) is not None and buffer.start < begin:
                 buffers.trim(source, begin)

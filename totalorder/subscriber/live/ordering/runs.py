@@ -21,7 +21,8 @@ Row = tuple[tuple[Any, ...], Source, int, int, Key]
 """An event's fields from `topic` to `timestamp_ms`, its partition and offset, the crc32 of its value, and its key."""
 _ROWS = 8
 """How many rows are built at a time. The events after the first are usually taken as a block."""
-_NO_EVENTS, _NO_KEYS = EventColumns(EMPTY, EMPTY.offsets, (), EMPTY.offsets, ()), unknown_keys(0)
+_NO_EVENTS = EventColumns(EMPTY, EMPTY.offsets, (), EMPTY.offsets, ())
+_NO_KEYS = unknown_keys(0)
 
 
 class Run:
@@ -30,7 +31,9 @@ class Run:
     __slots__ = ("_events", "_keys", "_rows", "left")
 
     def __init__(self, events: EventColumns = _NO_EVENTS, keys: Ints = _NO_KEYS) -> None:
-        self._events, self._keys, self.left = events, keys, len(keys)
+        self._events = events
+        self._keys = keys
+        self.left = len(keys)
         self._rows: Iterator[Row] = iter(())
 
     def time_ms(self, index: int = 0) -> int:
@@ -65,7 +68,8 @@ class Run:
         if (row := next(self._rows, None)) is None:
             events, keys = self.peek(_ROWS)
             fields = zip(*events.fields(), strict=True)
-            offsets, crcs = events.records.offsets.tolist(), events.records.crcs.tolist()
+            offsets = events.records.offsets.tolist()
+            crcs = events.records.crcs.tolist()
             self._rows = zip(fields, events.each_source(), offsets, crcs, map(tuple, keys.tolist()), strict=True)
             row = next(self._rows)
         self.left -= 1
@@ -100,11 +104,13 @@ def ordered_run(
                 ranges[source].append((end, each.time_ms))
     records = RecordBlock.joined([block for source in ranges for block in blocks[source]])
     parts = [(rank, partition, sum(map(len, blocks[source])), ranges[source]) for rank, partition, source in ranked]
-    index, keys = np.empty(records.count, np.int64), np.empty((records.count, OFFSET + 1), np.int64)
+    index = np.empty(records.count, np.int64)
+    keys = np.empty((records.count, OFFSET + 1), np.int64)
     is_sorted = run_kernel.fill_keys(records.table.data, parts, index.data, keys.data)
     if least_taus:
         least = np.array([least_taus.get(source, UNKNOWN) for source in ranges])
-        keys[:, TAU], is_sorted = np.maximum(keys[:, TAU], least[index]), False
+        keys[:, TAU] = np.maximum(keys[:, TAU], least[index])
+        is_sorted = False
     events, is_selected = _columns(records, index, list(ranges), layout.topic_by, selects)
     if is_sorted and is_selected is None:
         return Run(events, keys)

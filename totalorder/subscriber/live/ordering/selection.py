@@ -25,7 +25,9 @@ class Selection:
     """
 
     def __init__(self, queue: SliceQueue, subscriber_id: str | None, reads: Callable[[str], bool]) -> None:
-        self._queue, self._id, self._reads_topic = queue, subscriber_id, reads
+        self._queue = queue
+        self._id = subscriber_id
+        self._reads_topic = reads
         self.selects: Callable[[str], bool] | None = None
         self.reads_control = self.reads_events = True
         self.is_applied = False

@@ -60,7 +60,10 @@ class PartitionTable:
 
     def forget_log(self) -> None:
         """Forget all that the slice log has shown."""
-        self.first[:], self.ends[:], self.passed[:], self.is_own[:] = -1, 0, 0, 0
+        self.first[:] = -1
+        self.ends[:] = 0
+        self.passed[:] = 0
+        self.is_own[:] = 0
 
 
 class QueuedSlice:
@@ -74,11 +77,15 @@ class QueuedSlice:
 
     def __init__(self, piece: Slice, numbers: Ints, partitions: PartitionTable) -> None:
         self._partitions = partitions
-        self.offset, self.time_ms, self.layout = piece.offset, piece.time_ms, piece.layout
+        self.offset = piece.offset
+        self.time_ms = piece.time_ms
+        self.layout = piece.layout
         self.table: Ints = piece.table.copy()
         requests = slice_kernel.renumber(self.table, numbers, CONTROL_NUMBER)
-        self.size, self.positions = piece.size, piece.size + requests
-        self.is_backlog, self.has_events = piece.is_backlog, piece.size > requests
+        self.size = piece.size
+        self.positions = piece.size + requests
+        self.is_backlog = piece.is_backlog
+        self.has_events = piece.size > requests
         self._ends: dict[Source, int] | None = None
 
     @property

@@ -27,5 +27,6 @@ class TakeoverWatch:
         for time_ms, is_standby in filter(None, map(sample_head, values)):
             if time_ms - self._time_ms > pause_ms or (self._is_standby and not is_standby):
                 found = True
-            self._time_ms, self._is_standby = time_ms, is_standby
+            self._time_ms = time_ms
+            self._is_standby = is_standby
         return found

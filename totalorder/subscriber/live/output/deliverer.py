@@ -58,9 +58,15 @@ class Deliverer:
         reach: int | None,
         has_positions: bool,
     ) -> None:
-        self.stamped, self._ready, self._options = stamped, stamped.ready, options
-        self._machine, self._feed, self._checkpoints = machine, feed, checkpoints
-        self._gate, self._state, self._confirm = gate, state, confirm
+        self.stamped = stamped
+        self._ready = stamped.ready
+        self._options = options
+        self._machine = machine
+        self._feed = feed
+        self._checkpoints = checkpoints
+        self._gate = gate
+        self._state = state
+        self._confirm = confirm
         self.ledger = ledger
         self.has_positions = has_positions
         self.positions = PositionIssuer(ledger)
@@ -82,7 +88,8 @@ class Deliverer:
 
     def take_newly_reached(self) -> Mapping[Source, int]:
         """See Observer.newly_delivered."""
-        found, self._newly_reached = self._newly_reached, {}
+        found = self._newly_reached
+        self._newly_reached = {}
         return found
 
     def is_overtaken(self, block: Deliveries) -> bool:
@@ -102,10 +109,12 @@ class Deliverer:
     def deliver_live(self) -> LiveEvent:
         """Deliver the machine's next event, which the gate must allow."""
         tag = self._gate.tag()
-        last_g, is_late = self._machine.queue.g_bound + self._checkpoints.leases, self._machine.is_next_late
+        last_g = self._machine.queue.g_bound + self._checkpoints.leases
+        is_late = self._machine.is_next_late
         fields, source, offset, crc, key = self._machine.take()
         if is_late:
-            sequence, key = self.ledger.deliver_late(source, offset), ()
+            sequence = self.ledger.deliver_late(source, offset)
+            key = ()
             tag = tag or ("redelivered" if self._machine.late.may_be_repeat(source, offset) else "out_of_order")
         else:
             sequence = self.ledger.deliver_live(source, offset, crc)
@@ -144,7 +153,8 @@ class Deliverer:
             self._finder.find()
         if (item := self.stamped.deliver_next()) is None:
             return None
-        sequence, is_overtaken = self.ledger.deliver_stamped(item, is_late=is_late), bool(self.ledger.unconfirmed)
+        sequence = self.ledger.deliver_stamped(item, is_late=is_late)
+        is_overtaken = bool(self.ledger.unconfirmed)
         where = self._issue_position(item) if isinstance(item, Event) else None
         if isinstance(item, Lost) and at is not None and not is_overtaken:
             self.positions.stamped(
@@ -160,7 +170,8 @@ class Deliverer:
             # The job saw less than the machine may have buffered, and that can change the order within a slice.
             self._feed.restart()
             if item.passed_over is not None:
-                self._gate.from_g, self.confirmation.unordered_through = item.g, sequence
+                self._gate.from_g = item.g
+                self.confirmation.unordered_through = sequence
         if self.ledger.pending or not self._ready:
             self._confirm()
         if isinstance(item, Event) and self._options.live:
@@ -180,7 +191,8 @@ class Deliverer:
         lost: list[Lost] = []
         is_single = max_events == 1  # columns cost more than one event
         pieces: list[LivePart | Event] = []
-        ready, room = self._ready, budget.BATCH_BYTES
+        ready = self._ready
+        room = budget.BATCH_BYTES
         while max_events > 0 and room > 0 and self.available:
             is_loss = ready.is_loss_next
             if is_loss and (pieces or (lost and not ready.skips_lost)):
@@ -231,9 +243,12 @@ class Deliverer:
 
     def _next_run(self, max_events: int, g_limit: int) -> _LiveRun:
         """Return the machine's next events, which stay in it."""
-        tag, leases, ledger = self._gate.tag(), self._checkpoints.leases, self.ledger
+        tag = self._gate.tag()
+        leases = self._checkpoints.leases
+        ledger = self.ledger
         events, keys, last_g = self._machine.next_run(max_events, g_limit - leases)
-        rows, last_g = ledger.unconfirmed.rows_of(events), last_g + leases
+        rows = ledger.unconfirmed.rows_of(events)
+        last_g = last_g + leases
         positions = self.positions.of_run(keys, last_g, rows["checksum"]) if self.has_positions else None
         part = LivePart(events, ledger.last_delivered + 1, len(events) if tag else 0, positions, self._ready.origin)
         return _LiveRun(part, keys, last_g, rows, tag)
@@ -268,7 +283,8 @@ class Deliverer:
 
     def _part_of(self, block: Deliveries, first: int) -> LivePart:
         """Return the next stamped events, whose keys have been found, with delivery numbers from `first`."""
-        g, keys = block.rows.g, self._finder.keys(block.first, len(block))
+        g = block.rows.g
+        keys = self._finder.keys(block.first, len(block))
         positions = StampedPositions(self.positions.last.key, g, keys, self._finder.are_ascending)
         redelivered = int(g.searchsorted(block.delivered_through, side="right"))
         origin = self._ready.origin

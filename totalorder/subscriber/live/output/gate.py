@@ -18,7 +18,9 @@ class Gate:
     """
 
     def __init__(self, machine: LiveMachine, feed: LiveFeed, ledger: Ledger, *, has_end: bool = False) -> None:
-        self._queue, self._feed, self._ledger = machine.queue, feed, ledger
+        self._queue = machine.queue
+        self._feed = feed
+        self._ledger = ledger
         self._has_end = has_end
         self.from_g = 0
         self.unnamed: MissingEvent | None = None

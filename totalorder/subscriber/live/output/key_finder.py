@@ -13,7 +13,8 @@ from totalorder.subscriber.live.ordering.slice_kernel import are_ascending
 
 _LOG_WAIT_S, _LOG_PAUSE_S = 2.0, 30.0
 """How long a stamped event waits for its slice, and how long none waits after that has failed."""
-_POLL_S, _MAX_POLLS = 0.05, 50
+_POLL_S = 0.05
+_MAX_POLLS = 50
 
 
 class KeyFinder:
@@ -22,7 +23,11 @@ class KeyFinder:
     def __init__(
         self, ready: ReadyQueue, machine: LiveMachine, feed: LiveFeed, clock: Callable[[], float], reach: int | None
     ) -> None:
-        self._ready, self._machine, self._feed, self._clock, self._reach = ready, machine, feed, clock, reach
+        self._ready = ready
+        self._machine = machine
+        self._feed = feed
+        self._clock = clock
+        self._reach = reach
         self.keyed, self._keys = range(0), unknown_keys(0)
         """The stamped session's delivery numbers of some ready events, and their sort keys."""
         self.are_ascending = False
@@ -52,7 +57,8 @@ class KeyFinder:
 
     def _read_through(self, source: Source, offset: int) -> None:
         """Read the log as far as a stamped event. Its record was written before the stamp, so this takes one fetch."""
-        deadline, idle = self._clock() + _LOG_WAIT_S, 0
+        deadline = self._clock() + _LOG_WAIT_S
+        idle = 0
         if not self._feed.is_open:
             self._feed.open({source: offset + 1}, self._reach)
         while self._feed.is_open and not self._machine.lookup.has_read(source, offset):

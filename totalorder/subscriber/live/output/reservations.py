@@ -8,7 +8,8 @@ _RESERVE_S = 2.0
 """A reservation should last about this long."""
 _WINDOW_S = 0.5
 """The shortest time over which the domain's rate is measured."""
-_MIN_POSITIONS, _MAX_GROWTH = 32, 8
+_MIN_POSITIONS = 32
+_MAX_GROWTH = 8
 
 
 class ReservationSpan:

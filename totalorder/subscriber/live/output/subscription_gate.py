@@ -42,8 +42,10 @@ class SubscriptionGate(Gate):
         clock: Callable[[], float],
     ) -> None:
         super().__init__(machine, feed, ledger)
-        self._stamped, self._checkpoints = stamped, checkpoints
-        self._confirm, self._clock = confirm, clock
+        self._stamped = stamped
+        self._checkpoints = checkpoints
+        self._confirm = confirm
+        self._clock = clock
         self._span = ReservationSpan(machine.queue, clock())
         self.is_draining = self.may_repeat = False
         self.suspended_until = self._active_until = -math.inf
@@ -51,7 +53,8 @@ class SubscriptionGate(Gate):
     @property
     def granted_g(self) -> int:
         """The g from which the topics of the latest grant apply. A predicted grant changes none."""
-        grant, early = self._stamped.subscription.grant, self._stamped.early
+        grant = self._stamped.subscription.grant
+        early = self._stamped.early
         if grant is None:
             return MAX_COUNT
         if early is not None and grant.generation <= early.prediction.generation:
@@ -59,7 +62,8 @@ class SubscriptionGate(Gate):
         return grant.g
 
     def _is_suspended(self) -> bool:
-        stamped, subscription = self._stamped, self._stamped.subscription
+        stamped = self._stamped
+        subscription = self._stamped.subscription
         if self._queue.landmarks_g < self.granted_g or (
             subscription.has_open_request and not subscription.is_predicted
         ):

@@ -78,8 +78,12 @@ class EarlyStart:
         history: GrantHistory,
         stored: StoreSync | None,
     ) -> None:
-        self._transport, self._options, self._stored = transport, options, stored
-        self._subscription, self._waiting, self._history = subscription, waiting, history
+        self._transport = transport
+        self._options = options
+        self._stored = stored
+        self._subscription = subscription
+        self._waiting = waiting
+        self._history = history
 
     # --- the request --------------------------------------------------------------------------------------------------
 
@@ -117,7 +121,8 @@ class EarlyStart:
 
     def request(self, base: Grant, saved_generation: int, ends: dict[int, int], tails: LogTails) -> Prediction:
         """Request the next free generation, and return the predicted grant."""
-        subscription, options = self._subscription, self._options
+        subscription = self._subscription
+        options = self._options
         answered = subscription.answered
         begin = max(base.offset, answered - _ANSWERED)
 
@@ -149,7 +154,8 @@ class EarlyStart:
         """Claim the store's row, and find what is done. `saved` must have been read after the request."""
         row = None if self._stored is None else self._stored.claim(prediction.generation, origin)
         if self._options.is_cursor:
-            row, done = self._options.start, self._done_at_cursor(choice, saved)
+            row = self._options.start
+            done = self._done_at_cursor(choice, saved)
         elif row is None:
             done = self.acknowledged(saved, origin)
         else:
@@ -192,7 +198,8 @@ class EarlyStart:
 
     def _done_at_cursor(self, choice: TopicFilter, saved: SavedPosition) -> Ahead:
         """Return `start` as progress. Reading resumes at the saved position, which must not skip an event after it."""
-        cursor, saved_g = self._options.start, saved.position.g
+        cursor = self._options.start
+        saved_g = saved.position.g
         origin = confirmed_of(cursor)
         if (found := self._unstamped(ahead_of(cursor, choice), origin, choice)) is None:
             raise NeedsJob(f"the stamps so far do not confirm its cursor, {cursor}")

@@ -113,7 +113,8 @@ def follow(
     if link is None or group.name != link.name:
         return GroupStart(link) if chosen is None else _move(group, chosen, GroupStart(link).handled)
 
-    advances, reached = group.advances(topics, saved), finished(saved)
+    advances = group.advances(topics, saved)
+    reached = finished(saved)
     if link.row and is_restored(link.row, bool(advances)):
         if advances:
             raise StateError(

@@ -34,7 +34,10 @@ class StartPoints:
     """The searches of one start. `history` must receive the responses that arrive during them."""
 
     def __init__(self, transport: Transport, options: Options, waiting: RequestDeadline, history: GrantHistory) -> None:
-        self._transport, self._options, self._waiting, self._history = transport, options, waiting, history
+        self._transport = transport
+        self._options = options
+        self._waiting = waiting
+        self._history = history
 
     def with_new_topics(
         self, saved: AcknowledgedProgress, grant: Grant, choice: TopicFilter, stored_g: int
@@ -98,7 +101,8 @@ class StartPoints:
             self._waiting.restart()
 
     def _locator(self, choice: TopicFilter, grant: Grant) -> StartLocator:
-        domain, partitions = self._options.domain, grant.stamps_partitions
+        domain = self._options.domain
+        partitions = grant.stamps_partitions
         return StartLocator(self._transport, domain, choice, partitions, self._waiting.meanwhile)
 
     def progress_at(
@@ -161,13 +165,18 @@ class StartPoints:
         from the grant in growing steps, so its cost follows the events' age and not the domain's.
         """
         choice = TopicFilter(tuple(sorted({source.topic for source in events})))
-        g, starts, back, is_whole = grant.g, dict[Source, int](), 1, not events
+        g = grant.g
+        starts = dict[Source, int]()
+        back = 1
+        is_whole = not events
         while not is_whole:
-            locator, is_whole = self._locator(choice, grant), back >= grant.batch
+            locator = self._locator(choice, grant)
+            is_whole = back >= grant.batch
             try:
                 marks = locator.marks_after(max(0, grant.batch - back))
             except EventsLost:
-                marks, is_whole = locator.earliest(self._history.answers, None).marks, True
+                marks = locator.earliest(self._history.answers, None).marks
+                is_whole = True
 
             batches = locator.log.walk(marks, choice, partitions=locator.partitions, after=0, through_batch=grant.batch)
             g, starts = _first_stamps(batches, events, grant)
@@ -182,7 +191,8 @@ def _first_stamps(
     batches: Iterable[CompleteBatch], events: Mapping[Source, int], grant: Grant
 ) -> tuple[int, dict[Source, int]]:
     """See StartPoints.first_g."""
-    g, starts = grant.g, dict[Source, int]()
+    g = grant.g
+    starts = dict[Source, int]()
     for batch in batches:
         rows = batch.rows
         for number, at in groups(rows.source) if len(rows) else ():
