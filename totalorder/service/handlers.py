@@ -17,6 +17,7 @@ from totalorder.subscriber.event import Event
 
 MAX_RESULT_BYTES = 65_535
 MAX_REASON_CHARS = 1_000
+_BUILT_IN = (dict, str)
 _MALFORMED = "MalformedPayload"
 
 
@@ -105,7 +106,7 @@ def source_version(handlers: Iterable[Handler]) -> str:
 
 def to_json(value: object) -> bytes:
     """Encode a payload or a result. Raises ValueError."""
-    if "msgspec" in sys.modules and _is_struct(type(value)):
+    if type(value) not in _BUILT_IN and _is_struct(type(value)):
         encoded: bytes = sys.modules["msgspec"].json.encode(value)
         return encoded
     return pydantic_core.to_json(value, by_alias=True)

@@ -6,7 +6,8 @@ the outputs so far. It shows whether two replicas mean the same output by a numb
 """
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from totalorder.errors import EventRejected
@@ -51,13 +52,13 @@ def encode_output(topic: str, key: bytes | None, value: bytes | None, headers: H
     return _SIZES.pack(len(topic), key_size, value_size, len(encoded)) + content
 
 
-def timed(output: bytes, cause_ms: int) -> bytes:
-    """Return an output as a row holds it."""
-    return _TIME.pack(cause_ms) + output
+def records_of(outputs: Sequence[bytes], causes_ms: Sequence[int]) -> bytes:
+    """Return the content of a row."""
+    return b"".join(chain.from_iterable(zip(map(_TIME.pack, causes_ms), outputs, strict=True)))
 
 
-def outputs_in(records: bytes) -> Iterator[Output]:
-    """Yield the outputs of a row."""
+def outputs_in(records: bytes) -> Iterator[tuple[int, str, bytes | None, bytes | None, Headers]]:
+    """Yield the fields of each Output of a row. A named tuple would double the time."""
     end = 0
     while end < len(records):
         cause_ms, topic_size, key_size, value_size, headers_size = _HEAD.unpack_from(records, end)
@@ -66,7 +67,7 @@ def outputs_in(records: bytes) -> Iterator[Output]:
         value_at = key_at + key_size if key_size > 0 else key_at
         headers_at = value_at + value_size if value_size > 0 else value_at
         end = headers_at + headers_size
-        yield Output(
+        yield (
             cause_ms,
             records[topic_at:key_at].decode(),
             None if key_size < 0 else records[key_at:value_at],
@@ -83,27 +84,42 @@ class Outbox:
         self._table = table
         self._counters = counters.values
         self._rows: list[Stored] = []
-        self._records = bytearray()
-        """Those of the last row."""
+
+        self._outputs: list[bytes] = []
+        self._causes_ms: list[int] = []
+        self._bytes = 0
+        """These three describe the row that is being filled."""
 
     def add(self, output: bytes, cause_ms: int) -> None:
-        """Give an output the next number."""
-        counters = self._counters
-        if not counters[LAST_OUTPUT]:
-            counters[FIRST_OUTPUT_MS] = cause_ms
-        counters[LAST_OUTPUT] += 1
-        if not self._rows or len(self._records) >= _ROW_BYTES:
-            self._records = bytearray()
-            first = {"first_number": counters[LAST_OUTPUT], "checksum": counters[OUTPUT_CHECKSUM]}
-            self._rows.append({**first, "records": self._records})
+        """Add an output after the earlier ones."""
+        self._outputs.append(output)
+        self._causes_ms.append(cause_ms)
+        self._bytes += len(output)
+        if self._bytes >= _ROW_BYTES:
+            self._end_row()
             self._workspace.must_commit |= len(self._rows) >= _MAX_ROWS
 
-        self._rows[-1]["last_number"] = counters[LAST_OUTPUT]
-        self._records += timed(output, cause_ms)
-        counters[OUTPUT_CHECKSUM] = (counters[OUTPUT_CHECKSUM] + cause_ms) & CHECKSUM_MASK
+    def _end_row(self) -> None:
+        counters = self._counters
+        if not counters[LAST_OUTPUT]:
+            counters[FIRST_OUTPUT_MS] = self._causes_ms[0]
+        row = {
+            "first_number": counters[LAST_OUTPUT] + 1,
+            "last_number": counters[LAST_OUTPUT] + len(self._outputs),
+            "checksum": counters[OUTPUT_CHECKSUM],
+            "records": records_of(self._outputs, self._causes_ms),
+        }
+        self._rows.append(row)
+
+        counters[LAST_OUTPUT] += len(self._outputs)
+        counters[OUTPUT_CHECKSUM] = (counters[OUTPUT_CHECKSUM] + sum(self._causes_ms)) & CHECKSUM_MASK
+        self._outputs.clear()
+        self._causes_ms.clear()
+        self._bytes = 0
 
     def write(self) -> None:
-        """Write the outputs."""
-        rows = [row | {"records": bytes(row["records"])} for row in self._rows]
-        if rows:
-            statements.write(self._workspace.connection, self._table, "insert", (), rows, in_order=True)
+        """Write the outputs, and count them."""
+        if self._outputs:
+            self._end_row()
+        if self._rows:
+            statements.write(self._workspace.connection, self._table, "insert", (), self._rows, in_order=True)

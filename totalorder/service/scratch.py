@@ -11,7 +11,7 @@ from sqlalchemy import Select, create_engine
 from sqlalchemy.exc import SAWarning
 
 from totalorder.kafka.topic_names import check_topic_name
-from totalorder.service.outbox import Output, outputs_in, timed
+from totalorder.service.outbox import Output, outputs_in, records_of
 from totalorder.service.rows.catalog import Rules
 from totalorder.service.rows.queries import Query
 from totalorder.service.rows.tables import Stored, Table
@@ -42,7 +42,7 @@ class ScratchState(State):
     def outputs(self) -> list[Output]:
         """The published events. Each has `topic`, `key`, `value` and `headers`, as Kafka would get them."""
         encoded = [effect for effect in self._effects if isinstance(effect, bytes)]
-        return [output for each in encoded for output in outputs_in(timed(each, self._run.time_ms()))]
+        return list(map(Output._make, outputs_in(records_of(encoded, [self._run.time_ms()] * len(encoded)))))
 
 
 def _shown(timer: str) -> tuple[str, Any]:

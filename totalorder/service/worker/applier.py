@@ -213,11 +213,11 @@ class Applier:
             self._answer(batch.answered)
 
         if (journal := source.journal) is not None:
-            numbers = list(sequences_of(applied)) if batch.rejections else []
+            numbers = _numbers_of(applied)
             for index, rejection in batch.rejections.items():
                 journal.note_rejected(numbers[index], rejection.kind)
             if batch.sums:
-                journal.note_digests(sequences_of(applied), batch.sums[1:], before=batch.sums[0])
+                journal.note_digests(numbers, batch.sums[1:], before=batch.sums[0])
             journal.handled = applied.sequence
         source.note_finished(applied.sequence)
 
@@ -275,6 +275,12 @@ class Applier:
         resting: Any = self._host.rest(wait_s)
         run_blocking(resting)
         return not self._subscriber.stopped
+
+
+def _numbers_of(events: EventBatch[Event]) -> Sequence[int]:
+    """Return the delivery numbers. They are consecutive unless a filter has dropped some."""
+    numbers = range(next(sequences_of(events)), events.sequence + 1)
+    return numbers if len(numbers) == len(events) else list(sequences_of(events))
 
 
 class CommitUnknown(Exception):

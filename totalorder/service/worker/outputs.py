@@ -9,6 +9,7 @@ import random
 import time
 from contextlib import closing, suppress
 from itertools import accumulate
+from operator import itemgetter
 from typing import Any
 
 from sqlalchemy import Connection, func, select
@@ -35,6 +36,7 @@ _MAX_ROWS, _MAX_BYTES = 1_000, 2 << 20
 """A Kafka transaction takes no further row beyond these."""
 _TRANSACTION_MS = 15_000
 """If all replicas die, an open transaction blocks the outputs' consumers for this long."""
+_CAUSE_MS = itemgetter(0)
 
 
 class OutboxFull(Error):
@@ -186,14 +188,14 @@ class OutputPublisher(Chore):
             why = f"this replica no longer has the next output. It has those after {self._trimmed}"
             raise self._cannot_continue(saved, why)
 
-        outputs = [output for row in rows for output in outputs_in(bytes(row.records))]
+        outputs = list(outputs_in(b"".join(row.records for row in rows)))
         skipped = saved.number + 1 - rows[0].first_number
-        checksum = (rows[0].checksum + sum(output.cause_ms for output in outputs[:skipped])) & CHECKSUM_MASK
+        checksum = (rows[0].checksum + sum(map(_CAUSE_MS, outputs[:skipped]))) & CHECKSUM_MASK
         if saved.checksum not in (None, checksum):
             raise self._cannot_continue(saved, "those outputs came from other events than this replica's")
 
         outputs = outputs[skipped:]
-        checksum = (checksum + sum(output.cause_ms for output in outputs)) & CHECKSUM_MASK
+        checksum = (checksum + sum(map(_CAUSE_MS, outputs))) & CHECKSUM_MASK
         return outputs, Progress(numbers[-1], checksum, self._first_ms, self._settings.id)
 
     def _rows_after(self, connection: Connection, number: int) -> list[Any]:
