@@ -301,7 +301,7 @@ def tables(data: Mapping[str, Any]) -> list[Table]:
             ],
         ),
         Table(
-            title=f"Modelled throughput on {CORES} cores. Every shard pays for every event: "
+            title=f"Upper bound on {CORES} cores. Every shard pays for every event: "
             f"{model['engine_us']['intake']:.3f} µs in Python and {model['java_us']:.2f} µs in the JVM",
             columns=("", "shards", "reading cores", "events/s"),
             rows=[
