@@ -352,7 +352,7 @@ def event_texts(
     texts = []
     prefix = prefix * pow(_BASE, count, _PRIME)
     for key, topic, span, checksum in events:
-        count = count + 1
+        count += 1
         prefix = prefix * _BASE % _PRIME
         window = min(max(count, span), UNBOUNDED), count, (checksum - prefix) % _PRIME
         texts.append(form % (*key, topic, key[3], key[4], *window))

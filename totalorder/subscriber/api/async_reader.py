@@ -59,7 +59,8 @@ class AsyncReader(AsyncStream[Reader[Handed], Handed]):
         with suppress(Error):  # without a position of their own, the events are repeated from the earlier one
             last = returned.position
             before = self._returned
-            stamped, live = confirmed_of(last), last if isinstance(last, LivePosition) else before.live_frontier
+            stamped = confirmed_of(last)
+            live = last if isinstance(last, LivePosition) else before.live_frontier
             self._returned = _Reached(max(before.position, stamped), max(before.frontier, stamped), live)
 
     @property

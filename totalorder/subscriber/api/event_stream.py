@@ -51,7 +51,8 @@ class EventStream(ABC, Generic[Handed]):
         self._callbacks = {Granted: options.on_granted, Changed: options.on_change, Stalled: options.on_stalled}
         with self._guard.reporting_defects():
             self._source = self._new_source(options)
-        self._guard.explain, self._guard.before_call = self._source.explain, self._source.close_cursor
+        self._guard.explain = self._source.explain
+        self._guard.before_call = self._source.close_cursor
 
     @abstractmethod
     def _new_source(self, options: Options) -> StreamSource:

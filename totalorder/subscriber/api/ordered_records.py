@@ -92,7 +92,8 @@ def _lost_events(value: bytes | None) -> tuple[str | None, str]:
     """Return the lost events' topic, if it is known, and their description. An unreadable marker is a loss too."""
     try:
         facts = parse_json(value or b"", _MAX_MARKER_BYTES)
-        topic, site = text(facts["topic"]), "" if facts["site"] is None else f" at site {text(facts['site'])!r}"
+        topic = text(facts["topic"])
+        site = "" if facts["site"] is None else f" at site {text(facts['site'])!r}"
         partition, first, last = (number(facts[name]) for name in ("partition", "first_offset", "last_offset"))
         if facts["kind"] == "events":
             return topic, f"offsets {first} to {last} of {topic}[{partition}]{site}"

@@ -49,7 +49,7 @@ class Selection:
         if passes:
             self.returned = event.sequence
         else:
-            self.dropped = self.dropped + 1
+            self.dropped += 1
             self.last_dropped = event
         return passes
 

@@ -282,7 +282,8 @@ class Subscriber(Hostable[Handed]):
         return True
 
     def _new_source(self, options: Options) -> SubscriptionSource:
-        self._id, self._store = options.id, options.positions
+        self._id = options.id
+        self._store = options.positions
         source: SubscriptionSource
         if options.federation is None:
             kind = DomainSubscriptionSource if options.export is None else OrderedTopicSource

@@ -56,8 +56,12 @@ class AckTracker:
 
     def begin(self, position: AcknowledgedProgress) -> None:
         """Resume from a saved position."""
-        self.generation, self.switched_g, self.g = position.generation, position.switched_g, position.g
-        self.topics, self.clock, self.sources = position.topics, dict(position.clock), dict(position.sources)
+        self.generation = position.generation
+        self.switched_g = position.switched_g
+        self.g = position.g
+        self.topics = position.topics
+        self.clock = dict(position.clock)
+        self.sources = dict(position.sources)
         self.scope = self._sets.scope
 
     def count_on(self, delivered: int) -> None:
@@ -208,7 +212,8 @@ class AckTracker:
 
     def _pass(self, switch: TopicSetChange) -> None:
         self.passed.popleft()
-        self.generation, self.switched_g = switch.answer.generation, switch.g
+        self.generation = switch.answer.generation
+        self.switched_g = switch.g
         self.g = max(self.g, switch.g)
         self.topics = granted(switch.topics, switch.scope)
         self.scope = switch.scope

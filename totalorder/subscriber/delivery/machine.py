@@ -323,7 +323,8 @@ class DeliveryMachine:
     def _succeed(self, former: "DeliveryMachine", delivered: int) -> None:
         """Inherit the previous machine's state and continue numbering after `delivered` deliveries."""
         self._acked.count_on(delivered)
-        self._stamps.repeated_before, self._events.repeated = former._stamps.repeated, former._events.repeated
+        self._stamps.repeated_before = former._stamps.repeated
+        self._events.repeated = former._events.repeated
         for answer in former._of_topics:
             self._effects += self.answer(answer)
         self._life.process(Input.GRANT)

@@ -53,7 +53,8 @@ class StampsPartition:
 
     def read_again(self, mark: StampsMark) -> None:
         """Resume reading at `mark` after a stop. The batches in between were not needed."""
-        self.reading, self.next_offset = True, mark.offset
+        self.reading = True
+        self.next_offset = mark.offset
         self.complete_batch = self._skipped = mark.batch
         self._chain.resume_after(mark.batch, mark.digest)
         self._marks.append(BatchMark(offset=mark.offset, batch=mark.batch, digest=mark.digest, released=True))
@@ -94,7 +95,8 @@ class StampsPartition:
     def complete(self, batch: StampedBatch) -> None:
         """Advance the frontier after all rows of a released batch are taken."""
         assert batch.batch > self.complete_batch, f"{self.name} completes batch {batch.batch} after a later one"
-        self.complete_g, self.complete_batch = batch.g, batch.batch
+        self.complete_g = batch.g
+        self.complete_batch = batch.batch
         self.frontier |= batch.next_offsets
 
     def after_split(self, number: int) -> StampsMark:

@@ -175,7 +175,8 @@ class Stamps:
         self._former[before], self.parts, sets.stamps_partitions = self.parts, {}, partitions
         for number, parent in parents.items():
             self.begin(number, marks[number])
-            self.parts[number].complete_g, self.parts[number].frontier = parent.complete_g, dict(parent.frontier)
+            self.parts[number].complete_g = parent.complete_g
+            self.parts[number].frontier = dict(parent.frontier)
         for switch in sets.switches:
             self.join(switch)
         self.set_changed()

@@ -101,7 +101,8 @@ class TopicSets:
         switch = replace(switch, exact=exact, scope=self._scope(pattern, answer.g))
         if not switch.exact and former and self.min_subscriptions > 1:
             raise self._unordered(answer.id, "some of its grants are missing", switch.g)
-        self.generation, self.chain_g = answer.generation, answer.g
+        self.generation = answer.generation
+        self.chain_g = answer.g
         self.switches.append(switch)
         self._name(switch.topics)
         joined = switch.topics.keys() - former.keys()

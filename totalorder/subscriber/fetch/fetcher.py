@@ -119,7 +119,8 @@ class DomainFetcher:
         self._fed = fed
         self._reads = reads
         self._names = DomainTopics(domain=domain)
-        self._own, self._cuts = self._names.own(), Partition(self._names.cuts, 0)
+        self._own = self._names.own()
+        self._cuts = Partition(self._names.cuts, 0)
         self._assemblers: dict[int, StampsAssembler] = {}
         self._moved: set[Partition] = set()
         """Partitions that were repositioned since the last poll. Their remaining records from it are stale."""

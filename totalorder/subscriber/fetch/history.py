@@ -139,8 +139,10 @@ class HistoryCheck:
         with suppress(EventsLost, SettingsError):  # a client that is not live needs no permission to read slices
             if not self._transport.partitions(at.topic):
                 return None
-            first, end = self._transport.beginning_offsets([at])[at], self._transport.end_offsets([at])[at]
-            log, key = SliceLog(), find_key(read, first, end, lambda key: key.time_ms < time_ms)
+            first = self._transport.beginning_offsets([at])[at]
+            end = self._transport.end_offsets([at])[at]
+            log = SliceLog()
+            key = find_key(read, first, end, lambda key: key.time_ms < time_ms)
             for begin in range(end if key is None else key.at, end, KEY_EVERY):
                 for offset, value in read(begin, min(end, begin + KEY_EVERY)):
                     if (piece := log.add(offset, value)) is not None and piece.time_ms >= time_ms:

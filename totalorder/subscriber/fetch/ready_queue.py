@@ -151,11 +151,11 @@ class ReadyQueue:
                 if self._blocks(item):
                     break
                 found = max(found, item.g)
-                max_events = max_events - 1
+                max_events -= 1
             else:
                 g = item.rows.g[start : start + max_events]
                 found = max(found, g.item(-1))
-                max_events = max_events - len(g)
+                max_events -= len(g)
             start = 0
         return found
 

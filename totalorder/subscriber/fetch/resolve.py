@@ -156,7 +156,7 @@ class PositionResolver:
                 source = whole.sources[number]
                 record = RecordRef(topic_ref(source.topic_id), source.partition, offset)
                 checksum = fold(checksum, *record, crc)
-                left = left - 1
+                left -= 1
                 is_event = position.kind == "e" and record == position.record
                 if is_event or not left:
                     if left or checksum != position.window.checksum or is_event != (position.kind == "e"):

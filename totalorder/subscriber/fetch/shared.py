@@ -121,8 +121,8 @@ class FetchedEvents:
             records = self._pop(run)
             if run.start > offset:
                 blocks.append(records)
-                count = count + len(records)
-                room = room - len(records.data)
+                count += len(records)
+                room -= len(records.data)
         if not run.chunks:
             run.start = run.end
         run.is_used |= bool(blocks)

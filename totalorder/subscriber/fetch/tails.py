@@ -62,7 +62,8 @@ class LogTails:
                 raise unread_yet(at.topic, timeout_s, "outage_timeout_s")
 
         try:
-            first, end = self._transport.beginning_offsets([at])[at], self._transport.end_offsets([at])[at]
+            first = self._transport.beginning_offsets([at])[at]
+            end = self._transport.end_offsets([at])[at]
             return read_range(self._transport, at, max(first, end + begin if begin < 0 else begin), end, polled)
         except Error as error:
             if isinstance(error, EventsLost) or is_denied(error):

@@ -29,8 +29,10 @@ from totalorder.subscriber.group.offsets import (
 from totalorder.subscriber.options import Options
 
 _LOG = logging.getLogger("totalorder.subscriber")
-COMMIT_S, WATCH_S = 5.0, 1.0
-"""The intervals between commits, and between checks for members."""
+COMMIT_S = 5.0
+"""The interval between commits."""
+WATCH_S = 1.0
+"""The interval between checks for members."""
 _REQUEST_S = 5.0
 _CLOSE_S = 10.0
 _WARN_S = 60.0

@@ -23,8 +23,10 @@ _WINDOW_FILTERED = 500_000
 _MAX_BATCH = 1_000
 _STORE_S = 0.1
 """How often a store's position replaces the marks."""
-_BLOCKED_S, _WARN_S = 1.0, 30.0
-"""An event is reported when it has held a full window this long. Warnings are at least this far apart."""
+_BLOCKED_S = 1.0
+"""An event is reported when it has held a full window this long."""
+_WARN_S = 30.0
+"""Warnings are at least this far apart."""
 
 
 class Feeder:
@@ -140,7 +142,8 @@ class Feeder:
         if not events:
             self.is_exhausted = (source.finished or source.is_stopped) and not (source.news or self._deferred)
             return []
-        self.pending, self._filtered = events[-1], source.filtered
+        self.pending = events[-1]
+        self._filtered = source.filtered
         return events
 
     def _take(self, room: int, *, is_empty: bool) -> EventBatch[Any] | None:
@@ -185,7 +188,8 @@ class Feeder:
             wait_s = self._delay_after(failure, retry, "the position was not stored")
         else:
             del self._unsaved[: self._saving]
-            self._saving, self._retries = 0, Retries(self._host.store)
+            self._saving = 0
+            self._retries = Retries(self._host.store)
             wait_s = _STORE_S
         self._save_at = self._source.clock() + wait_s
 

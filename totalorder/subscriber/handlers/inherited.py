@@ -64,7 +64,9 @@ class MarkedEventFilter:
 
     def _passes(self, event: Event | Lost) -> bool:
         if self._unseen:
-            name, self._through, self._compared = name_of(event), event.sequence, self._compared + 1
+            name = name_of(event)
+            self._through = event.sequence
+            self._compared += 1
             found = self._unseen & {DONE + name, PARKING + name}
             self._unseen -= found
             self._seen += ((event.sequence, mark) for mark in found)

@@ -20,7 +20,8 @@ class SequentialLoop:
     """One call of `run`."""
 
     def __init__(self, host: Host, handler: Callable[..., object], plan: FailurePolicy) -> None:
-        self._host, self._attempts = host, Attempts(host, handler, plan, self)
+        self._host = host
+        self._attempts = Attempts(host, handler, plan, self)
         self._handler = handler
         self._advance = host.advancer()
         self._current: Item | None = None
@@ -45,7 +46,7 @@ class SequentialLoop:
         while (wait_s := await self._attempts.attempt(event, attempt, failed=failed)) is not None:
             if not await host.rest(wait_s):
                 return False
-            attempt = attempt + 1
+            attempt += 1
             failed = None
 
         if host.store is None:

@@ -279,7 +279,7 @@ class Tasks(Workers):
     def _recruit(self) -> None:
         while self._free and self._waking < len(self.scheduler.ready) and self._may_start():
             worker = self._free.pop()
-            self._waking = self._waking + 1
+            self._waking += 1
             # Not create_task: an eager task factory would run handlers in the middle of this call.
             self._tasks[worker] = asyncio.Task(self._work(worker), context=self._context.copy())
 

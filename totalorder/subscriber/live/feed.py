@@ -142,7 +142,8 @@ class LiveFeed:
         if self._log is not None:
             self._transport.stop(self._log)
         self.schedule.end_rest(self._clock())
-        self._log, self.restarts = None, self.restarts + 1
+        self._log = None
+        self.restarts += 1
         self._machine.restart()
         self._apply_reads()
 

@@ -15,8 +15,10 @@ _SHARE_S = 10.0
 """The period of `share`."""
 _BEHIND_S = 1.0
 """Delivery is late if its next slice is this much older than the newest, or if stamps come first."""
-_WARN_S, _QUIET_S = 5.0, 60.0
-"""How long it must be late for a warning. None follows another for `_QUIET_S`, which a first backlog may take too."""
+_WARN_S = 5.0
+"""How long it must be late for a warning."""
+_QUIET_S = 60.0
+"""No warning follows another for this long, which a first backlog may take too."""
 _SLOW = (
     "more events are waiting than this process has been able to take. If no outage or failing event explains that, "
     "give it more CPU time. A Subscriber can also use poll_batch or run(concurrency=)"

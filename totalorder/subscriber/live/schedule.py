@@ -6,8 +6,10 @@ from totalorder.subscriber.live.ordering.machine import LiveMachine
 
 CONFIRM_S = 0.25
 """The usual interval. Reading the stamps less often saves requests."""
-QUIET_CONFIRM_S, IDLE_CONFIRM_S = 0.5, 2.0
-"""The intervals while the reader rests between its events, and while it expects nothing from the stamps."""
+QUIET_CONFIRM_S = 0.5
+"""The interval while the reader rests between its events."""
+IDLE_CONFIRM_S = 2.0
+"""The interval while it expects nothing from the stamps."""
 _OVERDUE_S = 0.1
 """How long that is put off while events are ready for the application."""
 _CATCH_UP_S = 2.0
@@ -17,8 +19,10 @@ _BEHIND_S, _MIN_SPEED = 0.1, 2
 _ACTIVE_S = 10.0
 _ACTIVE_REST_S, _IDLE_REST_S = 0.5, 1.0
 """The longest rest within `_ACTIVE_S` of a record, when reservations must stay ahead of the log, and afterwards."""
-_BUSY_GAP_S, _MAX_GAP_S = 0.02, 0.1
-"""A reader whose records come closer together than the first would save nothing. Longer gaps count as the second."""
+_BUSY_GAP_S = 0.02
+"""A reader whose records come closer together than this would save nothing."""
+_MAX_GAP_S = 0.1
+"""Longer gaps count as this."""
 _FREQUENT_GAP_S = 0.08
 _MAX_WORK = 30
 """The most work that a rest should leave, because the next event may have to wait for it. See SliceQueue.work."""
@@ -36,7 +40,8 @@ class StampSchedule:
 
     def note_read(self, now: float, interval_s: float = CONFIRM_S) -> None:
         """Start the next interval."""
-        self._read_at, self._frontier_ms = now, self._machine.frontier_ms
+        self._read_at = now
+        self._frontier_ms = self._machine.frontier_ms
         self.due_at = now + interval_s
         self._interval_s = interval_s
 
@@ -78,8 +83,10 @@ class LogSchedule:
         self._affordable_s = math.inf
         """How long the domain takes to write `_MAX_WORK`."""
         self._has_read = False
-        self._record_at, self._gap_s = now, _MAX_GAP_S
-        """When records of the reader's own last arrived, and the mean time between such arrivals."""
+        self._record_at = now
+        """When records of the reader's own last arrived."""
+        self._gap_s = _MAX_GAP_S
+        """The mean time between such arrivals."""
 
     @property
     def is_resting(self) -> bool:

@@ -347,7 +347,8 @@ class LiveSession(Observer, ABC, Generic[S]):
         now = self._clock()
         g = self.stamped.frontier_g
         if self.stamped.ready or g != self._frontier_g or not self.stamped.machine.waiting_stamps:
-            self._frontier_g, self._stalled_at = g, now + _STALLED_S
+            self._frontier_g = g
+            self._stalled_at = now + _STALLED_S
         backlog = len(self.stamped.ready) + self.stamped.machine.waiting_stamps - self.ledger.pending
         few = min(self._options.max_buffered, 1 + budget.BATCH_BYTES // self.machine.buffers.record_bytes // 2)
         self._state.weigh(backlog if self._late_limit is None and now < self._stalled_at else 0, few)

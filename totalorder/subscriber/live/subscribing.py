@@ -144,7 +144,8 @@ class LiveSubscription(LiveSession[Session]):
         if self._topics is not None:
             self._live_feed.restart()
         choice = TopicFilter(pattern=topics) if isinstance(topics, str) else TopicFilter(topics)
-        self._topics, self._deliverer.positions.scope = topics, scope_of(choice.topics, choice.pattern)
+        self._topics = topics
+        self._deliverer.positions.scope = scope_of(choice.topics, choice.pattern)
         self.machine.select(choice.topics.__contains__ if choice.pattern is None else choice.selects)
 
     def _open(self) -> None:

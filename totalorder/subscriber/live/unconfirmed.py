@@ -53,8 +53,10 @@ class Unconfirmed:
         self._sequences: deque[list[int]] = deque()
         """The first and the next delivery number of each run without a stamped item in between."""
         self._numbers: dict[Source, int] = {}
-        self._sources, self._terms = [Source("", "", 0)], [0]
-        """The partitions by their numbers, from 1, and each one's term in the checksum."""
+        self._sources = [Source("", "", 0)]
+        """The partitions by their numbers, from 1."""
+        self._terms = [0]
+        """Each one's term in the checksum."""
 
     def __len__(self) -> int:
         return self.count
@@ -85,7 +87,9 @@ class Unconfirmed:
         rows = np.empty(len(events), _ROW)
         records = events.records
         rows["checksum"] = fold_all(self.checksum, term, records.offsets, records.crcs)
-        rows["source"], rows["offset"], rows["crc"] = number, records.offsets, records.crcs
+        rows["source"] = number
+        rows["offset"] = records.offsets
+        rows["crc"] = records.crcs
         return rows
 
     def _rows_of_few(self, events: EventColumns) -> Rows:

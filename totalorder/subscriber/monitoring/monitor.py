@@ -185,7 +185,8 @@ class Monitor:
     def _report_waits(self) -> None:
         if self._reported is not None and self._since.get(self._reported.wait) != self._reported.since:
             self._report_stall(self._reported, over=True)
-            self._reported, self._quiet_until = None, self._seen_s + self._stalled_after_s
+            self._reported = None
+            self._quiet_until = self._seen_s + self._stalled_after_s
         hold = self.hold
         if self._reported is not None:
             if self._seen_s >= self._reported.again_at:

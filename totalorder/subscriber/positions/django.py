@@ -211,7 +211,8 @@ class DjangoPositions(PositionStore):
             )
 
         with self._lock:
-            self._threads[thread], is_outdated = connection, thread in self._outdated
+            self._threads[thread] = connection
+            is_outdated = thread in self._outdated
             self._outdated.discard(thread)
         _close_stale_connections(is_outdated=is_outdated)
         transaction = DjangoTransaction(connection)

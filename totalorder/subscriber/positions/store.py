@@ -110,8 +110,9 @@ WHERE domain = :domain AND subscriber = :id AND place = :before AND generation =
 MARKS_TABLE = "totalorder_marks"
 _MARKS = f"FROM {MARKS_TABLE} WHERE domain = :domain AND subscriber = :id"
 
-_TABLE, _ABSENT = "totalorder_positions", ("no such table", "does not exist", "doesn't exist")
-"""The table name, and the phrases with which databases report a missing table."""
+_TABLE = "totalorder_positions"
+_ABSENT = ("no such table", "does not exist", "doesn't exist")
+"""The phrases with which databases report a missing table."""
 _KEEP_SHORT = (
     "If the database is locked, another transaction is open. Keep transactions short, and do not leave one open "
     "while polling"

@@ -340,7 +340,7 @@ class ReaderMachine:
 
     def _deliveries(self, rows: Rows, records: RecordBlock) -> Deliveries:
         first = self.delivered + 1
-        self.delivered = self.delivered + len(rows)
+        self.delivered += len(rows)
         return Deliveries(
             rows=rows,
             records=records,

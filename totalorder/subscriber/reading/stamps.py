@@ -104,7 +104,8 @@ class Batches:
 
     def _begin(self, number: int, mark: StampsMark) -> None:
         chain = None if mark.batch == UNKNOWN else Chain(self._domain, number, batch=mark.batch, digest=mark.digest)
-        self._marks[number], self._parts[number] = mark, _Partition(number, chain, deque())
+        self._marks[number] = mark
+        self._parts[number] = _Partition(number, chain, deque())
         self._effects.append(ReadStamps(partition=number, offset=mark.offset, from_batch=mark.batch))
 
     # --- input --------------------------------------------------------------------------------------------------------

@@ -63,8 +63,10 @@ class DeliveryJournal:
     def __init__(self, wall_clock: Callable[[], float]) -> None:
         self._wall_clock = wall_clock
         self.handled = self.written = 0
-        self._taken_ms, self._started_ms = StepLog(), StepLog()
-        """When each event was taken from the source, and when its concurrent handler started, or 0."""
+        self._taken_ms = StepLog()
+        """When each event was taken from the source."""
+        self._started_ms = StepLog()
+        """When its concurrent handler started, or 0."""
         self._redelivered = StepLog()
         self._filtered = StepLog()
         self._judged = self._passed = 0
@@ -226,7 +228,8 @@ class DeliveryJournal:
             entry = self._entries[number]
             row = number - numbers.start
             outcome[row] = self._final(entry.outcome, number)
-            attempts[row], inferred[row] = entry.attempts, entry is _INFERRED
+            attempts[row] = entry.attempts
+            inferred[row] = entry is _INFERRED
             if entry.error:
                 errors[row] = entry.error
         return report._replace(outcome=outcome, attempts=attempts, inferred=inferred, errors=errors)

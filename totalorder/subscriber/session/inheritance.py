@@ -46,7 +46,8 @@ class InheritanceCheck:
 
     def before_request(self, origin: Position) -> None:
         """Check `start`, and the store unless `start` replaces its position. This needs no running sequencer."""
-        self._origin, start = origin, self._options.start
+        self._origin = origin
+        start = self._options.start
         if self._stored is not None:
             self._row, self._note = self._stored.peek(origin, self._options.first_point)
 

@@ -47,7 +47,8 @@ class ReaderSession(StampedSession[ReaderMachine]):
 
     def __init__(self, transport: Transport, options: Options, choice: TopicFilter) -> None:
         super().__init__(transport, options, loss_remedy=READER_SKIP_REMEDY)
-        self.choice, self._now_ms = choice, round(self._wall_clock() * 1000)
+        self.choice = choice
+        self._now_ms = round(self._wall_clock() * 1000)
         self.warns_of_unseen = options.warn_unseen and options.start != "now"
         self._received_at = 0.0
         """During start-up, when a needed record last arrived."""

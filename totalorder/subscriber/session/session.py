@@ -146,8 +146,11 @@ class Session(StampedSession[DeliveryMachine]):
 
     def _adopt(self, taken: StartupState) -> None:
         """Switch to this process's own machine, and replay the responses that arrived before it existed."""
-        self._takeover, self._machine, self._committer = None, taken.machine, taken.committer
-        self.resumed, self.early = taken.resumed, taken.early
+        self._takeover = None
+        self._machine = taken.machine
+        self._committer = taken.committer
+        self.resumed = taken.resumed
+        self.early = taken.early
         self.group = taken.group
         self.ready.handled = taken.group.handled
         self._committer.acknowledged_ahead = self.observer.acknowledged_ahead

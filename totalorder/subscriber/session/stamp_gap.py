@@ -50,7 +50,7 @@ class StampGapRecovery:
         changes = self._machine.changes
         if changes[-1].lapse:
             raise self.stop("its lease has expired")
-        self._attempts = self._attempts + 1
+        self._attempts += 1
         self._too_old = self._subscription.generation
         if self._attempts > _MAX_ATTEMPTS:
             raise self.stop("retention deleted more stamps during every search for a restart point")

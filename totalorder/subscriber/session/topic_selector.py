@@ -49,8 +49,10 @@ class TopicSelector:
         self._named: set[KafkaTopic] = set()
         self._retired: set[KafkaTopic] = set()
         self._topic_by = "topic"
-        self._knows, self._moved = False, True
-        """Whether a key cut was read for the current pattern, and whether `due` may find other topics."""
+        self._knows = False
+        """Whether a key cut was read for the current pattern."""
+        self._moved = True
+        """Whether `due` may find other topics."""
         self._choice: TopicFilter | None = None
         """The pattern's filter, or None if the topics are named."""
         self._due_at = 0.0

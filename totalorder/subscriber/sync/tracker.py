@@ -66,7 +66,9 @@ class EndTracker(Observer):
         self.horizon = Horizon()
         self.lock = threading.RLock()
         self.requests: list[Request] = []
-        self._options, self._scope, self._changed = options, scope, threading.Condition(self.lock)
+        self._options = options
+        self._scope = scope
+        self._changed = threading.Condition(self.lock)
         self._is_closed = False
         self._outage: BrokerUnavailable | None = None
         self._stalled: Offsets = {}

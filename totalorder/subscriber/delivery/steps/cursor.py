@@ -15,7 +15,8 @@ class OrderCursor:
 
     def begin(self, position: AcknowledgedProgress) -> None:
         """Start at a position, with no pending rows."""
-        self.g, self.clock = position.g, dict(position.clock)
+        self.g = position.g
+        self.clock = dict(position.clock)
         self.order = Line(self.clock) if position.min_subscriptions == 1 else Pool(self.clock)
 
     def admit(self, topic: int, clock: int) -> None:

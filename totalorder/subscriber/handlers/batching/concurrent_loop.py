@@ -26,7 +26,8 @@ class ConcurrentBatchLoop(ConcurrentLoop):
         *,
         batch_size: int,
     ) -> None:
-        self._batch_size, self._batches = batch_size, BatchAttempts(host, handler, plan, self)
+        self._batch_size = batch_size
+        self._batches = BatchAttempts(host, handler, plan, self)
         super().__init__(host, handler, plan, concurrency, keys)
 
     def _new_work(self, handler: Callable[..., object], plan: FailurePolicy) -> tuple[Scheduler[Item], Attempt]:  # noqa: ARG002

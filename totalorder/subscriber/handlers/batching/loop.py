@@ -49,7 +49,8 @@ class BatchLoop(SequentialLoop):
         """Handle events that were taken together. Returns False if the subscriber has stopped before the last."""
         host = self._host
         clock = self._source.clock
-        self._current, rest_at = waiting[0], clock() + MAX_S
+        self._current = waiting[0]
+        rest_at = clock() + MAX_S
         if self._journal is not None:
             self._journal.open_window(waiting[0].sequence)
 

@@ -44,8 +44,10 @@ class BatchScheduler(Scheduler[T]):
         """The number of jobs in running batches."""
         self._fitting = batch_size
         """Twice what the last batch could finish. A batch that holds more would only keep it from other workers."""
-        self._ceiling, self._calm = batch_size, 0
-        """The limit after conflicts, which come from rows that no key names, and the events finished since it moved."""
+        self._ceiling = batch_size
+        """The limit after conflicts, which come from rows that no key names."""
+        self._calm = 0
+        """The events finished since the limit moved."""
 
     def take(self, before: float = math.inf) -> Job[T]:
         """Start the oldest ready job, and any that can share its transaction and have an index below `before`."""

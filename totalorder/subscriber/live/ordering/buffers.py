@@ -115,7 +115,8 @@ class Buffers:
             return
         is_new = records.first_offset >= buffer.position
         buffer.records.append(records if is_new else records[records.count_below(buffer.position) :])
-        buffer.position, self.record_bytes = end, 1 + len(records.data) // records.count
+        buffer.position = end
+        self.record_bytes = 1 + len(records.data) // records.count
         self._bytes += records.memory
         if buffer.records.count >= self.max_buffered and buffer.position >= needed:
             self._pause(source)

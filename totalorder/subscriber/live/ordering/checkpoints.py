@@ -76,7 +76,8 @@ class CheckpointQueue:
         """Note a batch of any stamps partition. Only the first copy of each batch counts."""
         if batch.g <= self._g:
             return
-        self._g, ends = batch.g, batch.next_offsets
+        self._g = batch.g
+        ends = batch.next_offsets
         merged = self._batches.pop()[2] if len(self._batches) >= _MAX_WAITING else {}
         merged.update(ends)
         self._batches.append((batch.g, batch.batch, merged, ends))

@@ -90,7 +90,8 @@ class LargeSlice:
         for source, found in fetched.items():
             count = found.taus.searchsorted(limit_tau, side="right" if self._rank(source) <= limit_rank else "left")
             if count < len(found.taus):
-                ranges[source], taus[source] = (rest[source][0], found.offsets.item(count)), found.taus.item(count)
+                ranges[source] = (rest[source][0], found.offsets.item(count))
+                taus[source] = found.taus.item(count)
             else:
                 ranges[source] = rest[source][0], found.reached
 

@@ -191,7 +191,8 @@ class SliceQueue:
         if self._unstamped is not None and _is_covered(self._unstamped, ends):
             self._unstamped = None
         if checkpoint.landmarks:
-            self.landmarks, self.landmarks_g = checkpoint.landmarks, checkpoint.g
+            self.landmarks = checkpoint.landmarks
+            self.landmarks_g = checkpoint.g
             partitions.landmarks[:] = partitions.column_of(self.landmarks)
             self._note_landmarks()
             if count := self._count_stamped():

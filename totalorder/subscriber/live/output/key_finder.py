@@ -11,8 +11,10 @@ from totalorder.subscriber.live.ordering.keys import unknown_keys
 from totalorder.subscriber.live.ordering.machine import LiveMachine
 from totalorder.subscriber.live.ordering.slice_kernel import are_ascending
 
-_LOG_WAIT_S, _LOG_PAUSE_S = 2.0, 30.0
-"""How long a stamped event waits for its slice, and how long none waits after that has failed."""
+_LOG_WAIT_S = 2.0
+"""How long a stamped event waits for its slice."""
+_LOG_PAUSE_S = 30.0
+"""How long none waits after that has failed."""
 _POLL_S = 0.05
 _MAX_POLLS = 50
 
