@@ -131,10 +131,12 @@ def _syntax_tree(text: str) -> Any:
         raise _invalid("the text is not valid Unicode") from None
     if size > MAX_BYTES:
         raise _invalid(f"it has {size:,} bytes, and the limit is {MAX_BYTES:,}", "Shorten the filter")
+
     try:
         from sqlglot import Dialect, TokenType, errors, exp
     except ModuleNotFoundError:
         raise missing_extra("filter", "A content filter") from None
+
     dialect = Dialect()
     try:
         tokens = dialect.tokenize(text)
@@ -143,6 +145,7 @@ def _syntax_tree(text: str) -> Any:
         allowed = "L_PAREN R_PAREN COMMA DOT DASH AND OR NOT IN IS NULL TRUE FALSE EQ NEQ LT LTE GT GTE"
         syntax = {TokenType[name] for name in allowed.split()}
         operands = {TokenType.NUMBER, TokenType.STRING, TokenType.IDENTIFIER}
+
         for token, following in zip(tokens, [*tokens[1:], None], strict=False):
             depth += (token.token_type is TokenType.L_PAREN) - (token.token_type is TokenType.R_PAREN)
             if depth > MAX_DEPTH:
@@ -152,6 +155,7 @@ def _syntax_tree(text: str) -> Any:
             if not token.text.isidentifier() or (following and following.token_type is TokenType.L_PAREN):
                 raise _invalid(f"{token.text[:40]!r} at column {token.start + 1} is not supported")
             token.token_type = TokenType.IDENTIFIER  # so that fields may be called `order`, `from` or `date`
+
         trees = dialect.parser().parse_into(exp.Condition, tokens, text) if tokens else []
     except errors.ParseError as error:
         near = error.errors[0].get("highlight") if error.errors else None
@@ -160,6 +164,7 @@ def _syntax_tree(text: str) -> Any:
         raise _invalid("a quote or comment is not closed") from None
     except RecursionError:
         raise _invalid("it is nested too deeply", "Simplify the filter") from None
+
     if len(trees) != 1 or trees[0] is None:
         raise _invalid("it is empty")
     return trees[0]
@@ -189,9 +194,11 @@ class _Compiler:
             return _connective(node.key, [self.condition(operand) for operand in _operands(node, node.key)])
         if node.key == "not":
             return _negation(self.condition(node.this))
+
         self._count += 1
         if self._count > MAX_TERMS:
             raise _invalid(f"it has more than {MAX_TERMS} terms", "Use IN (...) to compare a field with many values")
+
         if node.key in _COMPARISONS:
             return _comparison(node)
         if node.key == "in" and node.expressions:
@@ -268,6 +275,7 @@ def _field(node: Any) -> _Field:
     names = node.parts if node.key in ("column", "dot") else []
     if not names or any(name.key != "identifier" for name in names):
         raise _invalid(f"expected a field name, got {node.sql()[:60]!r}")
+
     path: list[str] = [name.name for name in names]
     text = ".".join(name if _is_plain(name) else '"{}"'.format(name.replace('"', '""')) for name in path)
     match path:
@@ -317,6 +325,7 @@ def _literal(node: Any, field: _Field) -> _Literal:
         raise _invalid(f"{field.text!r} is always text", "Put the value in single quotes")
     if node.key == "boolean":
         return bool(node.this)
+
     digits = node.this if node.key == "neg" else node
     try:
         if digits.key == "literal" and not digits.is_string:

@@ -120,6 +120,7 @@ class LivePosition:
                 f"Unsupported position: {text!r} has version {version[1]}, but this release reads version {VERSION}",
                 remedy="Upgrade totalorder",
             )
+
         if is_text and (found := _FORM.fullmatch(text)) is not None:
             kind = cast("Kind", found["kind"])
             key = _numbers(found["key"])
@@ -184,15 +185,18 @@ class LivePosition:
         """
         other.check_order(self.confirmed)
         g = self.confirmed.g
+
         if isinstance(other, Position):
             if self.window is None:
                 return _sign(g - other.g)
             return 1 if g + self._is_event > other.g else -1 if self._last_g < other.g else None
+
         if self._is_event and other._is_event:
             assert self.record is not None
             assert other.record is not None
             if self.record[:2] == other.record[:2]:
                 return _sign(self.record.offset - other.record.offset)
+
         if self.window is None and other.window is None:
             mine, theirs = ((at.confirmed.g, not at._is_event, at.key) for at in (self, other))
             return (mine > theirs) - (mine < theirs)

@@ -53,12 +53,15 @@ class AsyncStream(Generic[S, Handed]):
         self._make = partial(kind, *arguments, **settings)
         self._clock: Callable[[], float] = settings.get("clock", time.monotonic)
         self._name = f"totalorder-{settings.get('id', 'reader')}"
+
         self._owner: WorkerThread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
         """The id of that loop's thread."""
+
         self._stream: S | None = None
         self._closed = self._stopped = self._held = self._taking = False
+
         self._slice: asyncio.Future[EventBatch[Handed]] | None = None
         """The poll that the thread is running, or has finished for a cancelled call."""
         self._polled = asyncio.Event()
@@ -230,6 +233,7 @@ class AsyncStream(Generic[S, Handed]):
         """Return the next batch, starting with any events that a cancelled call left in `_slice` or `_kept`."""
         stream = self._started
         self._open_owner()
+
         while not self._closed:
             if self._kept and not self._held:
                 stream._check()
@@ -238,6 +242,7 @@ class AsyncStream(Generic[S, Handed]):
                     self._kept.appendleft(rest)
                     self._note_split(batch)
                 return batch
+
             remaining = deadline - self._clock()
             if taken := await self._next_slice(
                 max_events, max(0.0, min(remaining, SLICE_S)), progress=has_moved is not None

@@ -48,6 +48,7 @@ class CallGuard:
     def __init__(self, kind: str, *, restart_hint: str) -> None:
         self._kind = kind
         self._restart_hint = restart_hint
+
         self.failure: Error | None = None
         self.explain: Callable[[BaseException], Error | None] = lambda _: None
         """Returns the cause of a call's failure, if it finds one, to raise in its place."""
@@ -56,6 +57,7 @@ class CallGuard:
         self.logged: Error | None = None
         """The last failure that was logged."""
         self._spared: Error | None = None
+
         self._vacancy = [None]
         """It is empty during a call. Taking its item is atomic, and much cheaper than taking a lock."""
         self._loan = threading.RLock()
@@ -108,11 +110,13 @@ class CallGuard:
         """Run a short step from any thread, unless a call is in progress. A call that begins meanwhile waits."""
         if self.is_forked:  # another thread may have held the lock
             return
+
         with self._loan:
             try:
                 self._vacancy.pop()
             except IndexError:
                 return
+
             try:
                 step()
             except BaseException as error:
@@ -229,6 +233,7 @@ class CallGuard:
         self._spared = None
         if error is spared or isinstance(error, Misused):
             return
+
         if isinstance(error, Error):
             self.failure = error
             if LOG.hasHandlers():  # otherwise Python would print the log line on stderr next to the error

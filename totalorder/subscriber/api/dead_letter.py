@@ -212,11 +212,13 @@ class DeadLetterWriter:
                 f"Invalid dead-letter topic: park is {topic!r}, which the subscriber reads or the domain writes",
                 remedy="Use a dedicated topic",
             )
+
         count = self._transport.partitions(topic)
         if not count:
             raise SettingsError(
                 f"Dead-letter topic does not exist: {topic!r}", remedy=f"totalorder parked create {topic}"
             )
+
         self._check_lasts(topic)
         self._announce(topic)
         self._at = Partition(topic, stamps_partition(self._id, count))
@@ -281,6 +283,7 @@ class DeadLetterWriter:
         """Write the event to the dead-letter topic. Returns the record's location once it is durable."""
         assert self._at is not None, "open() must be called before park()"
         assert isinstance(event, Event), "a loss notice cannot be parked"
+
         names = ("g", "n", "topic", "kafka_topic", "topic_id", "partition", "offset", "timestamp_ms")
         about = DeadLetterHeader(
             domain=self._domain,
@@ -292,6 +295,7 @@ class DeadLetterWriter:
         )
         parked = ParkedEvent(about=about, key=event.key, value=event.value, headers=event.headers)
         value, headers = parked.written()
+
         try:
             offset = self._transport.send(self._at, about.key, value, headers=headers)
         except BrokerUnavailable:

@@ -33,12 +33,15 @@ class DomainReadingSource(DomainSource, ReadingSource):
         check_start(options.start, "earliest", "now")
         check_until(options.until)
         self._choice = checked_choice("a Reader", options.topics, options.pattern)
+
         self.transport = self._connect()
         self._delivery = self.session = ReaderSession(self.transport, options, self._choice)
+
         self._reporter = self.session.reporter
         self.news = self._reporter.news
         self.on_tick = self._reporter.on_tick
         self._losses = 0
+
         try:
             if (live := self._open_live()) is not None:
                 self._delivery = self.live = live

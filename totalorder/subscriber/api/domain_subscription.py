@@ -84,23 +84,27 @@ class DomainSubscriptionSource(DomainSource, StandbySource):
     def _start(self, options: Options, choice: TopicFilter) -> None:
         transport = self.transport = self._connect()
         self._delivery = self.session = Session(transport, options)
+
         self.news = self.session.reporter.news
         self.on_tick = self.session.reporter.on_tick
         self.journal = None if self.session.receipts is None else self.session.receipts.journal
         self.marks = None if self.session.stored is None else self.session.stored.marks
         self._dead_letters = DeadLetterWriter(transport, domain=self.name, id=options.id, wall_clock=options.wall_clock)
+
         try:
             if options.live:
                 self._delivery = self._live = LiveSubscription(self.session, self._connect_live(), self.options)
             self._tracker = self._new_tracker()
             if self._live is not None:
                 self._live.before_rest(self._tracker.before_rest)
+
             self.session.start(choice)
             if handled := self.session.group.handled:
                 self.selection = Selection(options.where, handled)
             if skipped := self.session.skipped:
                 self.selection = self.selection or Selection(None)
                 self.selection.skip(skipped, self.journal)
+
             self._use_cursor()
             if options.group_id is not None:
                 self._start_commits()

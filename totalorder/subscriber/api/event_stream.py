@@ -159,6 +159,7 @@ class EventStream(ABC, Generic[Handed]):
         pumped = False
         deadline = source.clock() + timeout_s
         before = progress and progress()
+
         while True:
             if source.news:
                 if not callbacks:
@@ -166,6 +167,7 @@ class EventStream(ABC, Generic[Handed]):
                 self._run_callbacks()
                 if self._closed and not was_closed:
                     return None
+
             self._check()
             with self._guard:
                 while not source.news:

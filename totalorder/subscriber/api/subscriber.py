@@ -348,6 +348,7 @@ class Subscriber(Hostable[Handed]):
         is_usual = within is None and self._window is None and not self._closed
         if at_once and is_usual and self._guard.is_free() and at_once(event):
             return
+
         self._check()
         if not isinstance(event, _ACKNOWLEDGED):
             raise Error(
@@ -364,6 +365,7 @@ class Subscriber(Hostable[Handed]):
                 f"ack() was given {what}, which subscriber {self._id!r} has not delivered",
                 remedy="Acknowledge an event with the Subscriber that returned it, in the same process",
             )
+
         if self._store is None:
             if within is not None:
                 raise SettingsError(
@@ -373,6 +375,7 @@ class Subscriber(Hostable[Handed]):
             with self._guard:
                 self._source.acknowledge(event)
             return
+
         if within is None:
             raise SettingsError(
                 "ack() needs a connection: this Subscriber keeps its position in a store",

@@ -33,12 +33,14 @@ class AckTracker:
         self._sets = sets
         self._stamps = stamps
         self._events = events
+
         self.generation = self.switched_g = self.g = 0
         self.topics: Mapping[int, str] = {}
         """The granted topics. A later process finds the others that match `scope` in the stamps again."""
         self.scope: PatternScope | None = None
         self.clock: dict[int, int] = {}
         self.sources: dict[Source, int] = {}
+
         self.delivered = 0
         """The number of the last delivery."""
         self.sequence = 0
@@ -47,6 +49,7 @@ class AckTracker:
         """The set changes that are not settled yet."""
         self._waiting: deque[Rows | Skipped | TopicSetChange] = deque()
         self._settled = 0
+
         self.compacted = 0
         """The number of compacted events among the unacknowledged deliveries."""
         self.unskipped = 0
@@ -86,11 +89,13 @@ class AckTracker:
                 f"Too many compacted events: {self.compacted} were skipped after an event that is not acknowledged",
                 remedy="Call ack() more often",
             )
+
         self.compacted += compacted
         self.unskipped += compacted
         assert self._settled <= self.sequence <= self.delivered, "only delivered events can be acknowledged"
         if self.sequence - self._settled > _MAX_UNSETTLED:
             self.settle()
+
         self.delivered += count
         self._waiting.append(item)
         return first
@@ -184,10 +189,12 @@ class AckTracker:
         assert waiting == self.delivered - self._settled, (
             f"{waiting} deliveries are unsettled, but the counters disagree"
         )
+
         assert self.g <= g, f"g {self.g} is acknowledged, but only {g} is delivered"
         assert self.clock.keys() == self.topics.keys(), "the acknowledged clock does not match its topic set"
         changes = [item for item in self._waiting if isinstance(item, TopicSetChange)]
         assert changes == list(self.passed), "the passed changes differ from the unsettled changes"
+
         if not changes:
             reached = dict(self.clock)
             for topic, count in counts(self.rows.topic):

@@ -228,6 +228,7 @@ def statuses(rows: Rows, state_of: Callable[[int], EventPartition]) -> npt.NDArr
     irregular = []
     rest = []
     found = np.zeros(len(rows), np.int8)
+
     for number, first, end in grouped.spans:
         state = state_of(number)
         start = first
@@ -236,6 +237,7 @@ def statuses(rows: Rows, state_of: Callable[[int], EventPartition]) -> npt.NDArr
             found[first:start] = LIVE
             if start == end:
                 continue
+
         rest.append(span := (number, start, end))
         if state.ready_batch or state.lost or state.compacted_to or (state.damage and state.has_damage):
             irregular.append(span)

@@ -69,11 +69,13 @@ class EventBuffers:
         self._effects = effects
         self._contradicts = contradicts
         self._budget = Budget(effects, max_buffered)
+
         self.sources: list[Source] = []
         """The partitions by number. Numbers are stable for the life of the machine."""
         self.pending_offsets: list[PendingOffsets] = []
         """The stamped, unacknowledged offsets by partition number, including partitions that are no longer read."""
         self._numbers: dict[Source, int] = {}
+
         self.read: dict[Source, EventPartition] = {}
         """The partitions being read."""
         self._by_number: dict[int, EventPartition] = {}
@@ -81,6 +83,7 @@ class EventBuffers:
         """Returns a partition that is being read, by its number."""
         self.closed: set[Source] = set()
         """Partitions whose stamped events are all delivered and that will get no more stamps."""
+
         self.repeated = 0
         """The number of duplicate records dropped."""
         self._live_to: dict[Source, int] = {}
@@ -137,6 +140,7 @@ class EventBuffers:
         source, records, topics = block
         if (state := self.read.get(source)) is None or state.read_from == GONE:
             return False
+
         if records.first_offset < state.received_to:
             repeated = records.count_below(state.received_to)
             self.repeated += repeated
@@ -144,6 +148,7 @@ class EventBuffers:
                 return False
             records = records[repeated:]
             topics = topics and topics[repeated:]
+
         state.received_to = records.end_offset
         if state.damage and any(damage.end > records.first_offset for damage in state.damage):
             is_intact = ~state.is_damaged(records.offsets)
@@ -323,17 +328,20 @@ class SubscriptionBuffers(EventBuffers):
 
     def _hold(self, state: EventPartition, records: RecordBlock, topics: Sequence[str | None] | None) -> None:
         source = state.source
+
         ids = self._sets.ids
         topic = (
             ids.get(source.topic, _UNKNOWN) if topics is None else [ids.get(name or "", _UNKNOWN) for name in topics]
         )
         held = held_of(records, topic)
+
         if topics is not None or not self._wants_all(records, state):
             wanted = self._wanted(held, state)
             self._check_unwanted(state, records.offsets, ~wanted, topics)
             state.foreign += 0 if topics is None else len(records)
             held = held[:, wanted]
             records = records.only(wanted)
+
         if len(records):
             state.foreign = -math.inf
             state.hold(held, records)
@@ -469,6 +477,7 @@ class SubscriptionBuffers(EventBuffers):
             raise self._contradicts(
                 f"{record_label(source, offset)} is stamped as g {g}, but was already reported as lost"
             )
+
         state = self.read.get(source)
         first = offsets_in(stamped).item(0)
         if state is None:
@@ -481,6 +490,7 @@ class SubscriptionBuffers(EventBuffers):
             self.begin(source, first)
         else:
             return
+
         # Another stamps partition may still name a smaller offset in this batch or an earlier one. Do not wait for
         # later batches: a partition may be paused until this batch's pending events are delivered.
         state.ready_batch = batch
@@ -568,6 +578,7 @@ class SubscriptionBuffers(EventBuffers):
             )
             assert state is not None or pending_offsets.next is None, f"{name} has a pending event but is not read"
             assert state is None or state.pending_offsets is pending_offsets, f"{name} has two tables of pending events"
+
         for source, state in self.read.items():
             name = source_name(source)
             state.check_whole(self._budget.max_buffered)

@@ -96,6 +96,7 @@ class DeliveryMachine:
         self._effects: list[Effect] = []
         effects = self._effects
         contradicts = self._contradicts
+
         self._life = life = Lifecycle()
         self._cursor = cursor = OrderCursor()
         self._sets = sets = TopicSets(contradicts)
@@ -169,6 +170,7 @@ class DeliveryMachine:
             self._former.answer(answer)
         if isinstance(answer, Retired | Skipped):
             self._of_topics.append(answer)
+
         if isinstance(answer, Grant | Ended):
             self._grants.take(answer)
             if self._deliverer.delivered_through == NEVER and self._life.is_granted:
@@ -179,6 +181,7 @@ class DeliveryMachine:
         elif isinstance(answer, Skipped) and self._events.skip(answer) and not self._life.is_over and answer.lost:
             self._grants.require_ahead(answer)
             self._notices.add(answer)
+
         self._advance()
         return self._flush()
 

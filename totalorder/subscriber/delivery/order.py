@@ -218,16 +218,19 @@ class Line:
         rows = self._placed[0]
         if not events.has_come(int(rows.source[0]), int(rows.offset[0])):
             return None
+
         rows = self._join_front(events)
         limit = min(_MAX_SIZE, int(rows.g.searchsorted(through, side="right")))
         count = min(_FIRST, limit)
         while count < limit and events.has_come(int(rows.source[count - 1]), int(rows.offset[count - 1])):
             count = min(4 * count, limit)
+
         found = events.statuses(rows.part(0, count))
         missing = (found == NOT_YET).nonzero()[0]
         arrived = int(missing[0]) if len(missing) else count
         if not arrived:
             return None
+
         if arrived == len(rows):
             self._placed.popleft()
         else:
@@ -299,6 +302,7 @@ class Pool:
         found = events.statuses(rows)
         if not found.any():
             return None
+
         # An event depends only on events with a smaller g, so one pass finds all deliverable rows.
         picked = np.zeros(len(self._rows), dtype=np.bool_)
         reached = self._clock
@@ -315,6 +319,7 @@ class Pool:
             else:
                 reached[topic] = n
                 picked[at] = True
+
         if not picked.any():
             return None
         indexes = np.flatnonzero(picked)

@@ -28,6 +28,7 @@ class StampsPartition:
         self.next_offset = mark.offset
         self.reading = True
         self.paused = False
+
         self.waiting = 0
         """The number of rows that are released but not delivered."""
         self.held_rows = 0
@@ -35,11 +36,13 @@ class StampsPartition:
         self.held: deque[tuple[StampedBatch, BatchMark]] = deque()
         self.split_into = 0
         """The new partition count once the next batch is due and follows a split. Nothing more is released then."""
+
         self.complete_g = 0
         self.complete_batch = mark.batch
         """The last batch whose rows have been taken. No earlier batch has rows left to take."""
         self.frontier: dict[Source, int] = {}
         """The next offset of each event partition that batches have named, at the end of the last released batch."""
+
         self._skipped = mark.batch
         """The last batch before those read from this partition."""
         self._marks: deque[BatchMark] = deque()

@@ -95,11 +95,13 @@ class PendingOffsets:
             and (start == self._delivered or self._table.item(_G, start - 1) < more.item(_G, 0))
         ):
             return None
+
         pending = self.pending
         if before:
             pending[:] = pending[:, np.argsort(pending[_OFFSET], kind="stable")]
         else:
             pending = self._table[:, max(start - 1, self._delivered) : self._end]
+
         rises = (pending[[_OFFSET, _G], 1:] > pending[[_OFFSET, _G], :-1]).all(axis=0)
         if rises.all():
             return None

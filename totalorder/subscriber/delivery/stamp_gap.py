@@ -71,6 +71,7 @@ def skip_gap(
     passed = [switch for switch in switches if switch.g <= beyond.g]
     ahead = switches[len(passed) :]
     known = [switch for switch in ahead if switch.g <= beyond.last_g]
+
     topics = reached.topics
     clock = reached.clock
     since = reached.g
@@ -80,11 +81,14 @@ def skip_gap(
         topics = switch.topics
         clock = switch.clock
         since = switch.g
+
     found = _clock_at(beyond, known)
     missed |= _missed(topics, clock, found, _within(losses, since, beyond.g), reached.topic_by)
+
     offsets = {**_next_offsets(known), **beyond.first_offsets}
     scopes = [reached.scope, *(switch.scope for switch in passed)]
     missed |= _missed_by_pattern(reached, passed, known, _within(losses, reached.g, beyond.g), found)
+
     topics = granted(topics, scopes[-1])
     needed = needed_partitions(beyond.partitions, topics, scopes[-1], before_split(beyond.partitions, ahead))
     position = AcknowledgedProgress(
@@ -102,6 +106,7 @@ def skip_gap(
         topic_by=reached.topic_by,
         patterns=patterns_of([scopes[-1], *(switch.scope for switch in ahead)]),
     )
+
     if not missed and any(map(is_open, scopes)):
         # Only the stamps could show that no unknown topic had an event.
         missed = set(reached.topics.values()).union(*(switch.topics.values() for switch in passed))

@@ -35,9 +35,11 @@ class Stamps:
         self._sets = sets
         self._effects = effects
         self._max_waiting = max_waiting
+
         self.parts: dict[int, StampsPartition] = {}
         self.of_set: list[StampsPartition] = []
         """The partitions that hold the active set's stamps."""
+
         self._marks: dict[int, tuple[StampsPartition, BatchMark]] = {}
         """The marks of batches with unacknowledged rows, by mark number."""
         self._marked = 0

@@ -51,6 +51,7 @@ class TopicSets:
         """The partition count at the batches being read. A split increases it."""
         self.min_subscriptions = 1
         self.topic_by = "topic"
+
         self.topics: dict[int, str] = {}
         """The active set."""
         self.scope: PatternScope | None = None
@@ -60,10 +61,12 @@ class TopicSets:
         self.awaiting: set[str] = set()
         """The names of topics that joined an earlier set by its pattern, still match and have no grant yet."""
         self._begin_g = 0
+
         self.switches: deque[TopicSetChange] = deque()
         self.names: dict[int, str] = {}
         """The topic names of all sets, by id."""
         self.ids: dict[str, int] = {}
+
         self._expected: dict[int, int] = {}
         """The sequence number of each topic's next stamp."""
         self._joins: dict[int, deque[tuple[int, int]]] = {}
@@ -94,6 +97,7 @@ class TopicSets:
             # The id subscribed again after its lease expired. Nothing is lost: the old set continues until this change.
             self.switches.pop()
         assert answer.g > self.chain_g, f"the change at g {answer.g} is added after the one at {self.chain_g}"
+
         former = self.switches[-1].topics if self.switches else self.topics
         switch = switch_of(answer, generation=self.generation, topics=former)
         # Entries do not cover a topic before its grant.
@@ -101,10 +105,12 @@ class TopicSets:
         switch = replace(switch, exact=exact, scope=self._scope(pattern, answer.g))
         if not switch.exact and former and self.min_subscriptions > 1:
             raise self._unordered(answer.id, "some of its grants are missing", switch.g)
+
         self.generation = answer.generation
         self.chain_g = answer.g
         self.switches.append(switch)
         self._name(switch.topics)
+
         joined = switch.topics.keys() - former.keys()
         for topic in joined:
             self._joins.setdefault(topic, deque()).append((switch.g, switch.clock[topic]))
@@ -116,6 +122,7 @@ class TopicSets:
         rows = batch.rows
         if scope is None:
             return
+
         after_g = max(scope.after_g, self._begin_g)
         for topic, name in batch.names.items():
             if topic in interval.topics or not scope.admits(name):
@@ -251,6 +258,7 @@ class TopicSets:
             expected = self._expected[topic]
             # A number up to the greatest so far is a duplicate. Any other must be exactly one more than that.
             before = np.maximum.accumulate(np.append(expected - 1, n[start:end]))
+
             missing = np.flatnonzero(n[start:end] > before[:-1] + 1)
             if len(missing):
                 first = missing[0]
@@ -259,6 +267,7 @@ class TopicSets:
                     f"are missing before g {g[start + first]}",
                     remedy='start="now" (--start now) discards all pending events and starts with new ones',
                 )
+
             new[start:end] = n[start:end] > before[:-1]
             self._expected[topic] = int(before[-1]) + 1
             start = end

@@ -98,6 +98,7 @@ def waits(
             found.append(_stamps(stamps, name, source, row.offset, row.g))
         else:
             found.append(Wait(kind="event", topic=name, source=source, offset=row.offset, g=row.g))
+
     unstamped = (_unstamped(sets, stamps, state) for state in events.read.values() if state.records.count)
     return found + [wait for wait in unstamped if wait is not None]
 

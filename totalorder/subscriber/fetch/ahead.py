@@ -66,6 +66,7 @@ def unstamped_part(
     rest = ahead
     log = locator.log
     answered_g = max((answer.g for answer in answers), default=0)
+
     try:
         marks, _ = locator.find(origin.at(ahead.g), answers)
         for whole in log.walk(marks, choice, partitions=locator.partitions, after=ahead.g, through_batch=through_batch):

@@ -114,13 +114,16 @@ class DomainFetcher:
         self._next_answer = 0
         self._needed: tuple[tuple[Source, ...], tuple[int, ...]] = (), ()
         self._closing: Iterator[None] | None = None
+
         self._transport = transport
         self._domain = domain
         self._fed = fed
         self._reads = reads
+
         self._names = DomainTopics(domain=domain)
         self._own = self._names.own()
         self._cuts = Partition(self._names.cuts, 0)
+
         self._assemblers: dict[int, StampsAssembler] = {}
         self._moved: set[Partition] = set()
         """Partitions that were repositioned since the last poll. Their remaining records from it are stale."""
@@ -166,14 +169,17 @@ class DomainFetcher:
         self._await_grants()
         if self._skip_accepted():
             timeout_s = 0.0
+
         self._moved.clear()
         fetched = self._poll(timeout_s)
         self._catch_up.polled()
         gone = [at for at in self._events.vanished() if self.event_partitions.pop(at.source, None) is not None]
+
         self._give_blocks(fetched)
         count = sum(len(block) for _, block in fetched)
         # A timeout in kafka-python leaves all calling frames in a reference cycle, which would keep these alive.
         fetched.clear()
+
         for partition in gone:
             self._fed.take_deleted(partition.source, GONE)
         if self.has_gap:
@@ -360,6 +366,7 @@ class DomainFetcher:
         if isinstance(effect, ReadEvents | StopEvents | PauseEvents | ResumeEvents):
             self._apply_to_events(effect)
             return
+
         partition = Partition(self._names.stamps, effect.partition)
         if isinstance(effect, ReadStamps | RereadStamps):
             offset = effect.offset if isinstance(effect, ReadStamps) else first_offset(self._transport, partition)
@@ -385,6 +392,7 @@ class DomainFetcher:
             if self.event_partitions.pop(source, None) is not None:
                 self._events.stop(partition)
             return
+
         if isinstance(effect, ReadEvents) and source in self._damaged.suspended:
             self._damaged.suspended[source].offset = effect.offset
         elif isinstance(effect, ReadEvents) and self._reads(source.topic):
@@ -392,6 +400,7 @@ class DomainFetcher:
             self._moved.add(partition)
         elif source not in self.event_partitions:
             return  # its topic was deleted, or is not read
+
         self.event_partitions[source] = isinstance(effect, PauseEvents)
         self._let_flow(source)
 

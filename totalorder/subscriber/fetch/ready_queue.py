@@ -26,12 +26,14 @@ class ReadyQueue:
     def __init__(self, *, skips_lost: bool, loss_remedy: str) -> None:
         self._skips_lost = skips_lost
         self._loss_remedy = loss_remedy
+
         self.origin: Position | None = None
         """The origin of the events' positions. None before the first grant, or if the domain has no positions."""
         self.handled: Mapping[Source, int] = {}
         """The offsets below which a consumer group has handled the events. A loss among those blocks nothing."""
         self._gaps: dict[Source, range] = {}
         """For each partition, the offsets that span all records which are lost from within its log."""
+
         self._items: deque[Deliveries | DeliverLost] = deque()
         self._count = self._bytes = 0
         self._at = 0
@@ -144,6 +146,7 @@ class ReadyQueue:
         """Return the greatest g among the first `max_events` deliverable items, or 0 if there are none."""
         found = 0
         start = self._at
+
         for item in self._items:
             if max_events <= 0:
                 break

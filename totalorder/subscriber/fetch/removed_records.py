@@ -37,6 +37,7 @@ class RemovedRecords:
             return True
         if not self._exists(source):
             return False
+
         policy = self._transport.cleanup(source.topic)
         if policy is None:
             _LOG.warning(
@@ -48,6 +49,7 @@ class RemovedRecords:
             _LOG.info("skipping events that compaction has removed from Kafka topic %r", source.topic)
         else:
             return False
+
         self._compacted.add(source.kafka_topic)
         return True
 

@@ -78,9 +78,11 @@ class PositionResolver:
         window = position.window
         if window is None:
             return position.confirmed
+
         own = next((one for one in choices if scope_of(one.topics, one.pattern) == window.scope), None)
         if own is not None and not window.events:
             return position.confirmed
+
         choice = own or choices[0]
         if own is None:
             g = self._by_slice(position, TopicFilter(pattern=ALL_TOPICS), choices)
@@ -90,6 +92,7 @@ class PositionResolver:
                     g = self._by_window(position, batches)
             except LiveMismatch as mismatch:
                 g = self._after_deletion(position, own, mismatch)
+
         self._read_grants()
         self._check_losses(position, choice, g)
         return position.confirmed.at(g)
@@ -120,15 +123,18 @@ class PositionResolver:
         _, present = locator.log.last_marks()
         if after > present and (present or not any(locator.log.ends.values())):
             raise _in_future(position, f"the latest stamp has g {present}")
+
         marks, _ = locator.find(position.confirmed, self._answers)
         log = locator.log
         partitions = locator.partitions
+
         for whole in log.walk(marks, scanned, partitions=partitions, after=after, through_batch=_ALL_BATCHES):
             self._has_record |= _has_passed(whole, position)
             yield whole
             self._scanned_g = max(self._scanned_g, whole.g)
             if whole.g <= present:  # new batches do not extend the wait, or a busy domain could do so for ever
                 self._restart()
+
             if position.kind == "e" and _has_passed(whole, position):
                 self._read_grants()
                 self._check_losses(position, choice, whole.g)
@@ -151,6 +157,7 @@ class PositionResolver:
         assert position.window is not None
         checksum = 0
         left = position.window.events
+
         for whole in batches:
             for g, number, offset, crc in zip(*whole.rows.part(0, left).lists(G, SOURCE, OFFSET, CRC), strict=True):
                 source = whole.sources[number]
@@ -171,6 +178,7 @@ class PositionResolver:
         found = position.confirmed.g
         begins = ends | {source: begin for source, begin, _ in piece.ranges if position.kind == "e"}
         stamps: dict[tuple[Source, int], int] = {}  # the g of the other events in the slice of the position's event
+
         with suppress(_TopicRetired), self._scan(position, scanned, choices[0]) as batches:
             for whole in batches:
                 refs = [(topic_ref(source.topic_id), source.partition) for source in whole.sources]
@@ -253,6 +261,7 @@ class PositionResolver:
         for source, begin, end in piece.ranges:
             if source not in sources or self._transport.topic_id(source.topic) != source.topic_id:
                 continue  # an event of another deleted topic cannot be repeated
+
             at = Partition.of(source)
             is_trimmed = self._transport.beginning_offsets([at])[at] > begin
             found = [] if is_trimmed else self._records(at, begin, end)
@@ -260,6 +269,7 @@ class PositionResolver:
                 len(found) < end - begin and "compact" in (self._transport.cleanup(at.topic) or "compact")
             ):
                 raise _differs(position, f"its topic was deleted, and Kafka removed records of {at.topic!r} next to it")
+
             for tau, record in slice_order_with_tau(piece, {source: found}):
                 key = piece.time_ms, tau, piece.layout.ranks[source.topic_id], source.partition, record.offset
                 if key < position.key and (source, record.offset) in stamps:
@@ -272,17 +282,20 @@ class PositionResolver:
         assert position.record is not None
         topic = DomainTopics(domain=position.domain).slices
         time_ms = position.key[0] - (position.kind == "p")
+
         if not self._transport.partitions(topic):
             raise _without_slice(position, f"there is no topic {topic}")
         at = Partition(topic, 0)
         first = self._transport.beginning_offsets([at])[at]
         end = self._transport.end_offsets([at])[at]
+
         log = SliceLog()
         key = None
         with suppress(EventsLost):  # retention came in between
             key = find_key(lambda *offsets: self._read(at, *offsets), first, end, lambda key: key.time_ms < time_ms)
         if key is None:
             raise _without_slice(position, f"{topic} does not reach back to it")
+
         for begin in range(key.at, end, KEY_EVERY):
             for offset, value in self._read(at, begin, min(end, begin + KEY_EVERY)):
                 if (piece := log.add(offset, value)) is not None and piece.time_ms >= time_ms:

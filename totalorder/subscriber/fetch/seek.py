@@ -314,8 +314,10 @@ class StartLocator:
         oldest = first
         retained = 0
         left_out = 0
+
         if through is None:
             through = max(after, self._last_deleted(marks, begins, by_topic))
+
         for whole in self.log.walk(marks, self._choice, partitions=self.partitions, after=first) if through else ():
             rows = whole.rows.part(0, int(np.searchsorted(whole.rows.g, through, side="right")))
             self._fetch_starts({whole.sources[at] for at in np.unique(rows.source).tolist()}, begins)
@@ -323,12 +325,14 @@ class StartLocator:
             is_deleted = rows.offset < begin[rows.source]
             gone = rows.g[is_deleted]
             kept = rows.g[~is_deleted]
+
             after = max(after, int(gone[-1]) if len(gone) else 0)
             if len(rows) and after >= rows.g[0]:
                 left_out = retained + int(np.searchsorted(kept, after))
             if not retained:
                 oldest = int(kept[0]) - 1 if len(kept) else whole.g
             retained += len(kept)
+
             if whole.g >= through:
                 self.log.stop()
                 break
@@ -384,10 +388,12 @@ class StartLocator:
         after_batch = max(mark.batch for mark in marks.values())
         if after_batch >= last.batch or after_batch == UNKNOWN:
             return None  # if no stamps are left, that batch may be deleted too, and the wait would never end
+
         wholes = self._walk(marks, after, last)
         first = next(wholes)
         if first.batch > last.batch:
             return None
+
         first_n, first_offsets = _firsts(chain([first], wholes), last.g)
         # The end of the previous batch is no longer known, but no chosen event lies between it and this g. No change
         # does either, so a later process, which has one more change, arrives at the same g.

@@ -117,12 +117,14 @@ class FetchedEvents:
         blocks = []
         count = 0
         room = budget.BATCH_BYTES
+
         while run.chunks and count < self._max_records and room > 0:
             records = self._pop(run)
             if run.start > offset:
                 blocks.append(records)
                 count += len(records)
                 room -= len(records.data)
+
         if not run.chunks:
             run.start = run.end
         run.is_used |= bool(blocks)
@@ -252,6 +254,7 @@ class SharedReader:
             source, error = self._fetched.truncations.popitem()
             if Partition.of(source) in self._cursors:
                 raise error
+
         self._fetched.awaited.clear()
         ready = [cursor for at, cursor in self._cursors.items() if not cursor.is_paused and self._route(at, cursor)]
         if (now := self._fetched.clock()) < self._ahead_at:
@@ -260,7 +263,9 @@ class SharedReader:
             self._ahead_at = now + _AHEAD_S
         if ready or any(cursor.deadline for cursor in self._cursors.values()):
             timeout_s = 0.0 if ready else min(timeout_s, _YIELD_S)
+
         fetched = poll_blocks(self._transport, timeout_s)  # first, because it may raise
+
         room = budget.BATCH_BYTES
         for cursor in ready:
             assert cursor.offset is not None
@@ -282,6 +287,7 @@ class SharedReader:
         offset = self._transport.position(partition) if cursor.offset is None else cursor.offset
         end = self._fetched.end_from(cursor.source, offset)
         needed = self._needed.get(cursor.source, 0)
+
         if end is not None and end >= needed:
             if cursor.offset is None:
                 self._transport.stop(partition)
@@ -289,12 +295,14 @@ class SharedReader:
             cursor.offset = offset
             cursor.deadline = None
             return end > offset
+
         if end is not None:
             self._fetched.awaited.add(cursor.source)
         if cursor.offset is None:
             return False
         if end is not None and (self._may_wait(cursor, end, needed) or end > offset):
             return end > offset
+
         cursor.offset = cursor.deadline = None
         self._transport.read(partition, offset)
         return False

@@ -67,11 +67,13 @@ class StampsScanner:
         self._domain = domain
         self._others = others
         self._topic = DomainTopics(domain=domain).stamps
+
         self._partitions = [Partition(self._topic, number) for number in range(partitions)]
         begins = transport.beginning_offsets(self._partitions)
         ends = transport.end_offsets(self._partitions)
         self.begins = {at.number: begins[at] for at in self._partitions}
         self.ends = {at.number: ends[at] for at in self._partitions}
+
         self.searched = list(range(partitions))
         """The partitions to search."""
         self.restarts: Mapping[int, int] = {}
@@ -80,6 +82,7 @@ class StampsScanner:
         """The g of the last response that the scanned batches announce."""
         self.witnesses: dict[int, Witness] = {}
         """The batches that searches have found, by their last g."""
+
         self._received: list[Record] = []
         self._walked: set[int] = set()
         """The partitions that scans have read, including any created by a split since construction."""
@@ -181,6 +184,7 @@ class StampsScanner:
         found_batch = max((search.last.batch for search in searches.values() if search.last), default=0)
         after_batch = found_batch or known_batch
         more = any(search.first for search in searches.values())
+
         for number, search in searches.items():
             first = search.first
             if search.last is not None or self._has_had_nothing(number):
@@ -222,9 +226,11 @@ class StampsScanner:
         numbers = self.searched if all(self.ends[at] for at in self.searched) else self._with_parents()
         searches = self._carried_out({at: Search(self.begins[at], self.ends[at], lambda _: True) for at in numbers})
         reading = {number: search.last.offset for number, search in searches.items() if search.last}
+
         for number, last in reading.items():
             at = Partition(self._topic, number)
             self._transport.read(at, max(self.begins[number], last + 1 - LAST_RECORDS))
+
         newest: StampsProbe | None = None
         while reading:
             for record in self._poll():
@@ -234,6 +240,7 @@ class StampsScanner:
             for number in [number for number in reading if self._is_through(number)]:
                 self._transport.stop(Partition(self._topic, number))
                 del reading[number]
+
         self._note(newest)
         return newest
 
@@ -289,8 +296,10 @@ class StampsScanner:
             max_waiting=_MAX_WAITING,
         )
         self.restarts = batches.restarts
+
         reading: dict[int, StampsAssembler] = {}
         self._carry_out(effects, reading, assembler)
+
         while reading:
             moved = set[int]()
             for record in self._poll():
@@ -307,6 +316,7 @@ class StampsScanner:
                                 batches.stop()
                         batches.regulate(0)
                         moved |= self._carry_out(effects, reading, assembler)
+
             through = [number for number in reading if not through_batch and self._is_through(number)]
             if not through_batch and batches.paused.issuperset(reading.keys() - through):
                 through = list(reading)  # the paused partitions wait for others that have reached their end
@@ -335,6 +345,7 @@ class StampsScanner:
                 self._transport.stop(at)
             elif effect.partition in reading:
                 (self._transport.pause if isinstance(effect, PauseStamps) else self._transport.resume)(at)
+
         effects.clear()
         return moved
 

@@ -150,6 +150,7 @@ class Attempts:
             self._journal.note_failure(event.sequence, attempt, error)
         history.has_handler_raised |= failure.in_handler
         history.may_be_committed |= RULES[kind].reads_store
+
         what = f"{kind.value} on {event_label(event)} at attempt {attempt}"
         decision = history.retries.after(kind, error, self._plan.retry, what)
         if decision is End.RAISE:
@@ -187,6 +188,7 @@ class Attempts:
     async def _call(self, attempt: int, event: Item, *connection: object) -> _Failure | None:
         if attempt > 1 and self._journal is not None:
             self._journal.note_retry(event.sequence, attempt)
+
         try:
             if TRACING_MODULE in sys.modules:
                 with handler_span(event, id=self._host.id, attempt=attempt):

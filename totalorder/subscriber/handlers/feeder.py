@@ -38,6 +38,7 @@ class Feeder:
         self._source = host.source
         self._retry = retry
         self._retries = Retries(host.store)
+
         self.is_exhausted = False
         """Whether no more events will come."""
         self.blocked_by: str | None = None
@@ -47,6 +48,7 @@ class Feeder:
         """An error that takes effect after the events in the window."""
         self._filtered = 0
         """The source's count of filtered events when `pending` was taken."""
+
         self._unsaved: list[Item] = []
         """The finished events that a store's position has not passed."""
         self._parking_marks: dict[int, str] = {}
@@ -105,6 +107,7 @@ class Feeder:
         oldest = status.oldest
         room = min(_MAX_BATCH, WINDOW_EVENTS - status.events)
         now = time.monotonic()
+
         if oldest is not None and self.pending is not None:
             span = self.pending.sequence - oldest.sequence + self._source.filtered - self._filtered
             room *= status.bytes < WINDOW_BYTES and span < _WINDOW_FILTERED
@@ -113,12 +116,14 @@ class Feeder:
             self.blocked_by = None
         elif oldest is not None and self.blocked_by is None and now >= self._blocker[1] + _BLOCKED_S:
             self.blocked_by = event_label(oldest)
+
         if self.blocked_by is not None and now >= self._warn_at:
             self._warn_at = now + _WARN_S
             LOG.warning(
                 "the window is full with %d events of %d bytes: no more are taken until the handler has finished %s",
                 *(status.events, status.bytes, self.blocked_by),
             )
+
         is_barrier = (oldest is not None or self._unsaved) and (self._deferred or self._source.news)
         return 0 if is_barrier or self.is_exhausted else max(0, room)
 

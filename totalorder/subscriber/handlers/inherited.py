@@ -67,6 +67,7 @@ class MarkedEventFilter:
             name = name_of(event)
             self._through = event.sequence
             self._compared += 1
+
             found = self._unseen & {DONE + name, PARKING + name}
             self._unseen -= found
             self._seen += ((event.sequence, mark) for mark in found)
@@ -78,6 +79,7 @@ class MarkedEventFilter:
                 return False
             if event.tag is None and self._compared > _REACH:
                 self._unseen.clear()
+
         self._returned = event.sequence
         return True
 

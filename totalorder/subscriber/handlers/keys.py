@@ -28,10 +28,12 @@ class KeyReader:
             if not isinstance(event, Event):
                 entries.append((event, None, 0))
                 continue
+
             key = event.key
             size = len(event.value or b"") + len(event.key or b"")
             for name, value in event.headers:
                 size += len(name) + len(value or b"")
+
             if self._keys is None:
                 entries.append((event, None if key is None else (key,), size))
             elif (keys := self._keys_of(self._keys, event)) is None and self.invalid is not None:
@@ -49,6 +51,7 @@ class KeyReader:
         except Exception as error:
             LOG.error("keys failed on %s: %s; the event runs alone", event_label(event), describe_error(error))
             return None
+
         try:
             hash(listed)
             if is_collection:
@@ -56,6 +59,7 @@ class KeyReader:
             problem = "is not a collection of keys"
         except TypeError as error:
             problem = f"has a key that cannot be hashed ({error})"
+
         self.invalid = SettingsError(
             f"Invalid keys for {event_label(event)}: {found!r:.100} {problem}",
             remedy="Return a list of hashable keys, such as [account], or None to run the event alone. The event is "

@@ -94,9 +94,11 @@ class Scheduler(Generic[T]):
         job.is_finished = True
         self.running -= 1
         self._admitted -= 1
+
         latest = self._latest
         window = self.window
         last = None
+
         for key in job.keys or ():
             if latest.get(key) is job:
                 del latest[key]
@@ -104,9 +106,11 @@ class Scheduler(Generic[T]):
             follower.waits -= 1
             if not follower.waits:
                 heappush(self.ready, (follower.index, follower))
+
         if not self._admitted:
             self._is_alone = False
             self._admit_waiting()
+
         while window and window[0].is_finished:
             job = window.popleft()
             self.bytes -= job.size

@@ -57,9 +57,11 @@ class Workers(ABC):
         self._attempt = attempt
         self._count = count
         self._journal = host.source.journal
+
         self.scheduler = scheduler
         self.error: BaseException | None = None
         """The first error. No handler starts after it."""
+
         self._lock = threading.Lock()
         self._is_held = False
         self._waking = 0
@@ -197,8 +199,10 @@ class Threads(Workers):
         lock = self._lock
         alarm = threading.Lock()
         alarm.acquire()
+
         job = None
         wait_s = None
+
         while True:
             # A thread that blocked here would own the lock while it waits for the GIL, and all others would queue up.
             while not lock.acquire(False):
@@ -288,6 +292,7 @@ class Tasks(Workers):
         job = None
         wait_s = None
         yield_at = time.monotonic() + _TURN_S
+
         try:
             while (job := self._exchange(job, wait_s)) is not None:
                 try:

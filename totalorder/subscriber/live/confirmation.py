@@ -58,6 +58,7 @@ class Confirmation:
         ready = self._stamped.ready
         ledger = self._ledger
         removed: dict[Source, int] = {}
+
         while ready and ledger.pending:
             if self._confirm_block():
                 continue
@@ -84,12 +85,14 @@ class Confirmation:
                 return False  # a loss notice, which the application must take first
             else:
                 self._drop_unstamped(removed, f"the stamps have {event_label(item)} in its place")
+
         checkpoint = self._checkpoints.take(self._stamped.frontier_g) if self._checkpoints.has_batches else None
         if checkpoint is not None:
             self._machine.checkpoint(checkpoint)
             self._positions.passed(checkpoint.g)
             for late in [late for late in ledger.late if self._machine.has_stamped(*late)]:
                 del ledger.late[late]  # Kafka removed it before the job read it
+
         while ledger.unconfirmed and self._machine.has_stamped(*ledger.unconfirmed.head.record):
             self._drop_unstamped(removed, "the stamps have passed it")
         return checkpoint is not None
@@ -142,6 +145,7 @@ class Confirmation:
                     "apply to later events of that partition",
                     where,
                 )
+
         self._ledger.unconfirmed.take(1)
         self._machine.delivered({head.source: head.offset + 1}, 0)
         if self.on_stamp is not None:

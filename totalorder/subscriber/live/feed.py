@@ -39,6 +39,7 @@ class LiveFeed:
         self._timeout_s = options.outage_timeout_s
         self._names = DomainTopics(domain=options.domain)
         self._control = Partition(self._names.control, 0)
+
         self._sources: dict[Partition, Source] = {}
         """The event and control partitions that have been read."""
         self._log: Partition | None = None
@@ -47,17 +48,21 @@ class LiveFeed:
         self._try_rest = transport.try_rest if isinstance(transport, RestingTransport) else lambda _: False
         self._unsliced: set[Source] = set()
         """The partitions whose fetched records may lie beyond the slices that have been read."""
+
         self.schedule = LogSchedule(self._clock())
         self.before_rest: Callable[[], None] = lambda: None
         """Called in `pump` when a rest begins that may be long."""
+
         self._reads_control = True
         self._open_at = 0.0
         self._invalid = 0
         self._last_slices = EMPTY
         self._warned = ""
         self._damage: set[Damage] = set()
+
         self._holes = transport if isinstance(transport, HoleReporter) else None
         machine.buffers.holes_below = None if self._holes is None else {}
+
         self.fetched = FetchedEvents(self._clock, machine.buffers.max_buffered)
         """The fetched events, for the stamped session."""
         self.restarts = 0
@@ -173,6 +178,7 @@ class LiveFeed:
                 break
             more, has_slices = self._fetch(left_s, is_searching=is_searching)  # Events arrive before their slice.
             count += more
+
         self._machine.advance()
         for partition in self._transport.vanished():
             if partition == self._log:
@@ -180,10 +186,12 @@ class LiveFeed:
             else:
                 self._machine.note_deleted(partition.source, GONE)
         self._apply_reads()
+
         while self.fetched.awaited:
             source = self.fetched.awaited.pop()
             self.fetched.reach(source, self._transport.position(self._at(source)))
         self._pass_gaps()
+
         while (doubted := self._machine.builder.doubted) is not None:
             self._machine.set_compacted(doubted, is_compacted=self._may_have_holes(doubted))
         return count
@@ -211,6 +219,7 @@ class LiveFeed:
             timeout_s = min(timeout_s, self.schedule.due_at - now)
         else:
             self._end_rest()
+
         if (is_full := self._machine.queue.is_full and not is_searching) != self._is_log_paused:
             self._is_log_paused = is_full
             (self._transport.pause if is_full else self._transport.resume)(self._log)
@@ -229,6 +238,7 @@ class LiveFeed:
                     self._machine.selection.note_requests(records)
             elif at.topic == self._names.slices:
                 slices.append(records)
+
         if len(fetched) > len(slices):
             self.schedule.note_own(self._clock())
         fetched.clear()  # see DomainFetcher.pump

@@ -50,6 +50,7 @@ class Ledger:
         self._receipts = receipts
         if receipts is not None:
             receipts.live = self
+
         self.last_delivered = 0
         """The number of the last delivery to the application."""
         self.delivered_live = 0
@@ -57,6 +58,7 @@ class Ledger:
         self.acknowledged = 0
         self.acknowledged_g = 0
         """The g of the last delivery that `take_acknowledged` has covered."""
+
         self.unconfirmed = Unconfirmed(max_unconfirmed)
         self.late: dict[tuple[Source, int], int] = {}
         """The unconfirmed late events, whose stamps may come anywhere: the delivery number by partition and offset."""

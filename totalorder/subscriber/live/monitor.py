@@ -69,8 +69,10 @@ class LiveMonitor:
         has_stamped = count.stamped > before.stamped
         if has_live or has_stamped:
             self._remember(count)
+
         self._check_limit()
         self._check_records(now, None if is_paused else self._machine.waiting_slice)
+
         if is_paused or not self._options.live or obstacle in (Obstacle.END, Obstacle.UNCONFIRMED):
             self._late_since = math.inf
         elif has_stamped or self._machine.queue.span_s > _BEHIND_S:

@@ -99,6 +99,7 @@ class StampedPositions(NamedTuple):
         stamps = self.g[rows].tolist()
         if self.are_ascending and tuple(self.keys[0].tolist()) > self.before:
             return zip(stamps, *keys[:, :PARTITION].T.tolist(), *located, strict=True)
+
         found = []
         before = max(self.before, greatest(self.keys[: rows.start]))
         records = zip(*located, strict=True)
@@ -107,6 +108,7 @@ class StampedPositions(NamedTuple):
             return map(
                 tuple.__new__, repeat(PositionParts), zip(stamps, repeat(kind), repeat(key), records, repeat(None))
             )
+
         for g, record, row in zip(stamps, records, keys.tolist(), strict=True):
             found.append(parts := _stamped(before, g, record, key_in(row)))
             before = parts.key

@@ -92,10 +92,12 @@ class TimedReading(LiveReading):
             return self.machine.queue.slices[0].time_ms if self.available else None
         if (at := record_of(self.stamped.ready.front)) is None:
             return 0
+
         time_ms = self.machine.time_of(*at) if self._live_feed.is_open else None
         is_exhausted = self._search_end is not None and self.machine.queue.log.next_offset >= self._search_end
         if time_ms is None and not is_exhausted:
             return None
+
         self._search_end = None
         if not time_ms and not self._live_feed.is_from_start and not self._is_rewound:
             self._live_feed.restart()  # the event precedes the key record at which reading began

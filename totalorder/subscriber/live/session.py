@@ -74,6 +74,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         self.stamped = stamped
         self._options = options
         self._clock = options.clock
+
         self.machine = LiveMachine(
             domain=options.domain,
             subscriber_id=options.id or None,
@@ -87,6 +88,7 @@ class LiveSession(Observer, ABC, Generic[S]):
         )
         self._checkpoints = CheckpointQueue()
         self._live_feed = LiveFeed(transport, options, self.machine)
+
         self._state = SessionState(self._clock)
         self._late_limit = LateLimit(self.machine, options) if options.late_limits else None
         self.gate = self._new_gate(stamped)
@@ -104,8 +106,10 @@ class LiveSession(Observer, ABC, Generic[S]):
             reach=self.reach,
             has_positions=self.gives_positions and options.live and self._late_limit is None,
         )
+
         self._tails = LogTails(transport, options)
         stamped.attach(self, self._live_feed.fetched, self._tails)
+
         self.held = False
         """Whether delivery is paused."""
         self._schedule = StampSchedule(self.machine)
@@ -304,9 +308,11 @@ class LiveSession(Observer, ABC, Generic[S]):
             or self._searched_g == queue.landmarks_g
         ):
             return
+
         oldest_ms = next((each.time_ms for each in queue.slices if each.size), None)
         if oldest_ms is None or self.stamped.ready or self.ledger.pending:
             return
+
         if queue.log.time_ms - oldest_ms >= _NO_BATCH_MS or self._live_feed.is_job_down:
             with suppress(BrokerUnavailable):  # poll enforces the outage timeout
                 if self.stamped.has_read_stamps():

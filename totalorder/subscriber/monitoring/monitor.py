@@ -104,6 +104,7 @@ class Monitor:
         self._id = id
         self._domain = domain
         self._stalled_after_s = stalled_after_s
+
         self.news: deque[News] = deque()
         """Notifications for the callbacks. No event is delivered until they have run."""
         self._seen_s = 0.0
@@ -113,6 +114,7 @@ class Monitor:
         """When each wait started, in observed time."""
         self._requested_at: float | None = None
         self._logged_at = -LOG_INTERVAL_S
+
         self._reported: _ReportedStall | None = None
         self._quiet_until = 0.0
         """After a stall ends, the waits queued after it get until this time before they count as a stall."""
@@ -226,6 +228,7 @@ class Monitor:
                 "The job is running, but must first stamp older events, such as the history of its topics. The wait "
                 f"continues while it advances, and `totalorder status --domain {self._domain}` shows the time left"
             )
+
         runs = f"Check that `totalorder sequence` is running for domain {self._domain!r}"
         if wait.kind != "stamps":
             return runs

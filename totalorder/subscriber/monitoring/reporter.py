@@ -79,6 +79,7 @@ class Reporter(Monitor):
         if self._lost_at is not None and now < self._lost_at + LOG_INTERVAL_S:
             self._unreported_losses += 1
             return
+
         label = f"{effect.source.topic}[{effect.source.partition}]@{effect.begin}"
         more = f" to {effect.end - 1}" if effect.end > effect.begin + 1 else ""
         at = f"at g {effect.g}"
@@ -87,6 +88,7 @@ class Reporter(Monitor):
                 f"so the order of events of {named(passed.topics)} after g {passed.after_g} through g {effect.g} is "
                 "unknown"
             )
+
         others = self._unreported_losses
         self._unreported_losses = 0
         self._lost_at = now

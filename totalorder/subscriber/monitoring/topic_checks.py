@@ -39,13 +39,16 @@ def warn_of_unseen(
                 'no event of topic "%s" in domain %s so far: waiting for the first one %s', name, domain, _EXACT
             )
         return
+
     # A grant has offsets for every topic that the domain has stamped and has not retired.
     doubtful = sorted(set(topics) - {source.topic for source in grant.next_offsets})
     if not doubtful or (listed is not None and warn_of_unread(doubtful, listed, transport)):
         return
+
     absent, present = _missing_and_present(doubtful, transport)
     for name in absent:
         _LOG.warning(_ABSENT, name)
+
     held = {at.topic for at, end in transport.end_offsets(present).items() if end} if present else set()
     for name in sorted(held)[:_MAX_SHOWN]:
         if grant.clock[name]:  # It was retired, or recreated and has not been admitted.

@@ -48,8 +48,10 @@ def handler_span(event: Event | Lost, *, id: str, attempt: int = 1) -> AbstractC
         "totalorder.redelivered": getattr(event, "redelivered", event.tag == "redelivered"),
         "totalorder.attempt": attempt,
     }
+
     with suppress(Error):  # An event has no position with late limits, or with min_subscriptions = 2.
         attributes["totalorder.position"] = str(event.position)
+
     parent = propagate.extract(headers)
     return _within(parent, trace.get_tracer("totalorder"), f"process {event.kafka_topic}", attributes)
 

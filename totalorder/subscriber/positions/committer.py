@@ -55,9 +55,11 @@ class PositionCommitter:
         self._former = former
         self.must_reset_store = resets_store
         """Whether the store still has to be reset to this process's start position."""
+
         self._generation = 0
         self._origin: Position | None = None
         self._ahead = Ahead(former.done_g)
+
         self.acknowledged_ahead: Callable[[], Ahead | None] = lambda: None
         """Returns what the application has acknowledged beyond the stamps, if anything."""
         self.finished_offsets: Callable[[], Mapping[Source, int] | None] = lambda: None

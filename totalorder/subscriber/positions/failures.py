@@ -113,13 +113,16 @@ def _own_cause(error: BaseException) -> Cause | None:
     packages = {_package(each.__module__) for each in type(error).__mro__}  # a library may subclass a driver's errors
     if isinstance(error, RecordsRefused):
         return Cause.REJECTED
+
     if isinstance(error, sqlite3.Error):
         name = getattr(error, "sqlite_errorname", None)
         if name == "SQLITE_ERROR" and any(phrase in str(error) for phrase in _SQLITE_MISSING):
             return Cause.MISSING
         return _by_prefix(_SQLITE_NAMES, name.removeprefix("SQLITE_")) if name else None
+
     if packages & _DRIVERS:
         return _postgresql_cause(error)
+
     if packages & _MYSQL_DRIVERS:
         if type(error).__name__ == "PoolError":
             return Cause.UNAVAILABLE
@@ -127,6 +130,7 @@ def _own_cause(error: BaseException) -> Cause | None:
         if code == 1305 and "SAVEPOINT" in str(error):
             return None
         return next((cause for cause, codes in _MYSQL_CODES.items() if code in codes), None)
+
     if "sqlalchemy" in packages:
         if type(error).__name__ == "IntegrityError" and _package(type(error.__cause__).__module__) not in _KNOWN:
             return Cause.DUPLICATE  # the closest cause, for a driver whose codes are unknown
@@ -134,6 +138,7 @@ def _own_cause(error: BaseException) -> Cause | None:
             return Cause.MISSING
         is_pool_timeout = type(error).__name__ == "TimeoutError"
         return Cause.UNAVAILABLE if is_pool_timeout or getattr(error, "connection_invalidated", False) else None
+
     if isinstance(error, OSError):  # some drivers let the errors of their sockets through
         return Cause.UNAVAILABLE if _is_from_driver(error) or _is_timeout_of_driver(error) else None
     return None

@@ -327,6 +327,7 @@ class KafkaPositions(PositionStore):
             raise StateError(
                 f"Stored position is invalid: {self} has another kind of state", remedy="Use another topic"
             )
+
         orders = {state["domain"], holder.domain}
         if state["id"] == holder.id and len(orders) > 1 and any(one.startswith(FEDERATION_PREFIX) for one in orders):
             raise other_order(self, holder, state["domain"], f"Delete the topic {self._writer.topic}")
@@ -335,6 +336,7 @@ class KafkaPositions(PositionStore):
                 f"Position topic is in use: {self} belongs to subscriber {state['id']!r} of {state['domain']!r}",
                 remedy="Give each id its own topic",
             )
+
         return {name: state[name] for name in _FIELDS}
 
     def _reset_flags(self, domain_servers: str) -> list[str]:

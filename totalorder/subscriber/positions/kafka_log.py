@@ -41,10 +41,12 @@ class KafkaPositionLog:
         self._witnesses = witnesses or Witnesses()
         self._obsolete: dict[bytes, int] = {}
         """For some keys, the offset through which their records do not show a takeover."""
+
         self._transport = transport
         self._id = id
         self._nonce = nonce
         self._stored = stored
+
         self.saved: AcknowledgedProgress | None = None
         """The last position that this process saved."""
         self.reserved_g = 0
@@ -71,6 +73,7 @@ class KafkaPositionLog:
                 if record.value is not None:
                     values[record.key] = record.value
         self._keys.update(values)
+
         saves: list[SavedPosition] = []
         generations = {key: _generation(key[len(prefix) :]) for key in values}
         last = max(generations.values(), default=0)
@@ -80,6 +83,7 @@ class KafkaPositionLog:
             except WireError:
                 if generations[key] == last:
                     raise
+
         reserved_g = max((saved.delivered_through for saved in saves), default=0)
         return max(saves, key=lambda saved: saved.age, default=None), reserved_g
 
@@ -124,6 +128,7 @@ class KafkaPositionLog:
         """
         if self.skipped:
             self.skipped = frozenset(one for one in self.skipped if one[1] >= position.sources.get(one[0], 0))
+
         saved = SavedPosition(
             id=self._id,
             generation=generation,
@@ -140,9 +145,11 @@ class KafkaPositionLog:
             skipped=self.skipped,
         )
         self._transport.send(self.partition, saved.key, encode_saved(saved), headers=headers, timeout_s=timeout_s)
+
         self.saved = position
         self.reserved_g = through
         self.last = saved
+
         if self.keeps_former:
             return
         for key in sorted(self._keys - {saved.key}):

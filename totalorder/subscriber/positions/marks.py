@@ -190,6 +190,7 @@ class Marks:
         marks = [DONE + name_of(event) for event in events]
         notes = [with_note(self._holder.nonce, _witness_of(event)) for event in events]
         values = {**self._values, "worker": f"{WORKER}{worker}"}
+
         try:
             with store._wrapping_errors("mark an event"):
                 execute = store._within(connection)
@@ -203,6 +204,7 @@ class Marks:
                 which = event_label(events[0]) + " or a later event of its batch" * (len(events) > 1)
                 raise AlreadyDone(f"Event already processed: {store} has a mark for {which}") from None
             raise
+
         if not is_held:
             raise self._fenced()
 

@@ -86,6 +86,7 @@ class SqlAlchemyPositions(PositionStore):
                 )
             async_engine = async_engine or engine
             engine = engine.sync_engine
+
         if async_engine is not None and not hasattr(async_engine, "sync_engine"):
             raise SettingsError(
                 f"async_engine = {async_engine!r} is not an AsyncEngine",
@@ -100,10 +101,12 @@ class SqlAlchemyPositions(PositionStore):
                 "engine shares a single connection: the store's queries would commit the application's transactions",
                 remedy="Create the engine without poolclass",
             )
+
         self._engine = engine
         self._async_engine = async_engine
         self.adopt = adopt
         self._is_postgresql = engine.dialect.name == "postgresql"
+
         self._commits_first = False
         """Whether the pool's listeners run a query, after which a transaction cannot change its isolation level."""
         self._blocking = (BridgedConnections if engine.dialect.is_async else Connections)(engine)

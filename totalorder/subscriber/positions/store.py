@@ -419,6 +419,7 @@ class PositionStore(ABC):
         """
         before.check_order(confirmed_of(position))
         values = {"domain": position.domain, "id": id, "place": str(position), "before": str(before)}
+
         with self._wrapping_errors("write a position"):
             execute = self._within(connection)
             has_marks = self._has_table(MARKS_TABLE, connection)
@@ -428,6 +429,7 @@ class PositionStore(ABC):
                     remedy="Read their rows done/TOPIC_ID/PARTITION/OFFSET in totalorder_marks, and skip those events "
                     "in the replay. Delete the rows in the transaction that calls repair(), once it has passed them",
                 )
+
             row = _row(execute, values) or PositionRow("", 0, "")
             holder = Holder(id=id, domain=position.domain, generation=row.generation, nonce=row.nonce, note="/")
             if execute(_REPAIR, {**values, **_values(holder, position)})[0] != 1:

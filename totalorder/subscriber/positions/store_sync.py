@@ -56,6 +56,7 @@ class StoreSync:
         self._nonce = nonce
         self._start = start
         self._process = Holder(id=id, domain=domain, generation=0, nonce=nonce)
+
         self.marks = Marks(store, self._process)
         self._peeked = PositionRow("", 0, "")
         self._holder: Holder | None = None
@@ -63,9 +64,11 @@ class StoreSync:
         """The last position known to be committed. While `_is_unconfirmed`, it is a lower bound."""
         self._live_row: LivePosition | None = None
         """What the row has instead of `done`, if that is a live position."""
+
         self._claimed_g = 0
         self._claimed_row: AnyPosition | None = None
         self._is_unconfirmed = False
+
         self.sequence = 0
         """The application's last delivery number that is known to be committed."""
         self.resolved: Mapping[str, Position] = {}
@@ -187,6 +190,7 @@ class StoreSync:
         """
         store = self._store
         who = f"subscriber {holder.id!r}"
+
         if row is None:
             if delivered_g and not store.adopt:
                 raise StateError(
@@ -197,6 +201,7 @@ class StoreSync:
                     f"id had no store before, adopt=True resumes after its acknowledged position, {kafka}",
                 )
             return None
+
         stored = self.resolved.get(row.position) or parse_position(row.position)
         position = confirmed_of(stored)
         try:
@@ -205,6 +210,7 @@ class StoreSync:
             raise StateError(
                 f"Stored position does not match the domain, in {store}: {error}", remedy=_START_NOW
             ) from None
+
         if row.generation > holder.generation:
             check_held(holder, row)
         if position.g > granted_g:
@@ -313,9 +319,11 @@ class StoreSync:
         assert self.done is not None
         if self._is_unconfirmed:
             return True  # the session cannot have acknowledged an event whose stamp it has not seen
+
         is_covered = position <= self.done
         if self._acked or (is_covered and self._live_row is None):
             return is_covered  # in the first case, an application transaction is open or was rolled back
+
         position = max(position, self.done)
         waits = waits and not is_covered
         later = (NotCommitted, AlreadyDone) if waits else (StoreUnavailable, NotCommitted, AlreadyDone)

@@ -50,6 +50,7 @@ class ReaderBuffers(EventBuffers):
                     whole.sources[at], stamped[:, start:end], whole.ends[at], is_rising=is_rising
                 )
             rows.source[:] = numbers[rows.source]
+
         for source, end in zip(whole.sources, whole.ends, strict=True):
             if (state := self.read.get(source)) is not None:
                 self._known_to[source] = end

@@ -59,6 +59,7 @@ class ReaderMachine:
         self._after = after
         self._through = through
         self._until_ms = until_ms
+
         self._effects: list[Effect] = []
         self._batches = Batches(
             domain,
@@ -72,6 +73,7 @@ class ReaderMachine:
         )
         self._events = ReaderBuffers(self._effects, self._contradicts, max_buffered=max_buffered)
         self._line = Line({})
+
         self._answers_g = 0
         self._topic_by = ""
         """The `topic_by` setting from the grants; empty until one has been read."""
@@ -82,6 +84,7 @@ class ReaderMachine:
         """Losses of unstamped records that lie among the queued rows."""
         self._losses: set[tuple[int, str]] = set()
         """The keys of all losses seen, to ignore duplicate responses."""
+
         self.delivered = 0
         """The number of the last delivery."""
         self.compacted = 0
@@ -230,6 +233,7 @@ class ReaderMachine:
             topic = self._batches.names[row.topic]
             source = self._events.sources[row.source]
             return [Wait(kind="event", topic=topic, source=source, offset=row.offset, g=row.g)]
+
         if self._all_known:
             return []
         return [
@@ -275,6 +279,7 @@ class ReaderMachine:
         if whole.time_ms >= self._until_ms:
             self._know_all()
             return
+
         rows = self._events.mark_pending(whole)
         beyond = int(rows.g.searchsorted(self._through, side="right"))
         if beyond < len(rows):
@@ -282,11 +287,13 @@ class ReaderMachine:
         if len(rows):
             self._line.add(0, rows)
             self._line.settle(NEVER, NEVER, by_entries=False)
+
         for key in sorted(key for key in self._skipped if key[0] <= min(whole.g, self._through)):
             notice = self._skipped.pop(key)
             if self._concerns(notice):
                 self._notices.append(notice)
         self._complete_g = max(self._complete_g, min(whole.g, self._through))
+
         over = {topic for topic, g in self._retiring.items() if g <= whole.g}
         self._retiring = {topic: g for topic, g in self._retiring.items() if topic not in over}
         self._events.retire(over)

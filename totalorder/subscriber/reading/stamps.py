@@ -120,10 +120,12 @@ class Batches:
                 f"batch {batch.batch} was written with domain, stamps_partitions = {batch.domain, batch.partitions}, "
                 f"expected {self._domain, self.partitions}"
             )
+
         if part.chain is None:
             self.restarts[part.number] = batch.batch - 1
             part.chain = Chain(self._domain, part.number, batch=batch.batch - 1, digest="")
             self._last_batch = max(self._last_batch, batch.batch - 1)
+
         try:
             if not part.chain.admit(batch):
                 return
@@ -136,6 +138,7 @@ class Batches:
             else:
                 raise
             return
+
         part.ahead.append(batch)
         part.rows += len(batch.rows)
 
@@ -159,17 +162,21 @@ class Batches:
         for part in self._parts.values():
             while part.ahead and part.ahead[0].batch <= self._last_batch:
                 self._pop(part)
+
         fronts = [part.ahead[0] for part in self._parts.values() if part.ahead]
         if len(fronts) < max(1, len(self._parts)) or fronts[0].control_g > answers_g:
             return None
         self._check_same(fronts)
+
         if fronts[0].partitions > self.partitions:
             self._split(fronts[0])
             return self.take(answers_g)
+
         for part in self._parts.values():
             self._pop(part)
         rows = self._in_order([self._chosen(batch) for batch in fronts])
         assert fronts[0].batch > self._last_batch, f"batch {fronts[0].batch} is returned after batch {self._last_batch}"
+
         first = fronts[0]
         before = self.g
         self._last_batch = fronts[0].batch
@@ -178,6 +185,7 @@ class Batches:
                 f"batch {first.batch} covers g after {before} through {first.g}, but has a stamp outside that range"
             )
         self.g = first.g
+
         rows = rows.part(int(np.searchsorted(rows.g, self._after, side="right")), len(rows))
         return CompleteBatch(
             batch=first.batch,

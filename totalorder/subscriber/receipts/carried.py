@@ -105,12 +105,15 @@ def _decode(value: bytes, domain: str, id: str) -> Receipts:  # noqa: A002
     rows = found["rows"]
     if found["v"] not in (VERSION, BEFORE_GRANT_VERSION) or not 0 < len(rows) <= MAX_RECEIPTS:
         raise ValueError("the version or the number of rows is invalid")
+
     fields = np.array([[number(field) for field in row[4:]] for row in rows], dtype=np.int64).T
     columns = dict(zip((*_NUMBERS, *_FLAGS), fields, strict=True))
+
     topics = [text(row[0]) for row in rows]
     sources = [Source(text(row[1]), text(row[2]), number(row[3])) for row in rows]
     distinct_topics = tuple(dict.fromkeys(topics))
     distinct_sources = tuple(dict.fromkeys(sources))
+
     return Receipts(
         domain=domain,
         id=id,

@@ -63,6 +63,7 @@ class DeliveryJournal:
     def __init__(self, wall_clock: Callable[[], float]) -> None:
         self._wall_clock = wall_clock
         self.handled = self.written = 0
+
         self._taken_ms = StepLog()
         """When each event was taken from the source."""
         self._started_ms = StepLog()
@@ -71,6 +72,7 @@ class DeliveryJournal:
         self._filtered = StepLog()
         self._judged = self._passed = 0
         """The last event that the filter has judged, and the last one that has passed it."""
+
         self._entries: dict[int, _Entry] = {}
         self._running: dict[int, float] = {}
         """The start times of the events in a concurrent `run`'s window, in seconds."""

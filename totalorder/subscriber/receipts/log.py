@@ -129,9 +129,11 @@ class ReceiptLog:
         self._newest = None
         if span is None:
             return
+
         span.number = number
         span.is_out_of_order = is_out_of_order
         self._has_late |= is_out_of_order
+
         if records is not None:
             span.table, span.start, span.end = span.table[:, span.start : span.end], 0, len(span)
             span.records = records

@@ -173,6 +173,7 @@ def columns_of(spans: Sequence[Span], journal: DeliveryJournal, granted_after_g:
 
     # A live event has the tag that the application saw, which depends on the slice log and not on g.
     redelivered = columns["redelivered"]
+
     for span, start in zip(spans, starts, strict=True):
         rows = slice(start, start + len(span))
         if not span.is_live:

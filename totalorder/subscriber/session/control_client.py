@@ -43,6 +43,7 @@ class ControlClient:
         self._nonce = options.nonce
         self._wait = wait
         self._control = Partition(DomainTopics(domain=options.domain).control, 0)
+
         self.latest = 0
         """The newest generation of the id that any process holds or held."""
         self._held = 0
@@ -53,6 +54,7 @@ class ControlClient:
         """The g of the id's newest known change. Duplicates of older changes may still follow it."""
         self._lapsed = 0
         """The g at which the lease expired, or 0."""
+
         self._pending: tuple[int, int] | None = None
         """The generation and control offset of the open request. The offset is -1 while unknown."""
         self._request: Request | None = None
@@ -60,6 +62,7 @@ class ControlClient:
         self._outcome: Grant | Ended | Rejection | None = None
         self._passed = False
         """Whether the sequencer has responded to this control record or a later one, so that no outcome can follow."""
+
         self.answered = -1
         """The offset of the last control record that has a response."""
         self.is_offered = False
@@ -78,13 +81,16 @@ class ControlClient:
             self.latest = max(self.latest, answer.generation)
             if answer.nonce != self._nonce and answer.generation > self._held > 0:
                 raise self.fenced(answer.generation)
+
         if self._pending is not None and self._pending[1] >= 0:
             self._passed |= answer.offset >= self._pending[1]
         if isinstance(answer, Grant | Ended | Rejection | Repeated) and answer.id == self._id:
             self.latest = max(self.latest, answer.generation)
+
         if self._outcome is None and self._is_our_response(answer):
             assert isinstance(answer, Grant | Ended | Rejection)
             self._outcome = answer
+
         if isinstance(answer, Grant | Ended) and answer.id == self._id and answer.g > self._links_g:
             self._links_g = answer.g
             self._note_link(answer)
@@ -134,6 +140,7 @@ class ControlClient:
         """
         assert self.prediction is None, "a request must wait for the predicted grant"
         self._finish()
+
         reason = "its lease expired before the grant was read"
         for _ in range(_ATTEMPTS):
             if not self.is_offered:

@@ -162,6 +162,7 @@ class InheritanceCheck:
         choice = TopicFilter(tuple(sorted(topics)))
         domain = self._options.domain
         locator = StartLocator(self._transport, domain, choice, grant.stamps_partitions, self._waiting.meanwhile)
+
         try:
             marks, _ = locator.find(self._origin.at(after), answers)
             partitions = locator.partitions

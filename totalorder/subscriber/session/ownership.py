@@ -60,6 +60,7 @@ class OwnershipCheck:
         """
         deadline = self._clock() + _CHECK_S
         self.note()
+
         try:
             confirmed = self._reached(self._grants, reserved_g, deadline)
             if confirmed is None:

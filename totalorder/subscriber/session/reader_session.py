@@ -50,6 +50,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self.choice = choice
         self._now_ms = round(self._wall_clock() * 1000)
         self.warns_of_unseen = options.warn_unseen and options.start != "now"
+
         self._received_at = 0.0
         """During start-up, when a needed record last arrived."""
         self._reads_grants = self._has_machine = False
@@ -59,6 +60,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
         """The end offsets of stamps and grants at the start. None once they have been reached."""
         self._start_batches: dict[int, tuple[int, str]] = {}
         """The number and digest of the start's batch in each stamps partition, until the next batch arrives."""
+
         self.done = Ahead(0)
         """The progress at a live start. Its events, if any, have no stamps yet."""
         self.newest = 0, 0
@@ -70,22 +72,26 @@ class ReaderSession(StampedSession[ReaderMachine]):
         """Find the start position and start reading."""
         options = self._options
         choice = self.choice
+
         partitions = self._transport.partitions(self._names.stamps)
         if not partitions or not self._transport.partitions(self._names.grants):
             raise Error(
                 f"Domain not found: {options.domain!r} has no topic {self._names.stamps} on this broker",
                 remedy="Check domain and bootstrap_servers. `totalorder sequence` creates a domain's topics",
             )
+
         origin = Position(options.domain, self._transport.topic_id(self._names.stamps), 0)
         self._origin = self.ready.origin = witnessed(origin, self.witnesses)
         self._check_bounds()
         self._received_at = self._clock()
+
         start = options.start
         until = options.until
         history = HistoryCheck(self._transport, options.domain, self._meanwhile)
         for name, bound in (("start", start), ("until", until)):
             if isinstance(bound, AnyPosition):
                 history.require(bound, f"{name} is")
+
         if has_live := isinstance(start, LivePosition) or isinstance(until, LivePosition):
             self._read_grants()
         if isinstance(start, LivePosition):
@@ -98,6 +104,7 @@ class ReaderSession(StampedSession[ReaderMachine]):
             start, until = self._resolve_times(start, until)
         if has_live or has_time:
             partitions = self._transport.partitions(self._names.stamps)
+
         locator = StartLocator(self._transport, options.domain, choice, partitions, self._meanwhile)
         log = locator.log
         self._read_grants()
@@ -106,13 +113,16 @@ class ReaderSession(StampedSession[ReaderMachine]):
         )
         if isinstance(start, Position):
             self._check_there(start, log)
+
         if until == "end" and (newest := log.newest()) is not None:
             self.newest = newest.g, newest.cut
         self._ends = {Partition(self._names.stamps, number): end for number, end in log.ends.items()}
         self._ends |= self._transport.end_offsets([self._grants])
+
         self.delivered_g = self.witnesses.first_g = after
         self.witnesses.add(witness_of(options.start))
         self.witnesses.add(log.witnesses.get(after))
+
         self._machine = ReaderMachine(
             domain=options.domain,
             partitions=locator.partitions,
@@ -127,10 +137,12 @@ class ReaderSession(StampedSession[ReaderMachine]):
         self._has_machine = True
         self._apply(self._machine.start())
         self.take_gap(is_open=self._fetcher.has_gap)
+
         answers = self._answers
         self._answers = []
         for answer in answers:
             self._apply(self._machine.answer(answer))
+
         self.observer.started()
         self.observer.replay(self.done)
 

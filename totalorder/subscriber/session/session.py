@@ -79,6 +79,7 @@ class Session(StampedSession[DeliveryMachine]):
             None if options.positions is None else StoreSync(options.positions, **process, start=options.start)
         )
         """The application's position store, if it has one."""
+
         self.resumed: LivePosition | None = None
         """The live position that this process started from, if it did."""
         self.early: Resumption | None = None
@@ -93,6 +94,7 @@ class Session(StampedSession[DeliveryMachine]):
         """The compacted events that come after a ready event."""
         self.held = False
         """Whether delivery is paused. Event partitions are not read, and buffered events are kept."""
+
         self._machine = DeliveryMachine(**process)
         self._receipt_log = ReceiptLog(
             transport,
@@ -105,12 +107,14 @@ class Session(StampedSession[DeliveryMachine]):
         self.receipts = self._receipt_log if options.receipts else None
         self._draining: DrainTracker | None = None
         self._gap_recovery: StampGapRecovery | None = None
+
         self.subscription = SubscriptionManager(transport, options, self.reporter, self._await)
         self._waiting = RequestDeadline(transport, options, self._fetcher, self.reporter)
         self._takeover: Takeover | None = Takeover(
             transport, options, self.subscription, self._waiting, self._receipt_log, self.stored, self.witnesses
         )
         """Set only until this process has its own delivery machine."""
+
         self._save_at = self._pump_at = 0.0
         self._is_concurrent = self._has_unsaved = False
         self._ownership = OwnershipCheck(transport, options, self.pump, self._fetcher.given)
@@ -127,6 +131,7 @@ class Session(StampedSession[DeliveryMachine]):
         """
         assert self._takeover is not None
         self._origin, self._positions = self._takeover.prepare()
+
         try:
             self._adopt(self._takeover.take_over(choice, self._tails))
             self.observer.started()
@@ -142,6 +147,7 @@ class Session(StampedSession[DeliveryMachine]):
         except (Exception, KeyboardInterrupt, SystemExit):
             self.subscription.withdraw()
             raise
+
         self.subscription.started()
 
     def _adopt(self, taken: StartupState) -> None:
@@ -149,10 +155,12 @@ class Session(StampedSession[DeliveryMachine]):
         self._takeover = None
         self._machine = taken.machine
         self._committer = taken.committer
+
         self.resumed = taken.resumed
         self.early = taken.early
         self.group = taken.group
         self.ready.handled = taken.group.handled
+
         self._committer.acknowledged_ahead = self.observer.acknowledged_ahead
         self._committer.finished_offsets = self.observer.finished_offsets
         self._reservations = Reservations(
@@ -165,6 +173,7 @@ class Session(StampedSession[DeliveryMachine]):
             known_g=lambda: self._machine.known_g,
             last_delivered=lambda: self.last_delivered,
         )
+
         self.reporter.started(self._machine.topics)
         self._apply(self._machine.start())
         self.take_gap(is_open=self._fetcher.has_gap)
@@ -200,11 +209,13 @@ class Session(StampedSession[DeliveryMachine]):
         """Unsubscribe. With `drain`, events before the end are still delivered; otherwise they are discarded."""
         if not drain:
             self.ready.clear()
+
         if not self.subscription.is_over:
             self._waiting.restart()
             self._require_awake()
             self.subscription.unsubscribe()
         self.subscription.ending = True
+
         if not drain:
             self._committer.give_up()
             self._receipt_log.end()
@@ -213,6 +224,7 @@ class Session(StampedSession[DeliveryMachine]):
             self.reporter.drop()
             self.ready.clear()
             self.subscription.finished = Finished(g=self._machine.g, reason="unsubscribed")
+
         self.save()
 
     def follow(self) -> None:
@@ -233,6 +245,7 @@ class Session(StampedSession[DeliveryMachine]):
         """
         self._ownership.note()
         self._keep()
+
         started = self._clock()
         self._pump_at = started + _NEWS_S
         if resumed := self._machine.resume():
@@ -240,12 +253,14 @@ class Session(StampedSession[DeliveryMachine]):
             timeout_s = 0.0
         if self._skip_live():
             timeout_s = 0.0
+
         self._throttle()
         try:
             received = self._fetcher.pump(timeout_s)
         except EventsLost as lost:
             received = 0
             self._halt(lost)
+
         self.reporter.check(lambda: [*waits, *self._waits()])
         self._pace.waited(self._clock() - started)
         return received
@@ -593,6 +608,7 @@ class Session(StampedSession[DeliveryMachine]):
         """Queue deliveries for the application, except those that a previous process has finished."""
         done = self._committer.done_of(effect)
         size = 1 if isinstance(effect, DeliverLost) else len(effect)
+
         if done:
             # A previous process delivered these and may have been killed before it sent their receipts.
             self._receipt_log.note_inferred(effect, done, self.subscription.generation)
@@ -601,6 +617,7 @@ class Session(StampedSession[DeliveryMachine]):
             if self.early is not None and isinstance(effect, Deliveries):
                 self.observer.take_done(effect.part(0, done))
             self._machine.acknowledge(self.last_delivered)
+
         if done == size:
             return
         if isinstance(effect, DeliverLost):

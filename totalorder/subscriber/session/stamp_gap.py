@@ -54,10 +54,12 @@ class StampGapRecovery:
         self._too_old = self._subscription.generation
         if self._attempts > _MAX_ATTEMPTS:
             raise self.stop("retention deleted more stamps during every search for a restart point")
+
         topics = sorted(set(self._machine.topics).union(*(change.topics.values() for change in changes)))
         partitions = len(self._subscription.stamps_ends())
         choice = TopicFilter(tuple(topics), ALL_TOPICS if self._machine.needs_all_stamps else None)
         locator = StartLocator(self._transport, self._options.domain, choice, partitions, others)
+
         try:
             return locator.beyond(self._machine.g, [change.answer for change in changes])
         except SequencerUnavailable:

@@ -57,6 +57,7 @@ class StampedSession(FetchListener, Generic[M]):
         self._names = DomainTopics(domain=options.domain)
         self._grants = Partition(self._names.grants, 0)
         repair_wait_s = options.outage_timeout_s if options.on_lost == "skip" else 0.0
+
         self._fetcher = DomainFetcher(
             transport, options.domain, self, options.reads, clock=options.clock, repair_wait_s=repair_wait_s
         )
@@ -67,6 +68,7 @@ class StampedSession(FetchListener, Generic[M]):
         self.reporter = Reporter(
             options.id or None, options.domain, options.stalled_after_s, options.clock, lambda: transport.silent_s
         )
+
         self.delivered_g = 0
         """The greatest g delivered to the application. A Reader's starts at its start position."""
         self.last_delivered = 0
@@ -131,6 +133,7 @@ class StampedSession(FetchListener, Generic[M]):
         lost: list[Lost] = []
         parts: list[Deliveries] = []
         room = budget.BATCH_BYTES
+
         while (
             max_events > 0
             and room > 0

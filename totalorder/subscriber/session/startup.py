@@ -108,6 +108,7 @@ class Takeover:
     ) -> None:
         self._witnesses = witnesses
         self._inheritance = InheritanceCheck(transport, options, waiting, stored, witnesses)
+
         self._transport = transport
         self._options = options
         self._nonce = options.nonce
@@ -115,9 +116,11 @@ class Takeover:
         self._subscription = subscription
         self._waiting = waiting
         self._receipt_log = receipt_log
+
         self._history = GrantHistory(id=options.id, nonce=options.nonce)
         self._early = EarlyStart(transport, options, subscription, waiting, self._history, stored)
         self._points = StartPoints(transport, options, waiting, self._history)
+
         self._position_records: dict[bytes, Record] = {}
         """The newest record of each of the id's keys."""
         self._ends: dict[int, int] = {}
@@ -139,9 +142,11 @@ class Takeover:
         names = DomainTopics(domain=self._options.domain)
         self._waiting.restart()
         count = self._waiting.partitions(names.stamps)
+
         origin = Position(self._options.domain, self._transport.topic_id(names.stamps), 0)
         check_start_point(self._options.start, origin, now_ms=round(self._options.wall_clock() * 1000))
         self._inheritance.before_request(origin)
+
         self._ends = self._subscription.stamps_ends(count)
         grants = Partition(names.grants, 0)
         positions = KafkaPositionLog(
@@ -152,12 +157,14 @@ class Takeover:
             stored=self._stored is not None,
             witnesses=self._witnesses,
         )
+
         # Positions are needed only after the grant. Assigned then, they would wait for a fetch of grants to time out.
         for partition, offset in self._transport.beginning_offsets([grants, positions.partition]).items():
             self._transport.read(partition, offset)
         self._waiting.read_through(grants)
         if self._options.receipts:
             self._receipt_log.open(self._waiting.partition_of_id(names.receipts, _RECEIPTS_REMEDY))
+
         self._origin = witnessed(origin, self._witnesses)
         self._positions = positions
         return self._origin, positions
@@ -264,10 +271,12 @@ class Takeover:
         reserved_g = 0
         self._waiting.restart()
         self._waiting.read_through(positions.partition)
+
         records = self._inheritance.without_lost(list(self._position_records.values()), positions)
         for receipts in carried_in(records, self._options.domain, self._options.id):
             topic = DomainTopics(domain=self._options.domain).receipts
             self._receipt_log.forward(receipts, self._waiting.partition_of_id(topic, _RECEIPTS_REMEDY))
+
         if self._options.start != "now":
             saved, reserved_g = positions.newest(records)
             if saved is not None and saved.generation > generation:
@@ -406,6 +415,7 @@ class Takeover:
     def _state(self, start: _Start, claim: _Claim, plan: StartPlan) -> StartupState:
         self._receipt_log.after_g = before_subscription(start.position, None if claim.predicted else claim.grant)
         former = PreviousProgress(None if start.position is None else start.position.g, claim.reserved_g, start.done_g)
+
         machine = DeliveryMachine(
             id=self._options.id,
             nonce=self._nonce,
@@ -418,6 +428,7 @@ class Takeover:
             pattern_of=self._subscription.pattern_of,
             skips_unordered=self._options.on_lost == "skip",
         )
+
         committer = PositionCommitter(
             machine, self._positions, self._receipt_log, self._stored, former, resets_store=plan.resets_store
         )

@@ -39,6 +39,7 @@ class SubscriptionManager:
         """This process's latest grant. While it is only predicted, this is the id's last one, with the same topics."""
         self.followed = 0
         """The generation that `follow` requested last."""
+
         self._patterns: dict[int, str | None] = {}
         """The pattern of each requested generation, until its grant is processed."""
         self.ending = False
@@ -49,12 +50,14 @@ class SubscriptionManager:
         """The control offset of the last renewal. It identifies the response, since anyone could forge id and nonce."""
         self._is_unsigned = False
         """Whether the last renewal with a response was rejected as unsigned."""
+
         self._transport = transport
         self._options = options
         self._reporter = reporter
         self._nonce = options.nonce
         self._clock = options.clock
         self._names = DomainTopics(domain=options.domain)
+
         self._wait = partial(wait, _GRANT, "it did not respond to the request")
         self._requests = ControlClient(transport, options, self._wait)
         self._hurried = -1
@@ -284,6 +287,7 @@ class SubscriptionManager:
         else:
             how = f"was unsubscribed{at} by another process"
             remedy = "Create a new Subscriber to subscribe again"
+
         return SubscriptionEnded(
             f"Subscription ended: id {self._options.id!r} in domain {self._options.domain!r} {how}", remedy=remedy
         )

@@ -46,6 +46,7 @@ class TopicSelector:
         self._cuts = Partition(DomainTopics(domain=domain).cuts, 0)
         self._domain = domain
         self._own = DomainTopics(domain=domain).own()
+
         self._named: set[KafkaTopic] = set()
         self._retired: set[KafkaTopic] = set()
         self._topic_by = "topic"
@@ -53,6 +54,7 @@ class TopicSelector:
         """Whether a key cut was read for the current pattern."""
         self._moved = True
         """Whether `due` may find other topics."""
+
         self._choice: TopicFilter | None = None
         """The pattern's filter, or None if the topics are named."""
         self._due_at = 0.0
@@ -74,16 +76,19 @@ class TopicSelector:
         if choice.pattern is None:
             self._drop_pattern()
             return tuple(sorted(choice.topics))
+
         self._check_by_topic()
         kept = [name for name in held if choice.selects(name)]
         if self._choice is None or not self._knows:
             self._read_cuts(is_held=bool(kept or choice.topics))
+
         try:
             wanted = self._wanted(choice, kept)
         except SettingsError:
             if self._choice is None:
                 self._drop_pattern()
             raise
+
         self._choice = choice
         self._moved = True
         return wanted
@@ -102,8 +107,10 @@ class TopicSelector:
         at = self._cuts
         count = KEY_EVERY
         self._knows = False
+
         begin, end = (of([at])[at] for of in (self._transport.beginning_offsets, self._transport.end_offsets))
         self._transport.read(at, max(begin, end - count))
+
         triggered_at = None
         while not self._knows or self._transport.position(at) < end:
             if not self._knows and self._transport.position(at) >= end:
@@ -163,6 +170,7 @@ class TopicSelector:
         there = {topic.name for topic in self._named} - self._own
         gone = {topic.name for topic in self._retired} - there
         chosen = {name for name in {*there, *held} - gone if choice.selects(name)} | choice.topics
+
         if not chosen and held:
             return tuple(sorted(held))
         if not chosen:

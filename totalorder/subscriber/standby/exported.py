@@ -118,6 +118,7 @@ class ExportTracker(SubscriptionTracker):
     def _aim(self, kafka: "DomainEnds", requests: list[Request]) -> None:
         scope = self._scope()
         others = self._ends(kafka) if len(scope.topics) > 1 else {ORDER: scope.g}
+
         with self.lock:
             for request in requests:
                 waiter = self._waiters.pop(request, None)

@@ -100,10 +100,12 @@ class Forwarder(Requester):
             remedy = "Check that it is available, and that the active process does not use another database"
             self._note(Reason(f"its database: {error.what}", remedy))
             return False
+
         if row is None or row.nonce != active:
             what = f"an active process that uses {options.positions}"
             self._note(Reason(what, "Give all processes of this id the same database"))
             return False
+
         self._verified = active
         return True
 

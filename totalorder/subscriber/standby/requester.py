@@ -42,10 +42,12 @@ class Requester(ABC):
         self._silence = silence
         self._name = secrets.token_hex(8)
         self._digest = ""
+
         self._changed = threading.Condition()
         """It protects the fields from here to `_skip_to`."""
         self._waiters: set[Waiter] = set()
         self._is_closed = False
+
         self._sent = self._written = 0
         """The numbers of the last request that was begun, and of the last that Kafka has acknowledged."""
         self._sent_at = -math.inf

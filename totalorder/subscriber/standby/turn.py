@@ -106,11 +106,13 @@ class Turn:
         is_logged = False
         self._read_to(self._end_offset(), is_news=False)
         polled_at = time.monotonic()
+
         while not election.is_won:
             if is_due := election.claim(time.monotonic()) is not None:
                 self._read_to(self._end_offset())  # A heartbeat may be among the records that are still unread.
             elif self._poll() < _FEW_RECORDS and election.active is not None:
                 time.sleep(_POLL_S)  # Polling without a pause would keep the client and the broker busy.
+
             now = time.monotonic()
             if now - polled_at > _DEAF_S or self._transport.silent_s:
                 election.restart_timer(now)
@@ -120,6 +122,7 @@ class Turn:
             elif not is_logged and election.active is not None:
                 is_logged = True
                 _LOG.info("%s is a standby: it waits until the active process stops", self._who)
+
         _LOG.info("%s is the active process, in term %d", self._who, election.term)
 
     def _end_offset(self) -> int:

@@ -68,10 +68,12 @@ class SyncCall:
             )
         guard.check_process()
         check()
+
         self._source = source
         self._guard = guard
         self._check = check
         self._timeout_s = timeout_s
+
         self._tracker = source.tracker
         self._began_at = self._checked_at = self._unfinished_since = time.monotonic()
         self._unfinished: Event | Lost | None = None
@@ -94,12 +96,14 @@ class SyncCall:
         request = self._request
         self._check()
         self._tracker.check_subscription()
+
         if request.error is not None:
             raise request.error
         if is_stopped:
             raise SubscriptionEnded(f"{self._name} cannot finish: the subscriber was stopped")
         if self._source.is_paused:
             raise Error(f"{self._name} cannot finish: the subscriber is paused", remedy="Call resume() first")
+
         if not request.is_done:
             self._note_unfinished()
             # The application may not poll again soon. Only its own thread may use its store.
@@ -107,6 +111,7 @@ class SyncCall:
             if reads_store or self._tracker.observed_at <= self._checked_at:  # one observation serves all calls
                 self._guard.borrow(lambda: self._observe(reads_store=reads_store and self._guard.is_last_thread))
             self._checked_at = time.monotonic()
+
         if request.is_done:
             self._tracker.note_caught_up()
         return bool(request.is_done)

@@ -114,6 +114,7 @@ class Horizon:
         """Return the part of a target that is still pending. `passed` is `delivered` or `acknowledged`."""
         rest = {}
         g = target.get(ORDER, 0)
+
         for source, end in target.items():
             if source == ORDER or end <= (offset := passed.get(source, 0)):
                 continue
@@ -125,6 +126,7 @@ class Horizon:
                 g = max(g, gap.g)
                 if gap.begin > offset:
                     rest[source] = gap.begin
+
         if g > passed.get(ORDER, 0):
             rest[ORDER] = g
         return rest

@@ -38,15 +38,18 @@ class ReadingTracker(EndTracker):
         ended = threading.Event()
         self._present, cut = self._through, _ = self._session.newest
         request = self.open(ended.set, needs_acks=False)
+
         # The stamps name only the partitions that advance, so they do not show how far an idle one is stamped.
         try:
             stamped = stamped_ends(options.domain, options.bootstrap_servers, options.kafka or {}, cut)
         except Error as error:
             stamped = {}
             LOG.warning('until="end" cannot read the cuts, so it may time out on an idle partition: %s', error.what)
+
         with self.lock:
             self.horizon.deliver(self._through, 0, stamped)
         self._request = request
+
         while request.rest is None:
             ended.wait(CHECK_S / 10)
             self.waited(CHECK_S / 10)

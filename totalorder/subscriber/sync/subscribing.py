@@ -77,12 +77,14 @@ class SubscriptionTracker(EndTracker, SubscriberTracker[Request]):
         horizon = self.horizon
         if session.subscription.is_over:
             return  # pending events may have been discarded
+
         with self.lock:
             horizon.deliver(session.frontier_g, self._returned(), {} if live is None else live.passed)
             horizon.acknowledge(self._finished)
             reads_store &= session.stored is not None and horizon.has_unacknowledged
             if reads_store and not is_idle:  # otherwise a backlog would cost one query per event
                 reads_store = self.awaits_acks
+
         if reads_store:
             session.committed_sequence()
         with self.lock:

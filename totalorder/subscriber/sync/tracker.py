@@ -143,6 +143,7 @@ class EndTracker(Observer):
                 for at, end in sorted(pending.items())
                 if at != ORDER
             ]
+
         if self._outage is not None and (request.rest is None or pending):
             what = f"Kafka. {self._outage.what}"
             remedy = self._outage.remedy
@@ -157,6 +158,7 @@ class EndTracker(Observer):
             )
         else:
             return unacknowledged(idle)
+
         return Reason(what, remedy)
 
     def close(self) -> None:
@@ -178,6 +180,7 @@ class EndTracker(Observer):
                         return
                     # Later callers must not share this round's request: it may be answered before their writes.
                     new = [request for request in self.requests if request.rest is None]
+
                 try:
                     if new:
                         self._aim(kafka, new)
@@ -212,15 +215,18 @@ class EndTracker(Observer):
             ends = {source: end for request in self.requests for source, end in (request.rest or {}).items()}
             nexts = ((source, self.horizon.next_offset(source)) for source in ends.keys() - {ORDER})
             offsets = {source: at for source, at in nexts if self._records.get(source, -1) < at < ends[source]}
+
         stalled = dict(offsets.items() & self._stalled.items())
         self._stalled = offsets
         if not stalled:
             return
+
         # Search up to the current end: if compaction has removed a pending event, a later record replaces it.
         ends = self._ends(kafka)
         ranges = {source: (begin, ends[source]) for source, begin in stalled.items() if begin < ends.get(source, 0)}
         found = kafka.first_records(ranges)
         self._records |= found
+
         with self.lock:
             for source in ranges.keys() - found.keys():
                 self.horizon.gap(source, *ranges[source])

@@ -67,9 +67,11 @@ class Deliverer:
         lost = (found == LOST).nonzero()[0]
         self._follow(rows)
         after = {at: self._events.found_after(int(rows.source[at]), int(rows.offset[at])) for at in lost.tolist()}
+
         first = self._acked.count(rows, int(np.count_nonzero(found == COMPACTED)))
         released, partitions = self._events.release(rows, rows_here(found))
         assert len(rows) == self._acked.delivered - first + 1, "each delivery must have a number"
+
         for status, start, end, records in runs(rows, found, released):
             run = rows.part(start, end)
             if status == HERE:
@@ -84,6 +86,7 @@ class Deliverer:
                         rows=run, first=first + start, sources=sources, names=names, early=self._sets.early
                     )
                 )
+
         self._events.after_delivery(partitions)
         self._stamps.deliver(rows.mark)
 

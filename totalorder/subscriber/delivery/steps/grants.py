@@ -77,6 +77,7 @@ class GrantFollower:
         own = answer.nonce == self._nonce
         if answer.g <= self._sets.chain_g:
             return  # a duplicate, or history from before the position
+
         if self._life.is_granted and not own and self._is_takeover(answer):
             # This applies even to a finished machine: its ready events must not be delivered after a takeover.
             raise Fenced(
@@ -96,6 +97,7 @@ class GrantFollower:
             self._link(answer, pattern)
         elif isinstance(answer, Grant) and own:
             self.begin(AcknowledgedProgress.at(answer, pattern))
+
         if own and isinstance(answer, Grant):
             self._life.process(Input.GRANT)
             covered = frozenset(filter(scope.admits, answer.topics) if scope else ())

@@ -44,10 +44,12 @@ class SetSwitcher:
         self._cursor = cursor
         self._intake = intake
         self._life = life
+
         self._effects = effects
         self._contradicts = contradicts
         self._id = id
         self._skips_unordered = skips_unordered
+
         self.retired: list[Retired] = []
         """The retirements of Kafka topics that are known so far."""
         self._lagging = -1
@@ -57,15 +59,18 @@ class SetSwitcher:
         """Return whether a change is upcoming and all events before it are delivered."""
         if not self._sets.switches:
             return False
+
         switch = self._sets.switches[0]
         topics = self._sets.topics
         if switch.stamps_partitions > self._sets.stamps_partitions:
             return False
         if switch.lapse and self._life.state is State.PREDICTED:
             return False  # the predicted grant replaces the expiry
+
         if not switch.exact:
             first = self._cursor.order.first_g
             return (first is None or first > switch.g) and self._stamps.complete_g >= switch.g
+
         if self._lagging in topics and self._cursor.clock[self._lagging] < switch.clock[self._lagging]:
             return False
         for topic, name in topics.items():

@@ -32,6 +32,7 @@ class Buffers:
     def __init__(self, max_buffered: int, *, limits_bytes: bool = True) -> None:
         self.max_buffered = max_buffered
         self._limits_bytes = limits_bytes
+
         self.record_bytes = 1
         """The mean size of the records that arrived last."""
         self.is_full = False
@@ -39,6 +40,7 @@ class Buffers:
         """For the topics that were asked about: whether a missing offset may be that of a removed record."""
         self.holes_below: dict[Source, int] | None = None
         """The offset after each partition's last fetch that lacked records, or None if the transport cannot tell."""
+
         self._bytes = 0
         """At least the bytes in all buffers. Discarded records are subtracted only when this gets large."""
         self._buffers: dict[Source, PartitionBuffer] = {}

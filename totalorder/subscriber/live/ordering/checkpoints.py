@@ -40,6 +40,7 @@ class CheckpointQueue:
         self._batches: deque[tuple[int, int, dict[Source, int], dict[Source, int]]] = deque()
         """For each batch: its g, its number, its ends merged with those of dropped batches, and its own ends."""
         self._g = 0
+
         self._answered: dict[int, int] = {}
         """For each batch, the offset after the last control record that it answered."""
         self._irregular: set[int] = set()
@@ -47,6 +48,7 @@ class CheckpointQueue:
         self._retired: dict[KafkaTopic, int] = {}
         self._last: tuple[int, Mapping[Source, int]] = 0, {}
         """The number and landmarks of the last batch in a checkpoint."""
+
         self._links: dict[str, tuple[int, bool]] = {}
         self._expiries: list[int] = []
         """The g of each known expiry that no checkpoint has covered."""
@@ -57,6 +59,7 @@ class CheckpointQueue:
         """Note a record of the grants topic."""
         if answer.offset >= 0:
             self._answered[answer.batch] = max(self._answered.get(answer.batch, 0), answer.offset + 1)
+
         if isinstance(answer, Skipped) or (isinstance(answer, Rejection) and not answer.reason.startswith(_OUTDATED)):
             self._irregular.add(answer.batch)
         elif isinstance(answer, Retired):
@@ -108,17 +111,21 @@ class CheckpointQueue:
         """Return one checkpoint for all batches that end at or before `delivered_g`, or None if there are none."""
         if not self._batches or self._batches[0][0] > delivered_g:
             return None
+
         ends: dict[Source, int] = {}
         while self._batches and self._batches[0][0] <= delivered_g:
             g, number, merged, last = self._batches.popleft()
             ends |= merged
             landmarks = self._landmarks(number, last)
             self._last = number, landmarks
+
         if answered := [self._answered.pop(batch) for batch in list(self._answered) if batch <= number]:
             ends[CONTROL] = max(answered)
         self._irregular = {batch for batch in self._irregular if batch > number}
+
         later = [at for at in self._expiries if at > g]
         self.leases -= len(self._expiries) - len(later)
         self._expiries = later
+
         retired = {topic for topic, at in self._retired.items() if at <= g}
         return Checkpoint(g=g, ends=ends, landmarks=landmarks, retired=retired)

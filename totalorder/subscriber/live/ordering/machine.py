@@ -231,6 +231,7 @@ class LiveMachine:
         bound = self.queue.passed_g
         max_events = run.count_reaching(budget.BATCH_BYTES, max_events)
         last_ms = run.time_ms(max_events - 1)
+
         times = list[int]()
         bounds = list[int]()
         for queued in self.queue.slices:
@@ -239,6 +240,7 @@ class LiveMachine:
                 break
             times.append(queued.time_ms)
             bounds.append(bound)
+
         events, keys = run.peek(min(max_events, run.count_through(times[-1])))
         if len(bounds) == 1:
             return events, keys, np.array(bounds).repeat(len(keys))
@@ -288,18 +290,21 @@ class LiveMachine:
         floors = self._floors
         slices = self.queue.slices
         self.builder.stop_waiting()
+
         if self._has_new_floors:
             self._ordered, self._overdue = self._ordered.above(floors.of), self._overdue.above(floors.of)
         if self.late.unfetched and not self._overdue.left:
             self._overdue = self.selection.events_of(dict(self.late.take(floors.offsets))).above(floors.of)
         if not self.selection.is_applied and self.is_following:
             self.selection.apply(self.buffers, floors.retired)
+
         while slices and self._is_done(slices[0]):
             self.queue.pop()
         if not self._ordered.left:
             self._trim()
         if slices and self.is_following:
             self.frontier_ms = max(self.frontier_ms, slices[0].time_ms - 1)
+
         self._is_stale = self._has_new_floors = False
 
     def _is_done(self, queued: QueuedSlice) -> bool:

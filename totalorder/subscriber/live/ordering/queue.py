@@ -125,6 +125,7 @@ class SliceQueue:
         credit = _FEW_RECORDS - 1
         numbers = self._numbers.data
         is_own = partitions.is_own.data
+
         while start < len(records) and credit > 0 and self.log.layout is layout:
             if partitions.ends.item(CONTROL_NUMBER) > partitions.passed.item(CONTROL_NUMBER):
                 break

@@ -86,6 +86,7 @@ class RunBuilder:
         size = 0
         if len(slices) == 1 or self.late.given_up or self.late.unfetched:
             return found
+
         layout = slices[0].layout
         max_events = min(_RUN, budget.BATCH_BYTES // self._buffers.record_bytes)
         for queued in slices:
@@ -184,6 +185,7 @@ class RunBuilder:
         """
         buffers = self._buffers
         found = dict[Source, tuple[RecordQueue, int, int]]()
+
         for source, (begin, end) in wanted.items():
             if (buffer := buffers.get(source)) is not None and buffer.start < begin:
                 buffers.trim(source, begin)
@@ -198,6 +200,7 @@ class RunBuilder:
                 self._await(source)
             else:
                 self.obstacle = Obstacle.BACKLOG
+
         if len(found) < len(wanted):
             return None
         return {source: records.between(begin, end) for source, (records, begin, end) in found.items()}

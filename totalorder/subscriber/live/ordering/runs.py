@@ -97,6 +97,7 @@ def ordered_run(
     ranked = sorted((layout.ranks[source.topic_id], source.partition, source) for source in blocks if blocks[source])
     if not ranked:
         return Run()
+
     ranges: dict[Source, list[tuple[int, int]]] = {source: [] for _, _, source in ranked}
     for each in slices:
         for source, end in each.ends.items():
@@ -104,16 +105,20 @@ def ordered_run(
                 ranges[source].append((end, each.time_ms))
     records = RecordBlock.joined([block for source in ranges for block in blocks[source]])
     parts = [(rank, partition, sum(map(len, blocks[source])), ranges[source]) for rank, partition, source in ranked]
+
     index = np.empty(records.count, np.int64)
     keys = np.empty((records.count, OFFSET + 1), np.int64)
     is_sorted = run_kernel.fill_keys(records.table.data, parts, index.data, keys.data)
+
     if least_taus:
         least = np.array([least_taus.get(source, UNKNOWN) for source in ranges])
         keys[:, TAU] = np.maximum(keys[:, TAU], least[index])
         is_sorted = False
+
     events, is_selected = _columns(records, index, list(ranges), layout.topic_by, selects)
     if is_sorted and is_selected is None:
         return Run(events, keys)
+
     order = np.lexsort((keys[:, TAU], keys[:, TIME]))  # It is stable, so ties stay by rank, partition and offset.
     order = order if is_selected is None else order[is_selected[order]]
     return Run(events[order], keys.take(order, axis=0))

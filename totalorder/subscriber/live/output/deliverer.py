@@ -67,11 +67,14 @@ class Deliverer:
         self._gate = gate
         self._state = state
         self._confirm = confirm
+
         self.ledger = ledger
         self.has_positions = has_positions
+
         self.positions = PositionIssuer(ledger)
         self.confirmation = Confirmation(stamped, machine, feed, ledger, self.positions, checkpoints, options)
         self._finder = KeyFinder(stamped.ready, machine, feed, options.clock, reach)
+
         self._reached: dict[Source, int] = {}
         """For each partition, the offset after the last event that was delivered live."""
         self._newly_reached: dict[Source, int] = {}
@@ -112,6 +115,7 @@ class Deliverer:
         last_g = self._machine.queue.g_bound + self._checkpoints.leases
         is_late = self._machine.is_next_late
         fields, source, offset, crc, key = self._machine.take()
+
         if is_late:
             sequence = self.ledger.deliver_late(source, offset)
             key = ()
@@ -120,8 +124,10 @@ class Deliverer:
             sequence = self.ledger.deliver_live(source, offset, crc)
         if tag != self._tag:
             self._note_tag(sequence, tag)
+
         self._reached[source] = self._newly_reached[source] = offset + 1
         self._state.signal(Signal.LIVE_DELIVERY)
+
         where = (
             self.positions.live((source.topic_id, source.partition, offset), key, last_g)
             if self.has_positions
@@ -149,10 +155,12 @@ class Deliverer:
         is_late = at is not None and self.confirmation.is_late(at)
         if at is not None and at.offset < self._reached.get(at.source, 0) and not is_late:
             raise self.confirmation.mismatch(f"the stamps have {event_label(front)} later than live delivery had it")
+
         if self.has_positions:
             self._finder.find()
         if (item := self.stamped.deliver_next()) is None:
             return None
+
         sequence = self.ledger.deliver_stamped(item, is_late=is_late)
         is_overtaken = bool(self.ledger.unconfirmed)
         where = self._issue_position(item) if isinstance(item, Event) else None
@@ -163,6 +171,7 @@ class Deliverer:
         self.positions.passed(item.g)
         if is_late:
             item = item._replace(tag=item.tag or "out_of_order")
+
         if at is not None:
             self._machine.delivered({at.source: at.offset + 1}, item.g)
             self._state.signal(Signal.STAMPED_DELIVERY)
@@ -172,8 +181,10 @@ class Deliverer:
             if item.passed_over is not None:
                 self._gate.from_g = item.g
                 self.confirmation.unordered_through = sequence
+
         if self.ledger.pending or not self._ready:
             self._confirm()
+
         if isinstance(item, Event) and self._options.live:
             if self.confirmation.on_stamp is not None and at is not None:
                 self.confirmation.on_stamp(*at, item.n, item.g)
@@ -193,6 +204,7 @@ class Deliverer:
         pieces: list[LivePart | Event] = []
         ready = self._ready
         room = budget.BATCH_BYTES
+
         while max_events > 0 and room > 0 and self.available:
             is_loss = ready.is_loss_next
             if is_loss and (pieces or (lost and not ready.skips_lost)):
@@ -200,6 +212,7 @@ class Deliverer:
             # Anything that polls could raise, or bring a callback or a loss, and the items taken so far would be lost.
             if (lost or pieces) and not self._is_next_free():
                 break
+
             item = self.deliver_next() if is_single else self._deliver_some(min(max_events, self.ledger.room))
             if item is None:
                 break

@@ -49,10 +49,12 @@ class StartPoints:
         """
         if choice.pattern is None or saved.patterns:
             return saved
+
         saved_through = saved.pending[-1].g if saved.pending else saved.switched_g
         pending = (*saved.pending, *self._changes_between(saved_through, grant))
         if not (sets := _last_matching_sets(saved, pending, choice.pattern)):
             return saved
+
         held = sets[min(sets)]
         after = max(min(sets), stored_g)
         new = [name for name in grant.topics if name not in held and grant.clock[name]]
@@ -60,11 +62,13 @@ class StartPoints:
         deleted = {one.topic for one in retired if one.g > max(after, saved_through)} - {*held, *grant.topics}
         if not (new or deleted) or (found := self._scan(saved, [*new, *sorted(deleted)], after, grant)) is None:
             return saved
+
         gained = deleted.union(name for name in new if found.clock[grant.ids[name]] == 0)
         if not gained:
             return saved
         if grant.min_subscriptions != 1:  # their first events have no order, so the machine applies on_lost
             return replace(saved, pending=pending, patterns=dict.fromkeys(sets, choice.pattern))
+
         gained.update(name for name in grant.topics if not grant.clock[name])
         patterns = {g: "|".join(map(re.escape, sorted(gained.union(topics)))) for g, topics in sets.items()}
         return replace(
@@ -86,6 +90,7 @@ class StartPoints:
         locator = self._locator(TopicFilter(tuple(name for name in topics if name in grant.topics), NO_TOPIC), grant)
         batches = [mark.batch for mark in saved.stamps.values()]
         batches = batches or [change.batch - 1 for change in self._changes_between(saved.g, grant)]
+
         try:
             return locator.progress(locator.marks_after(min(batches, default=0)), after, grant)
         except EventsLost as error:
@@ -123,11 +128,13 @@ class StartPoints:
                 "subscribers received events before a subscription",
                 remedy=f'Use {name}="now" to start with new events',
             )
+
         if point == "complete":
             point = "earliest"
         if isinstance(point, LivePosition):
             listed = () if choice.pattern is None else (grant.topics, grant.former)  # earlier releases issued these
             point = self._waiting.resolver(self._history.answers).resolve(point, [choice, *map(TopicFilter, listed)])
+
         locator = self._locator(TopicFilter(grant.topics, None if choice.pattern is None else NO_TOPIC), grant)
         marks, after = locator.find(point, self._history.answers)
         if isinstance(point, Position) and after > grant.g:
@@ -136,8 +143,10 @@ class StartPoints:
             )
         if after >= grant.g:  # there is no history; the job's clock may lag the given time
             return None
+
         progress = locator.progress(marks, after, grant)
         self._waiting.restart()
+
         if choice.pattern is None:
             return progress
         if point == "earliest":  # only what Kafka still has, so without the topics that were deleted
