@@ -21,7 +21,6 @@ from totalorder.sites.session.subscription import Subscription
 from totalorder.sites.session.tracker import FederationTracker
 from totalorder.subscriber.api.call_guard import CallGuard, Interrupted
 from totalorder.subscriber.api.dead_letter import DeadLetterWriter, SideReader
-from totalorder.subscriber.api.domain_source import connect
 from totalorder.subscriber.api.source import Delivered
 from totalorder.subscriber.api.standby_source import StandbySource
 from totalorder.subscriber.event import Event
@@ -91,7 +90,7 @@ class FederationSubscriptionSource(FederationSource, StandbySource):
         at_home = replace(options, federation=self._federation, kafka=home.kafka, **where)
         me = Candidate.of(options.nonce, list(options.topics or ()), None)
         try:
-            self._await_turn(connect(at_home), me, at_home)
+            self._await_turn(at_home.clients.transport(), me, at_home)
         except Error as error:
             raise at_site(home.name, error) from None
 

@@ -5,29 +5,10 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
 from totalorder.errors import SettingsError
-from totalorder.kafka.transport import Partition, Transport
+from totalorder.subscriber.clients import Clients
 
 SCHEME = "memory://"
 T = TypeVar("T")
-
-
-class MemoryClients(Protocol):
-    """Replaces the Kafka clients of one Subscriber."""
-
-    def transport(self) -> Transport:
-        """Return a new Transport."""
-
-    def domain_ends(self) -> Any:
-        """Return a substitute for a DomainEnds."""
-
-    def log_reader(self) -> Any:
-        """Return a substitute for a LogReader."""
-
-    def log_writer(self, partition: Partition) -> Any:
-        """Return a substitute for a LogWriter."""
-
-    def note_open(self, subscriber: Any) -> None:
-        """Note that the Subscriber has started."""
 
 
 class MemoryBroker(Protocol):
@@ -46,7 +27,7 @@ class MemoryBroker(Protocol):
         """During a block, call `step` before the domain counts as idle, and again while it returns 0."""
 
 
-DOMAINS: dict[str, Callable[[Any], MemoryClients]] = {}
+DOMAINS: dict[str, Callable[[Any], Clients]] = {}
 """For each open domain's address, a function from a Subscriber's Options to its clients. It may refuse the options."""
 BROKERS: dict[str, MemoryBroker] = {}
 
@@ -56,7 +37,7 @@ def memory_broker(address: str) -> MemoryBroker | None:
     return _open_at(address, BROKERS)
 
 
-def memory_clients(options: Any) -> MemoryClients | None:
+def memory_clients(options: Any) -> Clients | None:
     """Return the clients for these Options, or None if they name real brokers. Raises SettingsError."""
     connect = _open_at(options.bootstrap_servers, DOMAINS)
     return None if connect is None else connect(options)

@@ -12,8 +12,9 @@ from totalorder.kafka.factory import CLIENTS, Client
 from totalorder.kafka.transport import Transport
 from totalorder.sequencer.wire.names import live_nonce
 from totalorder.sequencer.wire.signing import Signer
+from totalorder.subscriber.clients import Clients, KafkaClients
 from totalorder.subscriber.event import Event
-from totalorder.subscriber.in_memory import MemoryClients, memory_clients
+from totalorder.subscriber.in_memory import memory_clients
 from totalorder.subscriber.option_table import Kind
 from totalorder.subscriber.positions.store import PositionStore
 from totalorder.subscriber.refusals import check_features, check_options
@@ -84,8 +85,8 @@ class Options:
     clock: Callable[[], float] = time.monotonic
     wall_clock: Callable[[], float] = time.time
     nonce: str = ""
-    memory: MemoryClients | None = None
-    """Replaces every Kafka client, if `bootstrap_servers` is the address of a MemoryDomain."""
+    memory: Clients | None = None
+    """The `clients`, if `bootstrap_servers` is the address of a MemoryDomain."""
 
     @classmethod
     def of(cls, arguments: Mapping[str, Any], without: Iterable[str] = ()) -> "Options":
@@ -137,9 +138,19 @@ class Options:
         return self.initial if self.start == "saved" else self.start
 
     @property
-    def has_brokers(self) -> bool:
-        """Whether any Kafka client can connect to `bootstrap_servers`. In a test, the clients may be replaced."""
-        return self.transport is None and self.memory is None
+    def clients(self) -> Clients:
+        """What provides the Kafka clients for these options."""
+        return self.memory or KafkaClients(
+            domain=self.domain,
+            bootstrap_servers=self.bootstrap_servers,
+            client=self.client,
+            kafka=self.kafka,
+            start_timeout_s=self.start_timeout_s,
+            outage_timeout_s=self.outage_timeout_s,
+            max_buffered=self.max_buffered,
+            given_transport=self.transport,
+            given_live_transport=self.live_transport,
+        )
 
     def reads(self, kafka_topic: str) -> bool:
         """Return whether `kafka_topics` allows reading a Kafka topic's events."""

@@ -19,6 +19,9 @@ from totalorder.testing.kafka import SimCrash, SimKafka, SimTransport
 
 _WAIT_S = 0.01
 """The longest wait of a poll. A live subscriber has two clients, and waits in only one."""
+_RETRY_WAIT_S = 0.001
+_JOIN_S = 2.0
+"""How long the end of `run` waits for each handler that still runs."""
 _RECORDS_AT_ONCE = 500
 MAX_MESSAGE_BYTES = 1_048_588
 """Kafka's default `message.max.bytes`."""
@@ -74,37 +77,53 @@ def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class Clients:
-    """The MemoryClients of one Subscriber. After `is_crashed` is set, its polls and writes raise SimCrash."""
+class MemoryClients:
+    """The Clients of one Subscriber. After `is_crashed` is set, its polls and writes raise SimCrash."""
+
+    has_brokers = False
 
     def __init__(self, cluster: Cluster, subscriber_id: str) -> None:
-        self.cluster, self.election_key = cluster, key_of(subscriber_id)
+        self.cluster = cluster
+        self.election_key = key_of(subscriber_id)
         self.is_crashed = False
         self.subscriber: Subscriber[Any] | None = None
 
-    def note_open(self, subscriber: Subscriber[Any]) -> None:
-        """See MemoryClients."""
-        self.subscriber = subscriber
-
     def transport(self) -> SimTransport:
-        """See MemoryClients."""
+        """See Clients."""
         return _Transport(self)
 
-    def domain_ends(self) -> "_DomainEnds":
-        """See MemoryClients."""
+    def live_transport(self) -> SimTransport:
+        """See Clients."""
+        return _Transport(self)
+
+    def domain_ends(self) -> Any:
+        """Return a substitute for a DomainEnds."""
         return _DomainEnds(self.cluster)
 
-    def log_reader(self) -> "_LogReader":
-        """See MemoryClients."""
+    def log_reader(self, timeout_s: float) -> Any:  # noqa: ARG002
+        """Return a substitute for a LogReader."""
         return _LogReader(self.cluster)
 
-    def log_writer(self, partition: Partition) -> "_LogWriter":
-        """See MemoryClients."""
+    def log_writer(self, partition: Partition) -> Any:
+        """Return a substitute for a LogWriter."""
         return _LogWriter(self.cluster, partition)
+
+    def note_open(self, subscriber: Subscriber[Any]) -> None:
+        """See Clients."""
+        self.subscriber = subscriber
+
+    def retry_wait_s(self, planned_s: float) -> float:  # noqa: ARG002
+        """Shorten every wait, so that tests do not wait."""
+        return _RETRY_WAIT_S
+
+    def abandon(self, threads: Sequence[threading.Thread]) -> None:
+        """A simulated crash does not end the process, and a store closes only the connections of ended threads."""
+        for thread in threads:
+            thread.join(_JOIN_S)
 
 
 class _Transport(SimTransport):
-    def __init__(self, clients: Clients) -> None:
+    def __init__(self, clients: MemoryClients) -> None:
         self._clients, self._cluster = clients, clients.cluster
         kafka, run_job = self._cluster.kafka, self._cluster.run_job
         super().__init__(kafka, random.Random(0), lambda _: run_job(), most=_RECORDS_AT_ONCE, fair=True)

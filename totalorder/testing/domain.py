@@ -21,7 +21,7 @@ from totalorder.subscriber.options import Options
 from totalorder.subscriber.standby.forwarder import is_database
 from totalorder.subscriber.validation import check_count, check_name, check_seconds
 from totalorder.testing.broker import Broker
-from totalorder.testing.cluster import MAX_MESSAGE_BYTES, Clients, Cluster
+from totalorder.testing.cluster import MAX_MESSAGE_BYTES, Cluster, MemoryClients
 from totalorder.testing.events import Headers, encoded, encoded_headers
 from totalorder.testing.kafka import SimCrash
 
@@ -78,7 +78,7 @@ class MemoryDomain:
         self._broker = Broker(self.publish, self._cluster.check_size)
         self._partitions = partitions
         self._published = 0
-        self._clients: list[Clients] = []
+        self._clients: list[MemoryClients] = []
         """Those of every Subscriber so far, in the order of creation."""
 
         for topic in topics:
@@ -203,7 +203,7 @@ class MemoryDomain:
 
     # --- subscribers --------------------------------------------------------------------------------------------------
 
-    def _connect(self, options: Options) -> Clients:
+    def _connect(self, options: Options) -> MemoryClients:
         refused = options.changed(*_NOT_SIMULATED)
         if not options.id:
             refused.append("a Reader")
@@ -217,7 +217,7 @@ class MemoryDomain:
                 remedy="Give both the same `domain`",
             )
 
-        clients = Clients(self._cluster, options.id)
+        clients = MemoryClients(self._cluster, options.id)
         with self._cluster.changed:
             for topic in options.topics if isinstance(options.topics, list | tuple | set | frozenset) else ():
                 self._create(topic)

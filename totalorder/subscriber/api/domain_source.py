@@ -7,10 +7,8 @@ from functools import partial
 from typing import Any
 
 from totalorder.errors import Error
-from totalorder.kafka.factory import live_transport_of, transport_of
 from totalorder.kafka.kafka_python.domain_topics import DomainTopicList
 from totalorder.kafka.transport import Transport
-from totalorder.sequencer.wire.names import DomainTopics
 from totalorder.subscriber.api.selection import Selection
 from totalorder.subscriber.api.source import StreamSource
 from totalorder.subscriber.batch import EventBatch, sequences_of
@@ -19,23 +17,6 @@ from totalorder.subscriber.fetch.cursor import OPEN_S, Block, BlockCursor
 from totalorder.subscriber.live.session import LiveSession
 from totalorder.subscriber.options import Options
 from totalorder.subscriber.session.stamped import StampedSession
-
-
-def connect(options: Options) -> Transport:
-    """Return a Kafka client for the domain that the options name."""
-    if options.memory is not None:
-        return options.memory.transport()
-    from totalorder.kafka.kafka_python.clients import CONNECT_TIMEOUT_S
-
-    own = DomainTopics(domain=options.domain).own()
-    timeout_s = min(CONNECT_TIMEOUT_S, options.start_timeout_s)
-    return options.transport or transport_of(options.client)(
-        options.bootstrap_servers, options.kafka, prompt=own, connect_timeout_s=timeout_s, **_limits(options)
-    )
-
-
-def _limits(options: Options) -> dict[str, Any]:
-    return {"outage_timeout_s": options.outage_timeout_s, "max_poll_records": options.max_buffered}
 
 
 class DomainSource(StreamSource):
@@ -49,7 +30,7 @@ class DomainSource(StreamSource):
         super().__init__(options)
         self._cursor = BlockCursor(self, self.clock)
         self._topic_list = None
-        if options.has_brokers:
+        if options.clients.has_brokers:
             self._topic_list = DomainTopicList(self.name, options.bootstrap_servers, options.kafka or {})
 
     def _use_cursor(self) -> None:
@@ -58,15 +39,11 @@ class DomainSource(StreamSource):
         self.take_at_once = take if self.selection is None else partial(self._next_passing, self.selection, take)  # type: ignore[method-assign, assignment]
 
     def _connect(self) -> Transport:
-        return connect(self.options)
+        return self.options.clients.transport()
 
     def _connect_live(self) -> Transport:
         """Return the second Kafka client that live delivery needs."""
-        if self.options.memory is not None:
-            return self.options.memory.transport()
-        options = self.options
-        new = live_transport_of(self.options.client)
-        return options.live_transport or new(options.bootstrap_servers, options.kafka, **_limits(options))
+        return self.options.clients.live_transport()
 
     @abstractmethod
     def _is_ready(self) -> bool:

@@ -266,8 +266,7 @@ class Subscriber(Hostable[Handed]):
             while not self._try_open(options):
                 options = options.with_new_nonce()
             self._resources = resources.pop_all()
-        if options.memory is not None:
-            options.memory.note_open(self)
+        options.clients.note_open(self)
 
     def _try_open(self, options: Options) -> bool:
         """Return False if a standby must start again, because the previous process still has locks in the store."""

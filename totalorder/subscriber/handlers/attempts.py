@@ -27,8 +27,6 @@ from totalorder.subscriber.positions.failures import Cause, cause_of, follows_ca
 from totalorder.subscriber.positions.store import StoreConnections
 
 T = TypeVar("T")
-_MEMORY_WAIT_S = 0.001
-"""The delay before any retry in a MemoryDomain, so that tests do not wait."""
 _REDELIVERED = "The event is not acknowledged and will be redelivered to the next Subscriber with this id"
 _REJECTED = f"{_REDELIVERED}. Check that the store's tables exist and may be written"
 _USE_SAVEPOINT = (
@@ -136,7 +134,7 @@ class Attempts:
             history = history or _History(Retries(self._store, can_park=can_park))
             if (wait_s := self._after(failure, event, attempt, history)) is not None:
                 self._histories[event.sequence] = history
-                return wait_s if self._host.source.options.memory is None else _MEMORY_WAIT_S
+                return self._host.source.options.clients.retry_wait_s(wait_s)
             history.parks = failure.error, attempt
 
     def _judge(self, error: Exception, *, in_handler: bool = False, at_commit: bool = False) -> _Failure:

@@ -23,8 +23,6 @@ T = TypeVar("T")
 Attempt = Callable[[Job[Item], int], Awaitable[float | None]]
 _BACK_OFF_S = 0.000_05
 _GAP_S = 10.0
-_MEMORY_JOIN_S = 2.0
-"""How long the end of `run` in a MemoryDomain waits for each handler that still runs."""
 _TURN_S = 0.002
 """A task whose handlers never suspend lets other tasks run this often."""
 
@@ -265,10 +263,8 @@ class Threads(Workers):
         if not self.scheduler.running:
             for thread in self._threads:
                 thread.join()
-        elif self._source.options.memory is not None:
-            # A simulated crash does not end the process, and a store closes only the connections of ended threads.
-            for thread in self._threads:
-                thread.join(_MEMORY_JOIN_S)
+        else:
+            self._source.options.clients.abandon(self._threads)
 
 
 class Tasks(Workers):

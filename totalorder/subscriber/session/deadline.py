@@ -182,7 +182,9 @@ def _offline_partitions(options: Options) -> list[str]:
 
     servers = options.bootstrap_servers
     kafka = options.kafka or {}
-    if not options.has_brokers or not (listed := DomainTopicList(options.domain, servers, kafka).look_up(None)):
+    if not options.clients.has_brokers:
+        return []
+    if not (listed := DomainTopicList(options.domain, servers, kafka).look_up(None)):
         return []
 
     try:

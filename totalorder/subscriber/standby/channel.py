@@ -20,12 +20,9 @@ class Receiver:
     """Connects on first use, and may be used again after an error. Not thread-safe."""
 
     def __init__(self, options: Options, partition: Partition) -> None:
-        from totalorder.kafka.log.reader import LogReader  # importing the library must not import a client
-        from totalorder.kafka.topic_ids import NamedPartition
+        from totalorder.kafka.topic_ids import NamedPartition  # importing the library must not import a client
 
-        servers = options.bootstrap_servers
-        memory = options.memory
-        self._reader: LogReader = memory.log_reader() if memory else LogReader(servers, options.kafka or {}, _TIMEOUT_S)
+        self._reader = options.clients.log_reader(_TIMEOUT_S)
         self._partition = NamedPartition(partition.topic, partition.number)
         self._key = key_of(options.id)
         self.offset: int | None = None
@@ -61,17 +58,12 @@ class Sender:
 
     def send(self, messages: list[Message]) -> int | None:
         """Write messages, and return the offset after them if the broker reports it."""
-        from totalorder.kafka.log.writer import LogWriter  # importing the library must not import a client
-
-        options = self._options
-        at = self._partition
-        if self._writer is None and options.memory is not None:
-            self._writer = options.memory.log_writer(at)
         if self._writer is None:
-            self._writer = LogWriter(options.bootstrap_servers, options.kafka or {}, at.topic, at.number)
+            self._writer = self._options.clients.log_writer(self._partition)
+
         try:
             for message in messages:
-                self._writer.send(encode_message(message), key=key_of(options.id))
+                self._writer.send(encode_message(message), key=key_of(self._options.id))
             self._writer.await_acknowledged(_TIMEOUT_S)
         except Error:
             self.close()  # otherwise messages would accumulate during an outage

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 from totalorder.errors import BrokerUnavailable, SettingsError
 from totalorder.sequencer.wire.control import Answer, Retired
@@ -94,19 +94,12 @@ class EndTracker(Observer):
             raise SettingsError("Waiting for the end needs a Kafka client of its own", remedy="Omit transport")
         with self.lock:
             if not self.horizon.is_used:
-                kafka = self._connect()
+                kafka = self._options.clients.domain_ends()
                 threading.Thread(target=self._serve, args=[kafka], name="totalorder-sync", daemon=True).start()
                 self.horizon.is_used = True
             self.requests.append(request := Request(needs_acks, wake))
             self._changed.notify()
         return request
-
-    def _connect(self) -> "DomainEnds":
-        if (options := self._options).memory is not None:
-            return cast("DomainEnds", options.memory.domain_ends())
-        from totalorder.kafka.log.ends import DomainEnds  # importing the library must not import a client
-
-        return DomainEnds(options.domain, options.bootstrap_servers, options.kafka or {})
 
     def drop(self, request: Request) -> None:
         """Stop serving a request."""

@@ -213,7 +213,7 @@ def test_command_prints_a_defect_with_its_traceback(
 ) -> None:
     lose_count(monkeypatch)
     sim = sim_to_read()
-    monkeypatch.setattr(domain_source, "transport_of", lambda _: lambda *_, **__: sim.transport())
+    monkeypatch.setattr("totalorder.subscriber.clients.transport_of", lambda _: lambda *_, **__: sim.transport())
     monkeypatch.setattr(domain_source.DomainTopicList, "look_up", lambda *_: None)  # It opens its own connections.
     with pytest.raises(SystemExit) as end:
         main(["read", "a", "--domain", "d"])
