@@ -29,6 +29,15 @@ def test_every_top_level_package_is_installed() -> None:
     assert top_level == set(PROJECT["tool"]["setuptools"]["package-dir"].values())
 
 
+def test_editors_find_every_top_level_package() -> None:
+    (folder,) = PROJECT["tool"]["pyright"]["extraPaths"]
+    links = {f"totalorder.{link.name}": link.resolve() for link in (ROOT / folder / "totalorder").iterdir()}
+    packages = {name: ROOT / path for name, path in PROJECT["tool"]["setuptools"]["package-dir"].items()}
+
+    assert links.pop("totalorder.__init__.py") == packages.pop("totalorder") / "__init__.py"
+    assert links == packages
+
+
 def test_version_is_stated_once_in_effect() -> None:
     assert totalorder.__version__ == PROJECT["project"]["version"] == importlib.metadata.version("totalorder")
 
