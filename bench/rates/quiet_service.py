@@ -1,4 +1,4 @@
-"""The README's service, its variants and a plain consumer. Each reports its cost and its events when asked.
+"""The README's subscriber, its variants and a plain consumer. Each reports its cost and its events when asked.
 
 `services` runs this file with each release's library. It may therefore use only the public API of every release that is
 compared, and nothing of the benchmarks.

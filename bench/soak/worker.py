@@ -72,7 +72,7 @@ def _open(link: Link, **arguments: Any) -> Subscriber[Event]:
 
 
 def _service(link: Link) -> None:
-    """The README's service."""
+    """The README's subscriber."""
     with _open(link) as subscriber:
         link.report(ready=True)
         subscriber.run(_Tally(link).add)

@@ -1,4 +1,4 @@
-"""The guarantees of docs/guarantees.md, with the README's service on one real broker and one real job.
+"""The guarantees of docs/guarantees.md, with the README's subscriber on one real broker and one real job.
 
 docs/internals/testing.md lists the tests of the other guarantees. Each mutant in tests/mutants/guarantees.toml names
 the message of the assertion that must kill it.

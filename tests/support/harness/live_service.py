@@ -1,4 +1,4 @@
-"""The README's live service, in a thread of the test."""
+"""The README's live subscriber, in a thread of the test."""
 
 from concurrent.futures import ThreadPoolExecutor
 
