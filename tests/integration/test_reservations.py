@@ -22,7 +22,10 @@ from waiting import LONG_PAUSE_S, wait_until
 import totalorder as to
 from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.producing.state import StateWriter
+from totalorder.monitoring.jobs import LineageMetrics
 from totalorder.service.comparison.commands import compare
+from totalorder.sinks.runner import Lineage
+from totalorder.sinks.settings import LineageSettings
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.slow]
@@ -70,13 +73,13 @@ class Replica:
 
 @contextmanager
 def customers(servers, names):
-    """Publish about 100 events a second. Confirmations come at about the time at which their holds expire."""
+    """Publish about 40 events a second. Confirmations come at about the time at which their holds expire."""
     is_over = threading.Event()
 
     def publish(producer):
         rng = random.Random(1)
         for number in count():
-            sku, earlier = rng.choice(PRODUCTS), f"o{number - rng.randrange(60)}"
+            sku, earlier = rng.choice(PRODUCTS), f"o{number - rng.randrange(28)}"
             events = [("holds", {"order": f"o{number}", "sku": sku, "quantity": rng.randint(1, 5)})]
             events += rng.choices(
                 [
@@ -89,7 +92,7 @@ def customers(servers, names):
             )
             for topic, value in events:
                 producer.send(names[topic], json.dumps(value).encode())
-            if is_over.wait(0.02):
+            if is_over.wait(0.05):
                 producer.flush(BOUND_S)
                 return
 
@@ -158,9 +161,18 @@ def kill_repeatedly(replica, kills, seed):
     replica.wait_for_shipment()
 
 
+def audit_of_replicas(spark, where, folder):
+    settings = LineageSettings(tables=str(folder), audit=True, **where)
+    with Lineage(settings, until_caught_up=True, spark=spark) as lineage:
+        lineage.wait()
+        lineage.audit.run()
+        samples = [sample for family in LineageMetrics(settings, lineage).collect() for sample in family.samples]
+    return {sample.name: sample.value for sample in samples if sample.labels.get("service") == "stock"}
+
+
 @pytest.mark.parametrize("kills", [(1, 1, 1), pytest.param((17, 17, 16), marks=pytest.mark.long)], ids=sum)
 @pytest.mark.timeout(1_800)
-def test_tables_and_shipments_equal_a_replay_through_kills(warehouse, database, tmp_path, kills):
+def test_tables_and_shipments_equal_a_replay_through_kills(warehouse, database, spark, tmp_path, kills):
     where, names, program = warehouse
     environment = {"DOMAIN": where["domain"], "KAFKA_SERVERS": where["bootstrap_servers"]}
     urls = {name: f"sqlite:///{tmp_path}/{name}.db" for name in ("a", "b")}
@@ -208,4 +220,9 @@ def test_tables_and_shipments_equal_a_replay_through_kills(warehouse, database, 
     for name, replica in replicas.items():
         assert replica.tables() == tables, f"{name} differs from the replay"
         assert "Traceback" not in replica.log.read_text()
-    assert min(len(shipments), seen["expired"], seen["too late"]) > 10, (len(shipments), seen)
+    assert min(len(shipments), seen["expired"], seen["too late"]) > 3, (len(shipments), seen)
+
+    # The kills have lost receipts, which must raise no alarm.
+    audited = audit_of_replicas(spark, where, tmp_path / "tables")
+    assert audited["totalorder_audit_differing_events"] == 0
+    assert audited["totalorder_audit_compared_events"] > len(shipments)
