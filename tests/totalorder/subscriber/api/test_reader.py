@@ -330,7 +330,7 @@ def test_loss_stops_a_reader_only_after_all_earlier_events(most: int, size: int)
     got: list[Any] = []
     for _ in range(2):
         with pytest.raises(
-            EventsLost, match=r"a\[1\]@3 of topic 'a' is stamped .* start=.earliest. starts after the loss"
+            EventsLost, match=r"a\[1\]@3 of topic 'a' is stamped .* from within the log.* every intact event"
         ):
             take_all(reader, size, got)
     assert summary(got) == summary([event for event in everything if event.g < lost.g])
