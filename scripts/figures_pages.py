@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import figures_services
@@ -17,28 +17,38 @@ _PAGES = (
     *(f"docs/performance/{name}.md" for name in ("README", "job", "rates", "services")),
 )
 _BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
-_PLOT = "docs/figures/latency.svg"
+_PLOT = "figures/latency.svg"
 _MIN_TRIALS = 3
 _NOT_MEASURED = "too few trials"
 """A trial ends at the first rate that it cannot keep up with, so a higher one may have too few trials."""
 
 _NO_SERVICES = "No result is stored. `make figures ARGS=--services` measures it."
+_BASELINE = "The baseline is a plain confluent-kafka consumer, or for the sequencer a Spark query that only copies."
 _MACHINE = "{cores} cores of {cpu}, {memory_gib} GiB, Python {python}"
 
 _HEADLINE = {
-    "[Sequencer](docs/performance/job.md) on a backlog, events/s": "throughput copy",
-    "[Exactly-once service](docs/performance/services.md) on PostgreSQL, events/s": "services postgresql",
+    "[Sequencer](job.md) on a backlog, events/s": "throughput copy",
+    "[Exactly-once subscriber](services.md) on PostgreSQL, events/s": "services postgresql",
     "The same with Kafka as the output, events/s": "services kafka",
-    "[Live latency](docs/performance/rates.md) at 200 events/s, ms": "latency 4 iterator 200 p50_ms",
+    "[Live latency](rates.md) at 200 events/s, ms": "latency 4 iterator 200 p50_ms",
     "Live latency at 20,000 events/s, ms": "latency 4 iterator 20000 p50_ms",
     "Latency by stamps at 200 events/s, ms": "latency 4 stamps-subscriber 200 p50_ms",
     "CPU time per live event at 10,000 events/s, beside aiokafka, µs": "services cpu",
     "CPU time per stamped event of a backlog, µs": "backlog 4 iterator cpu_us_per_event",
     "The same with `poll_batch`, µs": "backlog 4 subscriber cpu_us_per_event",
-    "A [quiet service's](docs/performance/rates.md#a-quiet-service) CPU time at 1 event/s beside 500, ms per s": (
+    "A [quiet service's](rates.md#a-quiet-service) CPU time at 1 event/s beside 500, ms per s": (
         "quiet 1+500 cpu_ms_per_s"
     ),
 }
+"""The label of each row of docs/performance/README.md, and the name of its figure."""
+_IN_README = (
+    "throughput copy",
+    "services postgresql",
+    "latency 4 iterator 200 p50_ms",
+    "latency 4 stamps-subscriber 200 p50_ms",
+    "services cpu",
+)
+"""The figures that the project's README repeats."""
 _PREFERRED = {"latency 4 iterator 20000 p50_ms": "services latency"}
 """The headline shows these figures of `run` instead, if they are stored."""
 
@@ -70,16 +80,23 @@ def _cases(figures: Figures, kind: str, figure: str) -> list[list[str]]:
     return [words[1:-1] for words in map(str.split, figures) if (words[0], words[-1]) == (kind, figure)]
 
 
-def _headline(runs: Sequence[Run], figures: Figures) -> str:
+def _headline_table(figures: Figures, names: Collection[str]) -> str:
     figures = {**figures, **{name: figures[other] for name, other in _PREFERRED.items() if other in figures}}
-    rows = [[label, *_cells(figures[name])] for label, name in _HEADLINE.items() if name in figures]
+    rows = [[label, *_cells(figures[name])] for label, name in _HEADLINE.items() if name in names and name in figures]
+    return f"{_BASELINE}\n\n{_table(('Measure', 'totalorder', 'Baseline', 'Ratio'), rows)}"
+
+
+def _headline(runs: Sequence[Run], figures: Figures) -> str:
     method = (
-        "[`make figures`](docs/performance/README.md#headline-figures) measured these medians and ranges, with "
-        f"everything on {runs[0]['hardware']['cores']} cores.\n"
-        "The baseline is a plain confluent-kafka consumer, or for the sequencer a Spark query that only copies."
+        f"These are medians and ranges, with everything on {runs[0]['hardware']['cores']} cores. "
+        "[Performance](README.md#headline-figures) has all figures."
     )
-    plot = f"![Median latency of a live subscriber and a plain consumer, by event rate]({_PLOT})"
-    return "\n\n".join([method, plot, _table(("Measure", "totalorder", "Baseline", "Ratio"), rows)])
+    return f"{method}\n{_headline_table(figures, _IN_README)}".replace("](", "](docs/performance/")
+
+
+def _overview(_: Sequence[Run], figures: Figures) -> str:
+    plot = f"![Median latency of a live subscriber and a plain consumer, by event rate](../{_PLOT})"
+    return f"{_headline_table(figures, _HEADLINE.values())}\n\n{plot}"
 
 
 def _runs(runs: Sequence[Run], _: Figures) -> str:
@@ -157,6 +174,7 @@ def _bank(result: Run) -> str:
 _SERVICES_BLOCKS = {"services": _services, "bank": _bank}
 _BLOCKS = {
     "headline": _headline,
+    "overview": _overview,
     "runs": _runs,
     "throughput": _throughput,
     "backlog": _backlog,
@@ -194,7 +212,7 @@ def json_text(data: Run) -> str:
 
 
 def draw(runs: Sequence[Run]) -> None:
-    """Draw the README's plot: the median latency at each rate, with the range of the trials."""
+    """Draw the headline plot: the median latency at each rate, with the range of the trials."""
     figures = comparisons(runs)
     rates = [int(rate) for *case, rate in _cases(figures, "latency", "p50_ms") if case == ["4", "iterator"]]
     found = [figures[f"latency 4 iterator {rate} p50_ms"] for rate in rates]
@@ -216,4 +234,4 @@ def draw(runs: Sequence[Run]) -> None:
     axes.grid(alpha=0.3)
     axes.legend()
     with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": "totalorder"}):
-        figure.savefig(ROOT / _PLOT, metadata={"Date": None})
+        figure.savefig(ROOT / "docs" / _PLOT, metadata={"Date": None})

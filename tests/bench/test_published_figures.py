@@ -29,6 +29,17 @@ def test_the_pages_show_the_stored_results(script):
     assert json.loads(pages.results_text(runs)) == {"runs": runs}
 
 
+def test_the_readme_repeats_a_few_rows_of_the_manual_including_the_worst_ratio():
+    def rows(page):
+        text = (ROOT / page).read_text(encoding="utf-8").replace("](docs/performance/", "](")
+        return text.partition("| Measure |")[2].partition("\n\n")[0].splitlines()[2:]
+
+    few, every = rows("README.md"), rows("docs/performance/README.md")
+    assert set(few) < set(every)
+    assert len(few) <= 5
+    assert max(every, key=lambda row: float(row.split("|")[-2])) in few
+
+
 def test_runs_are_pooled_and_each_ratio_has_its_own_baseline(script):
     runs = [{"trials": {"a": [[10, 5], [12, 4]]}}, {"trials": {"a": [[90, 10]]}}]
     found = script("figures_results").comparisons(runs)["a"]
@@ -81,6 +92,7 @@ def test_the_output_of_bench_services_fills_the_readme_its_page_and_the_sizing_p
     texts = {path.relative_to(ROOT).as_posix(): text.replace("\N{EN DASH}", "-") for path, text in pages.items()}
     assert "PostgreSQL, events/s | 1,000 (900-1,200) | 1,000 (1,000-2,000) | 0.90 |" in texts["README.md"]
     assert "aiokafka, µs | 21 (20-22) | 42 (40-44) | 0.50 |" in texts["README.md"]
+    assert "aiokafka, µs | 21 (20-22) | 42 (40-44) | 0.50 |" in texts["docs/performance/README.md"]
     assert "| 0.50 | at most 0.9 |" in texts["docs/performance/services.md"]
     assert "payments/s | 310 (300-330) |" in texts["docs/operations/sizing.md"]
 

@@ -15,10 +15,8 @@ from deltalake import DeltaTable
 from deployment.jobs import QUICK, ROOT, Domain, Job, output_of
 from deployment.servers import BOUND_S
 from harness.fresh_python import SCRIPTS, FreshPython
-from kafka import TopicPartition
 from waiting import wait_until
 
-from totalorder.kafka.kafka_python import clients
 from totalorder.local.jars import cache_dir
 from totalorder.local.java import SHORT_RUN, find_java
 
@@ -92,10 +90,11 @@ def readme_block(language: str, word: str) -> str:
 
 
 def trace_steps(text: str) -> set[tuple[str, str]]:
-    """Return each event's topic with each line of its timeline, without the times."""
+    """Return the event's topic with each line of its timeline, without the times, its place and the code's checksum."""
     events = re.findall(r"^(\w+), partition .*, key 4711\n((?:  .*\n)+)", text, re.MULTILINE)
-    assert len(events) == 2, text
-    return {(topic, line.rpartition("  ")[2]) for topic, lines in events for line in lines.splitlines()}
+    ((topic, lines),) = events
+    lines = re.sub(r"(code|g) \w+$", r"\1", lines, flags=re.MULTILINE)
+    return {(topic, line.rpartition("  ")[2]) for line in lines.splitlines()}
 
 
 @contextmanager
@@ -125,7 +124,8 @@ def terminal(python: FreshPython, name: str, *command: str) -> Iterator[Callable
 
 def test_the_three_uses_of_the_readme_run_as_written(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Only the broker's port and the JVM's tuning differ. The dependencies are links to those of this Python."""
-    python = FreshPython(tmp_path, "totalorder[spark]")
+    (requirement,) = re.findall(r"`(totalorder\[.*?\])`", (ROOT / "README.md").read_text(encoding="utf-8"))
+    python = FreshPython(tmp_path, requirement)
     python.install_shared_wheel(tmp_path_factory)
     for name in ("spark-submit", "find-spark-home", "find_spark_home.py"):  # pip installs them beside Python
         shutil.copy(Path(SCRIPTS, name), python.bin)
@@ -141,14 +141,18 @@ def test_the_three_uses_of_the_readme_run_as_written(tmp_path: Path, tmp_path_fa
         del python.environment["SPARK_SUBMIT_OPTS"]
         job("sequencer ready")
 
-        code = readme_block("python", "to.Subscriber(")
-        code = code.replace('domain="shop"', f'domain="shop", bootstrap_servers="{servers}"')
-        program = terminals.enter_context(terminal(python, "program", "python", "-c", code))
-        with clients.consumer(servers) as consumer:
-            grants = TopicPartition("shop.grants", 0)
-            wait_until(lambda: consumer.end_offsets([grants])[grants] > 0, "the grant", bound_s=BOUND_S)
-        python.run("sh", "-ec", readme_block("sh", "totalorder publish"))
-        assert """orders b'{"order": 1}'\npayments b'{"paid": 5}'\n""" in program("payments b")
+        def program_with(text: str) -> str:
+            return readme_block("python", text).replace(
+                'domain="shop"', f'domain="shop", bootstrap_servers="{servers}"'
+            )
+
+        (python.folder / "shop.py").write_text(program_with("to.Service("), encoding="utf-8")
+        output = python.run("sh", "-ec", readme_block("sh", "python shop.py"))
+        assert output.endswith(readme_block("text", "Ann has")), output
+
+        with terminal(python, "program", "python", "-c", program_with("to.Subscriber(")) as program:
+            payment, order = re.findall(r"echo ('.*')", readme_block("sh", "totalorder publish"))
+            assert f"payments b{payment}\norders b{order}\n" in program("orders b")
 
         output = python.run("sh", "-ec", readme_block("sh", "totalorder trace"))
     assert trace_steps(readme_block("text", "published")) <= trace_steps(output), output

@@ -71,9 +71,12 @@ def test_each_line_of_an_excerpt_is_in_the_program_that_it_cites() -> None:
                 assert any(each == line or each.startswith(f"{line}  #") for each in program), f"{page}: {line}"
 
 
-def test_the_readme_has_the_quick_starts_program_and_an_exactly_once_excerpt() -> None:
-    """tests/integration/test_readme.py runs the program, and test_bank.py the bank."""
-    program, excerpt = blocks(FILES["README.md"], "python")
+def test_the_readme_has_a_service_and_the_quick_starts_program() -> None:
+    """tests/deployment/test_install.py runs both."""
+    service, program = blocks(FILES["README.md"], "python")
     assert program in blocks(FILES["docs/quickstart.md"], "python")
-    assert EXCERPT.findall(FILES["README.md"].read_text(encoding="utf-8")) == [("docs/cookbook/bank.py", excerpt)]
-    assert "to.Service(" in excerpt  # it is live and has a store by default
+    assert "to.Service(" in service  # it is live and has a store by default
+
+
+def test_the_readme_stays_short() -> None:
+    assert len(FILES["README.md"].read_text(encoding="utf-8").split()) <= 1_235
