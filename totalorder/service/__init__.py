@@ -7,6 +7,7 @@ crashes, takeovers, the machine or the date.
 |---|---|
 | `service`, `settings` | The public `Service`: its arguments, lifespan, `submit` and `sync` |
 | `worker/` | The threads of one process: restarts, transactions, publishing, ticks, outputs and waiting callers |
+| `program` | What the application's code declares: handlers, timers, outputs and rules |
 | `batch`, `prefetch` | Apply a batch's events in memory, and guess which rows they need |
 | `handlers`, `requests` | A handler's payload and result, and the ids that make a request take effect once |
 | `state`, `scratch` | What a handler sees: the changes of one event. `scratch` is a State for tests. |

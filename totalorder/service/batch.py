@@ -15,25 +15,23 @@ import sys
 import time
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from dataclasses import dataclass, field
 from itertools import compress
 from typing import Any, NoReturn
 
 import numpy as np
 
-from totalorder.errors import Error, EventRejected
+from totalorder.errors import EventRejected
 from totalorder.service.digests import mix, of_event, of_rejection, of_value
 from totalorder.service.handlers import Handler, encode_result, rejection_of
 from totalorder.service.outbox import Outbox
-from totalorder.service.own_tables import DIGEST, LAST_ID, RULES, Counters, OwnTables
-from totalorder.service.prefetch import Prefetcher
+from totalorder.service.own_tables import DIGEST, LAST_ID, RULES, Counters
+from totalorder.service.program import Program
 from totalorder.service.requests import Request, RequestLog, digest_of, outcome_of, request_in
 from totalorder.service.rows.plain import constructing
 from totalorder.service.rows.tables import Stored
 from totalorder.service.rows.workspace import Change, Rows, Workspace
-from totalorder.service.settings import Settings
 from totalorder.service.state import Effect, Interrupt, Run, State
 from totalorder.service.timers import TimerLog, next_due_ms
 from totalorder.subscriber.batch import EventBatch
@@ -51,33 +49,12 @@ _DRY_RUNS_PER_QUERY = 30
 """They cost about the same."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Program:
-    """The parts of a service that its batches share."""
-
-    settings: Settings
-    handlers: Mapping[str, Handler]
-    timers: Mapping[str, Handler]
-    own: OwnTables
-    prefetcher: Prefetcher = field(default_factory=Prefetcher)
-
-
 class EventFailed(Exception):
     """The event at `index` has failed, and the transaction must roll back. The cause is the error."""
 
     def __init__(self, index: int) -> None:
         super().__init__(index)
         self.index = index
-
-
-class RulesUnknown(Error):
-    """The replicas have switched to rules that this code lacks."""
-
-    def __init__(self, wanted: int, known: int) -> None:
-        super().__init__(
-            f"The service has switched to the rules {wanted}, but this code knows only the rules {known}",
-            remedy=f"Deploy the code with rules={wanted}. This replica waits until then",
-        )
 
 
 class Batch(Run):
@@ -161,8 +138,8 @@ class Batch(Run):
         return count
 
     def _check_rules(self, wanted: int) -> None:
-        if wanted > self._program.settings.rules:
-            raise EventFailed(self.index) from RulesUnknown(wanted, self._program.settings.rules)
+        if (lack := self._program.lack_of_rules(wanted)) is not None:
+            raise EventFailed(self.index) from lack
 
     def _reject_first(self, payloads: list[Any], rejection: EventRejected) -> None:
         payloads[0] = rejection
@@ -421,21 +398,11 @@ class Batch(Run):
 
     def check_timer(self, name: str, key: bytes) -> None:
         """See Run."""
-        handler = self._timer_handler(name)
-        try:
-            handler.parse(key)
-        except Exception as error:
-            raise handler.malformed(error) or error from None
-
-    def _timer_handler(self, name: str) -> Handler:
-        if (handler := self._program.timers.get(name)) is None:
-            raise Error(f"The timer {name!r:.100} has no handler", remedy="Define one with on_timer()")
-        return handler
+        self._program.check_timer(name, key)
 
     def check_output(self, topic: str) -> None:
         """See Run."""
-        if topic not in self._program.settings.outputs:
-            raise Error(f"The topic {topic!r:.100} is not among the service's outputs", remedy="Add it to `outputs`")
+        self._program.check_output(topic)
 
     def next_id(self, state: State) -> int:
         """See Run. Dry runs count on, so that they find the keys of the rows that the real run will add."""

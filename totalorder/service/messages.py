@@ -91,7 +91,7 @@ class MessageBatch(Batch):
         """A key was valid when its timer was set. If it no longer is, the code is wrong, and the replica is held."""
         name, key = name_and_key(timer)
         try:
-            handler = self._timer_handler(name)
+            handler = self._program.timer_handler(name)
             return name, handler, handler.parse(key)
         except Exception as error:
             raise EventFailed(self.index) from error

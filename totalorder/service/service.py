@@ -19,8 +19,8 @@ from sqlalchemy import URL, Engine
 from totalorder.errors import Error, EventRejected, OutcomeUnknown, SettingsError, StateError, SubscriptionEnded
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
-from totalorder.service.batch import Program
 from totalorder.service.handlers import Handler, source_version, to_json
+from totalorder.service.program import Program
 from totalorder.service.requests import Request, digest_of, outcome_of
 from totalorder.service.rows.tables import Stored
 from totalorder.service.settings import Settings

@@ -16,9 +16,10 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
 from totalorder.errors import Error, EventRejected, StoreUnavailable
-from totalorder.service.batch import Batch, EventFailed, Program
+from totalorder.service.batch import Batch, EventFailed
 from totalorder.service.comparison.replica import Comparer
 from totalorder.service.messages import MessageBatch, comparison_in
+from totalorder.service.program import Program
 from totalorder.service.rows.catalog import Rules, SchemaBehind
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.violations import is_violation, refused

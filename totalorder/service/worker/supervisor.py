@@ -24,8 +24,8 @@ from totalorder.errors import (
     SubscriptionEnded,
     SyncTimeout,
 )
-from totalorder.service.batch import Program
 from totalorder.service.comparison.replica import Comparer
+from totalorder.service.program import Program
 from totalorder.service.rows.catalog import SchemaBehind
 from totalorder.service.worker.applier import LOG, Applier, CommitUnknown, Hold
 from totalorder.service.worker.callers import Callers

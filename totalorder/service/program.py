@@ -1,0 +1,53 @@
+"""`Program`: what a service's code declares, and the checks of handlers and switches against that."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from totalorder.errors import Error
+from totalorder.service.handlers import Handler
+from totalorder.service.own_tables import OwnTables
+from totalorder.service.prefetch import Prefetcher
+from totalorder.service.settings import Settings
+
+
+class RulesUnknown(Error):
+    """The replicas have switched to rules that this code lacks."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program:
+    """The parts of a service that its batches share."""
+
+    settings: Settings
+    handlers: Mapping[str, Handler]
+    timers: Mapping[str, Handler]
+    own: OwnTables
+    prefetcher: Prefetcher = field(default_factory=Prefetcher)
+
+    def lack_of_rules(self, wanted: int) -> RulesUnknown | None:
+        """Return the error that holds the replica if this code lacks these rules."""
+        if wanted <= self.settings.rules:
+            return None
+        return RulesUnknown(
+            f"The service has switched to the rules {wanted}, but this code knows only the rules {self.settings.rules}",
+            remedy=f"Deploy the code with rules={wanted}. This replica waits until then",
+        )
+
+    def timer_handler(self, name: str) -> Handler:
+        """Return the handler of a timer. Raises Error."""
+        if (handler := self.timers.get(name)) is None:
+            raise Error(f"The timer {name!r:.100} has no handler", remedy="Define one with on_timer()")
+        return handler
+
+    def check_timer(self, name: str, key: bytes) -> None:
+        """Raise Error if a timer has no handler, and EventRejected if its handler would not take the key."""
+        handler = self.timer_handler(name)
+        try:
+            handler.parse(key)
+        except Exception as error:
+            raise handler.malformed(error) or error from None
+
+    def check_output(self, topic: str) -> None:
+        """Raise Error unless the service may publish to this topic."""
+        if topic not in self.settings.outputs:
+            raise Error(f"The topic {topic!r:.100} is not among the service's outputs", remedy="Add it to `outputs`")
