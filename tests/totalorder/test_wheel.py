@@ -111,4 +111,4 @@ def test_the_cookbooks_tests_need_only_the_wheel_and_their_own_libraries(
         shutil.copy(ROOT / "docs/cookbook" / name, tmp_path)
 
     assert "No module named 'numba'" in python.run("python", "-c", "import numba", code=1)
-    assert "9 passed" in python.run("python", "-m", "pytest", "-q", "test_bank.py", "test_reservations.py")
+    assert "8 passed" in python.run("python", "-m", "pytest", "-q", "test_bank.py", "test_reservations.py")

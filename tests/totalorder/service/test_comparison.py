@@ -78,11 +78,11 @@ def test_a_manual_update_and_a_lost_row_are_found_with_their_keys_under_load(dom
 
 @on(*ALL)
 def test_events_during_a_scan_raise_no_false_alarm(domain, pair, command, monkeypatch):
-    def after_a_further_commit(connection, table, *conditions):
+    def after_a_further_commit(connection, table, *conditions, **options):
         if table.model is Account and str(connection.engine.url) != pair["us"]:
             domain.publish("events", {"to": "late", "amount": 1})
             wait_until(lambda: sql(pair["eu"], "SELECT 1 FROM accounts WHERE name = 'late'"), "eu goes on serving")
-        return chunks_of(connection, table, *conditions)
+        return chunks_of(connection, table, *conditions, **options)
 
     chunks_of = replica_module.chunks_of
     monkeypatch.setattr(replica_module, "chunks_of", after_a_further_commit)
@@ -255,7 +255,7 @@ def test_replicas_with_a_wrong_clock_respond(pair, command, monkeypatch):
 
 
 def test_a_long_scan_outlasts_the_timeout_until_a_newer_request_cancels_it(channel, monkeypatch):
-    def endless(*_):
+    def endless(*_, **_options):
         while True:
             time.sleep(0.01)
             yield []
