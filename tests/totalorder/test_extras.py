@@ -53,6 +53,7 @@ COMMANDS = [
     ("", "subscriptions reset nobody --to earliest {kafka}", "Unknown subscription"),
     ("sqlalchemy", "service compare nobody --topic extras-own {kafka}", "Unknown topic"),
     ("sqlalchemy", "service switch nobody --to 2 --topic extras-own {kafka}", "Unknown topic"),
+    ("sqlalchemy", "service resume-outputs nobody --after 0 {kafka}", "continue after number 0"),
     (
         "sqlalchemy",
         "service check-backup nobody --replica us --database sqlite:///us.db --topic extras-own {kafka}",
