@@ -25,6 +25,7 @@ DRAWN = {
 }
 """The values of each option. Repeated values are more likely."""
 NOT_DRAWN = {
+    "only labels the receipts": ("replica_of", "code_version"),
     "the same in every life": ("topics", "domain", "signals", "keys", "lease_s"),
     "set for each replica": ("id", "initial"),
     "set by a reset": ("start",),
