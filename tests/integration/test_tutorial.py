@@ -29,6 +29,7 @@ BOUND_S = 2 * START_BOUND_S
 LONG_SECTIONS = ("Stop Kafka and Spark", "8. Add a region", "Clean up")
 """CI omits these sections, which start Kafka and Spark again."""
 VARYING = {
+    r"(?m)^[A-Z].* …\n": "",  # a command prints such a notice only if a step takes long
     r"passed in [\d.]+s": "passed",
     r"[\d,]+ rows, rules 1, code \w+": "rows",  # the ports change the code's checksum, and CI sends fewer requests
     r"at position \d+": "at position",
