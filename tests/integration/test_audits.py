@@ -94,7 +94,7 @@ def test_nothing_is_found_in_honest_tables(on_spark: Engine) -> None:
     results = ask(on_spark, honest_world(history(11)), *ASKED)
     assert {r.audit.name: r.rows for r in results if r.verdict == "violated"} == {}
     assert {r.audit.name for r in results if r.verdict == "information"} == {
-        "behind", "compacted", "given-up", "latency", "losses", "not-stamped-yet", "out-of-order"
+        "behind", "compacted", "given-up", "latency", "losses", "not-stamped-yet", "out-of-order", "replicas-compared"
     }  # fmt: skip
     assert {r.audit.name: r.rows for r in results if r.audit.name == "not-stamped-yet"} == {"not-stamped-yet": ()}
     assert all(result.rows_examined for result in results)
