@@ -50,11 +50,16 @@ class DamagedDomain(LiveSimulation):
         self.faults.append(Damage(at.source, begin, end, "corrupt"))
         return self.faults[-1]
 
+    def pad(self, damage):
+        """Fills a short partition with markers. The job records the repair only when it starts."""
+        at = Partition.of(damage.source)
+        self.kafka.skip(at._replace(topic_id=""), max(0, damage.end - self.kafka.end(at)))
+
     def repair(self, damage, between=lambda: None):
         """Accepts the damage and starts the job. `between` runs after each batch before the one that skips it."""
         at, job = Partition.of(damage.source), self.sequencer
         self.running = False
-        self.kafka.skip(at._replace(topic_id=""), max(0, damage.end - self.kafka.end(at)))
+        self.pad(damage)
         if job.offsets[at] >= damage.end:
             self._send(skip_of(damage))
         else:

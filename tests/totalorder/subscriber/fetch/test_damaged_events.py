@@ -69,6 +69,25 @@ def test_a_paused_subscriber_gets_no_equal_record_under_an_old_stamp(domain, liv
 
 
 @BOTH_MODES
+@pytest.mark.parametrize("on_lost", ["skip", "fail"])
+def test_markers_that_look_like_compaction_are_reported_when_the_job_starts(domain, live, on_lost):
+    domain.kafka.policies["a"] = "compact"
+    with subscribe(domain, live=live, on_lost=on_lost) as subscriber:
+        assert drain(subscriber) == []
+        write(domain, 10)
+        damage = domain.truncate(domain.at("a"), 5)
+        domain.pad(damage)
+        assert shown(drain(subscriber, ack=True)) == [*range(5)]
+
+        domain.repair(damage)
+        if on_lost == "skip":
+            assert shown(drain(subscriber)) == [(5, 10)]
+        else:
+            with pytest.raises(EventsLost, match=r"a\[0\]@5 to 10 .*the log was truncated"):
+                drain(subscriber)
+
+
+@BOTH_MODES
 def test_a_subscriber_that_has_everything_waits_for_the_repair(domain, live, caplog):
     with subscribe(domain, live=live, on_lost="skip") as subscriber:
         write(domain, 10)
