@@ -57,7 +57,7 @@ class Comparer:
         """The newest response that hashes tables."""
 
     @contextmanager
-    def at(self, message: Mapping[str, Any], timestamp_ms: int) -> Iterator[None]:  # noqa: ARG002
+    def at(self, message: Mapping[str, Any]) -> Iterator[None]:
         """Open a snapshot, and hash it in the background if the block, which commits the position, succeeds."""
         if not self._is_due(message):
             yield

@@ -168,7 +168,7 @@ class Applier:
     def _comparing(self, first: Event) -> AbstractContextManager[object]:
         """If a batch starts with a request to compare, take a snapshot. The commit proves that it is current."""
         request = comparison_in(first.topic, first.value, self._program.settings)
-        return nullcontext() if request is None else self._comparer.at(request, first.timestamp_ms)
+        return nullcontext() if request is None else self._comparer.at(request)
 
     def _transact(self, events: EventBatch[Event], rejection: EventRejected | None) -> int:
         """Commit a prefix of the events with their position, and return its length."""

@@ -20,7 +20,7 @@ class Chore(ABC):
         self._replica = replica
         self._doing = doing
         self._woken = threading.Event()
-        self._is_closed = False
+        self._closed = threading.Event()
         self._is_started = False
         self._stepping = threading.Lock()
         self._thread = threading.Thread(target=self._run, name="totalorder-chore", daemon=True)
@@ -45,11 +45,11 @@ class Chore(ABC):
     def step(self) -> float | None:
         """Take a step now. A MemoryDomain also calls it, so that a test need not wait for the thread."""
         with self._stepping:
-            return self._step() if self._is_started and not self._is_closed else None
+            return self._step() if self._is_started and not self._closed.is_set() else None
 
     def close(self) -> None:
         """End the thread."""
-        self._is_closed = True
+        self._closed.set()
         self._woken.set()
         if self._is_started:
             self._thread.join(_CLOSE_S)
@@ -72,24 +72,18 @@ class Chore(ABC):
 
     def _run(self) -> None:
         failures = 0
-        while not self._is_closed:
+        while not self._closed.is_set():
             self._woken.clear()
             try:
                 wait_s = self.step()
             except Exception as error:
                 failures += 1
-                if not self._is_closed:
+                if not self._closed.is_set():
                     self._note_failure(error)
-                self._sleep(_BACKOFF.wait_s(failures) or 0.0)
+                self._closed.wait(_BACKOFF.wait_s(failures) or 0.0)  # New work does not shorten this wait.
             else:
                 failures = 0
-                if not self._is_closed:
+                if not self._closed.is_set():
                     self._woken.wait(wait_s)
         with self._stepping:
             self._disconnect()
-
-    def _sleep(self, seconds: float) -> None:
-        """Wait although there is new work."""
-        deadline = time.monotonic() + seconds
-        while not self._is_closed and (left_s := deadline - time.monotonic()) > 0:
-            time.sleep(min(left_s, 0.05))

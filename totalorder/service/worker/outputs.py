@@ -2,7 +2,7 @@
 
 All replicas share one transactional id. A transaction holds some outputs and the *progress*: the number of the last
 one. So Kafka itself ensures that each is published once. No election is needed: a replica follows the progress, and
-takes over if it has further outputs and the progress has stood still for a while.
+takes over if it has further outputs and the progress has not advanced for a while.
 """
 
 import random

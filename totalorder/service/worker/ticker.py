@@ -93,7 +93,9 @@ class Ticker(Chore):
         times: list[int] = []
         outcome: queue.SimpleQueue[Error | None] = queue.SimpleQueue()
         value = own_topic.encode(name, own_topic.TICK, by=self._settings.id)
-        record = Record(self._topic, name.encode(), value, [], outcome.put, lambda: not self._is_closed, times.append)
+        record = Record(
+            self._topic, name.encode(), value, [], outcome.put, lambda: not self._closed.is_set(), times.append
+        )
         self._publisher.publish(record)
         try:
             failure = outcome.get(timeout=_REQUEST_S)
