@@ -540,7 +540,8 @@ def test_values_that_python_cannot_represent_are_printed_as_spark_formats_them(
 ) -> None:
     query = f"SELECT {sql} AS t, {sql} AS t FROM batches ORDER BY batch LIMIT 1"
     assert run("sql", "--tables", delta, query) == 0
-    assert str(told or "+58881-01-01") in capfd.readouterr().out
+    shown = "2026-11-01T12:00:00.205Z" if sql == "batch_time" else told  # A table adds the zone to an ordinary time.
+    assert str(shown or "+58881-01-01") in capfd.readouterr().out
     own = tmp_path / "mine.sql"
     own.write_text(f"SELECT {sql} AS t FROM batches ORDER BY batch LIMIT 1")
     assert run("audit", "--tables", delta, "--sql", own, "--json") == 1
