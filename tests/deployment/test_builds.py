@@ -1,4 +1,4 @@
-"""The package runs its main job however it is installed. The dependencies are links to those of this Python."""
+"""The package runs its main job without compiled modules. The dependencies are links to those of this Python."""
 
 import os
 import shutil
@@ -21,10 +21,9 @@ assert "numba" not in sys.modules
 """
 
 
-@pytest.mark.parametrize(("source", "has_compiler"), [("git", True), ("wheel", False)])
-def test_an_installation_sequences_and_reads(source, has_compiler, domain, tmp_path, monkeypatch):
-    python = FreshPython(tmp_path, "totalorder[spark]", has_compiler=has_compiler)
-    (python.install_wheel if source == "wheel" else python.install_from_git)()
+def test_an_installation_without_a_compiler_sequences_and_reads(domain, tmp_path, monkeypatch):
+    python = FreshPython(tmp_path, "totalorder[spark]", has_compiler=False)
+    python.install_wheel()
     shutil.rmtree(tmp_path / "source")
 
     monkeypatch.setenv("TOTALORDER_CACHE", str(cache_dir()))
@@ -34,8 +33,8 @@ def test_an_installation_sequences_and_reads(source, has_compiler, domain, tmp_p
     flags = ("--topics", ",".join(domain.topics), "--checkpoint-dir", "state", *domain.flags, *QUICK)
     with Job(python.bin / "totalorder", "sequence", *flags) as job:
         domain.pass_events(job)
-        assert sum("executors read more slowly" in line for line in job.lines) == (not has_compiler)
+        assert sum("executors read more slowly" in line for line in job.lines) == 1
 
         domain.publish(20_000)
         log = python.run("python", "-c", READ, domain.name, domain.servers, str(domain.sent), *domain.topics)
-    assert log.count("the decoder is not compiled") == (not has_compiler)
+    assert log.count("the decoder is not compiled") == 1

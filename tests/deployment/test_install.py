@@ -21,6 +21,8 @@ from totalorder.local.jars import cache_dir
 from totalorder.local.java import SHORT_RUN, find_java
 
 pytestmark = [pytest.mark.broker, pytest.mark.spark, pytest.mark.timeout(2400)]
+UNITY_CATALOG = "io.unitycatalog:unitycatalog-client,io.unitycatalog:unitycatalog-hadoop"
+"""Delta depends on these, but tables at a path do not need them. A Maven mirror may lack their newest versions."""
 
 
 def repository(folder: Path) -> Path:
@@ -69,6 +71,7 @@ def test_one_pip_install_gives_both_jobs(
     monkeypatch.setenv("TOTALORDER_TOPIC_PATTERN", "|".join(domain.topics))
     with Job(*sequence, "--config", package / "conf" / "local.toml", *domain.flags) as job:
         domain.pass_events(job)
+        assert not [line for line in job.lines if "executors read more slowly" in line], "nothing was compiled"
     monkeypatch.delenv("TOTALORDER_TOPIC_PATTERN")
     with Job(*lineage, "--config", package / "conf" / "lineage.toml", *domain.flags, "--until-caught-up") as job:
         job.succeeds("caught up")
@@ -77,7 +80,10 @@ def test_one_pip_install_gives_both_jobs(
         assert DeltaTable(tables / name).to_pyarrow_dataset().count_rows() == domain.sent
     if source == "git":
         output_of(programs / "totalorder", "audit", "--tables", tables)
-        said = output_of(programs / "python", ROOT / "docs/cookbook/audit_tables.py", tables)
+        with monkeypatch.context() as example:
+            options = f"--exclude-packages {UNITY_CATALOG} --driver-java-options '{SHORT_RUN}'"
+            example.setenv("PYSPARK_SUBMIT_ARGS", f"{options} pyspark-shell")
+            said = output_of(programs / "python", ROOT / "docs/cookbook/audit_tables.py", tables)
         assert f"{domain.sent} deliveries, 0 without a stamp" in said
         with Job(*lineage, "--tables", tables, "--compact") as job:
             job.succeeds("compacted")
