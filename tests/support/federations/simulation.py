@@ -260,6 +260,11 @@ class Run:
     def _is_sealed(self, site):
         return any(back == math.inf for _, back in self.absences().get(site, ()))
 
+    def _would_seal_both_sides(self, site):
+        """Whether this is the last unsealed site, and the command cannot ask it. seals.md rules out that seal."""
+        unsealed = [name for name in self.network.sites if not self._is_sealed(name)]
+        return unsealed == [site.name] and not site.is_reachable
+
     def _administer(self, site, *, must=False):
         """Seal or rejoin a site. An operator repeats a command that fails halfway, with the links restored."""
         self.is_administering, was_sealed, before = True, self._is_sealed(site.name), self.absences()
@@ -269,7 +274,7 @@ class Run:
         while self.network.now < end:
             site.is_sampling = False
             self.network.step()
-        while True:
+        while not self._would_seal_both_sides(site):
             try:
                 admin = self._admin()
                 admin.rejoin(site.name, 6_000) if was_sealed else admin.seal(site.name)

@@ -8,8 +8,9 @@ from federations.checker import Got
 from federations.simulation import simulate
 
 
-@pytest.mark.parametrize("case", range(6))
+@pytest.mark.parametrize("case", [*range(6), 636])
 def test_a_run_passes(case):
+    """In run 636, the only unsealed site becomes unreachable."""
     assert simulate(case)["delivered"]
 
 
