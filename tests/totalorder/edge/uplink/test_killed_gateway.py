@@ -51,13 +51,12 @@ def kill_gateways(cluster, uplink, servers):
     def writers():
         return [name for name in cluster.gateways() if cluster.members[name].status["uplink"]["written"]]
 
-    with (
-        clients.consumer(servers) as stable,
-        clients.consumer(servers, isolation_level="read_uncommitted") as unstable,
-    ):
+    with clients.admin(servers) as admin:
 
         def transaction_is_open():
-            return unstable.end_offsets([partition])[partition] > stable.end_offsets([partition])[partition]
+            """Uses one request, because on a busy machine a transaction ends between two."""
+            producers = admin.describe_producers([partition])[partition].active_producers
+            return any(one.current_transaction_start_offset >= 0 for one in producers)
 
         for number in range(KILLS):
             cluster.until(lambda: len(cluster.gateways()) == 1 and bool(writers()), "A gateway's first commit")
