@@ -67,8 +67,8 @@ class Shop(Simulation):
         return [item.value for item in items if re.fullmatch(PATTERN, item.topic)]
 
 
-def rest(stream):
-    return list(iter(lambda: stream.poll(10), None))
+def rest(stream, quiet_s=10):
+    return list(iter(lambda: stream.poll(quiet_s), None))
 
 
 def values(events):
@@ -410,5 +410,5 @@ def test_each_event_takes_effect_once_across_crashes(tmp_path, seed):
             shop.running = True
         shop.write("new")
         subscriber = shop.open(positions=store)
-        apply(subscriber, rest(subscriber))
+        apply(subscriber, rest(subscriber, 60))  # Passing the applied events can take over ten simulated seconds.
         assert [value for (value,) in connection.execute("SELECT * FROM effects ORDER BY rowid")] == shop.expected()
