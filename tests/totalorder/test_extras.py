@@ -214,5 +214,7 @@ def test_the_modules_behind_an_extras_commands_need_only_that_extra(extra, tmp_p
             modules.append(".".join(("totalorder", package, *parts)))
     code = "\n".join(f"import {module}" for module in modules)
     environment = environment_of(extra, tmp_path)
-    environment["DATABASE_URL"] = "postgresql+psycopg:///bank"  # as the benchmark sets it for its bank
+    environment["DATABASE_URL"] = "postgresql+psycopg:///bank"  # The benchmark sets these for its banks.
+    environment |= {"FEATURE": "no feature", "SERVICE": "ledger", "REPLICA": "eu", "DOMAIN": "bank"}
+    environment["KAFKA_SERVERS"] = f"127.0.0.1:{free_port()}"
     subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=environment, check=True)
