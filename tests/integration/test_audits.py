@@ -522,31 +522,34 @@ def test_sql_prints_a_table_or_lines(delta: Path, capfd: pytest.CaptureFixture[s
 @pytest.mark.long
 @pytest.mark.spark
 @pytest.mark.parametrize(
-    ("sql", "told"),
+    ("sql", "in_table", "in_json"),
     [
-        ("timestamp_micros(1796058000000000000)", "+58884-10-23 08:00:00"),
-        ("timestamp_micros(-100000000000000000)", "-1199-02-15 14:13:20"),
-        ("timestamp_ntz'+58881-01-01 00:00:00'", "+58881-01-01 00:00:00"),
-        ("make_date(-5, 1, 1)", "-0005-01-01"),
-        ("array(timestamp_micros(1796058000000000000))", ["+58884-10-23 08:00:00"]),
-        ("map(make_date(58881, 1, 1), struct(timestamp'2026-01-02 03:04:05.006' AS x))", None),
-        ("interval '1' year", "INTERVAL '1' YEAR"),
-        ("make_interval(1, 2)", "1 years 2 months"),
-        ("batch_time", "2026-11-01 12:00:00.205"),
+        ("timestamp_micros(1796058000000000000)", "+58884-10-23 08:00:00", "+58884-10-23 08:00:00"),
+        ("timestamp_micros(-100000000000000000)", "-1199-02-15 14:13:20", "-1199-02-15 14:13:20"),
+        ("timestamp_ntz'+58881-01-01 00:00:00'", "+58881-01-01 00:00:00", "+58881-01-01 00:00:00"),
+        ("make_date(-5, 1, 1)", "-0005-01-01", "-0005-01-01"),
+        ("array(timestamp_micros(1796058000000000000))", "['+58884-10-23 08:00:00']", ["+58884-10-23 08:00:00"]),
+        (
+            "map(make_date(58881, 1, 1), struct(timestamp'2026-01-02 03:04:05.006' AS x))",
+            "+58881-01-01",
+            {"+58881-01-01": ["2026-01-02 03:04:05.006"]},
+        ),
+        ("interval '1' year", "INTERVAL '1' YEAR", "INTERVAL '1' YEAR"),
+        ("make_interval(1, 2)", "1 years 2 months", "1 years 2 months"),
+        ("batch_time", "2026-11-01T12:00:00.205Z", "2026-11-01 12:00:00.205"),
     ],
 )
 def test_values_that_python_cannot_represent_are_printed_as_spark_formats_them(
-    delta: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str], sql: str, told: object
+    delta: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str], sql: str, in_table: str, in_json: object
 ) -> None:
     query = f"SELECT {sql} AS t, {sql} AS t FROM batches ORDER BY batch LIMIT 1"
     assert run("sql", "--tables", delta, query) == 0
-    shown = "2026-11-01T12:00:00.205Z" if sql == "batch_time" else told  # A table adds the zone to an ordinary time.
-    assert str(shown or "+58881-01-01") in capfd.readouterr().out
+    assert in_table in capfd.readouterr().out
     own = tmp_path / "mine.sql"
     own.write_text(f"SELECT {sql} AS t FROM batches ORDER BY batch LIMIT 1")
     assert run("audit", "--tables", delta, "--sql", own, "--json") == 1
     (row,) = json.loads(capfd.readouterr().out.splitlines()[0])["rows"]
-    assert row["t"] == (told or {"+58881-01-01": ["2026-01-02 03:04:05.006"]})
+    assert row["t"] == in_json
 
 
 @pytest.mark.long

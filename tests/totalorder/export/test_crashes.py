@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 from confluent_kafka import Producer
+from harness.transactions import has_open_transaction
 from kafka import TopicPartition
 from ordered_topics.java import JavaGroup
 from ordered_topics.shop import Shop
@@ -14,6 +15,7 @@ from waiting import wait_until
 
 from totalorder import LocalCluster
 from totalorder.export.topic import OrderedTopic
+from totalorder.kafka.kafka_python import clients
 
 pytestmark = pytest.mark.broker
 BOUND_S = 300
@@ -27,6 +29,7 @@ class Victim:
         self._log = folder / f"{self.topic}.log"
         shop.create(self.topic, partitions)
         self._view = shop.enter_context(closing(OrderedTopic(shop.settings(to=self.topic))))
+        self._admin = shop.enter_context(clients.admin(shop.servers))
         self._processes = []
 
     def start(self):
@@ -57,10 +60,8 @@ class Victim:
         self.wait(lambda: self.committed() > before, "the export commits events")
 
     def has_open_transaction(self):
-        latest = {TopicPartition(self.topic, number): -1 for number in range(self.partitions)}
-        ends = self._view.inspector._admin.list_partition_offsets(latest)
-        stable = self._view.inspector.ranges(self.topic, self.partitions)
-        return any(stable[at.partition].stop < end.offset for at, end in ends.items())
+        partitions = [TopicPartition(self.topic, number) for number in range(self.partitions)]
+        return has_open_transaction(self._admin, partitions)
 
     def suffer(self, kills):
         twins = [self.start(), self.start()]

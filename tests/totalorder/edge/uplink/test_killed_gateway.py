@@ -8,6 +8,7 @@ from statistics import median
 
 import pytest
 from harness.spark_process import START_BOUND_S, SequencerProcess
+from harness.transactions import has_open_transaction
 from kafka import TopicPartition
 from waiting import wait_until
 
@@ -52,17 +53,11 @@ def kill_gateways(cluster, uplink, servers):
         return [name for name in cluster.gateways() if cluster.members[name].status["uplink"]["written"]]
 
     with clients.admin(servers) as admin:
-
-        def transaction_is_open():
-            """Uses one request, because on a busy machine a transaction ends between two."""
-            producers = admin.describe_producers([partition])[partition].active_producers
-            return any(one.current_transaction_start_offset >= 0 for one in producers)
-
         for number in range(KILLS):
             cluster.until(lambda: len(cluster.gateways()) == 1 and bool(writers()), "A gateway's first commit")
             victim = (writers() or CANDIDATES)[0]
             if number % 2:
-                wait_until(transaction_is_open, "a transaction is open", bound_s=START_BOUND_S)
+                wait_until(lambda: has_open_transaction(admin, [partition]), "a transaction", bound_s=START_BOUND_S)
             else:
                 time.sleep(random.uniform(0, 0.4))
             killed = time.monotonic()
