@@ -20,12 +20,12 @@ from totalorder.errors import Error, EventRejected, OutcomeUnknown, SettingsErro
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
 from totalorder.service.handlers import Handler, source_version, to_json
+from totalorder.service.log import LOG
 from totalorder.service.program import Program
 from totalorder.service.requests import Request, digest_of, outcome_of
 from totalorder.service.rows.tables import Stored
 from totalorder.service.settings import Settings
 from totalorder.service.timers import check_timer_name
-from totalorder.service.worker.applier import LOG
 from totalorder.service.worker.callers import Caller
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.publisher import Record

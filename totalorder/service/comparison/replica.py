@@ -4,7 +4,6 @@ A message without tables is a *roll call*. Its report has the replica's clock, a
 that clock. So a replica that catches up scans for no old request, and one whose clock is wrong still responds.
 """
 
-import logging
 import threading
 import time
 from collections.abc import Iterator, Mapping
@@ -17,13 +16,13 @@ from totalorder.errors import Error
 from totalorder.service import own_topic
 from totalorder.service.comparison.hashes import Selection, Summary, Sums
 from totalorder.service.comparison.snapshot import chunks_of, snapshot_of
+from totalorder.service.log import LOG
 from totalorder.service.own_tables import DIGEST, RULES
 from totalorder.service.settings import Settings
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.publisher import Publisher, Record
 from totalorder.subscriber.event import describe_error
 
-LOG = logging.getLogger("totalorder.service")
 _OPEN_S = 3.0
 """The longest time for which a snapshot that does not open delays the replica's events."""
 _PROGRESS_S = 2.0

@@ -18,13 +18,13 @@ from typing import Any
 from totalorder.errors import Error, EventRejected, StoreUnavailable
 from totalorder.service.batch import Batch, EventFailed
 from totalorder.service.comparison.replica import Comparer
+from totalorder.service.log import LOG
 from totalorder.service.messages import MessageBatch, comparison_in
 from totalorder.service.program import Program
 from totalorder.service.rows.catalog import Rules, SchemaBehind
 from totalorder.service.rows.tables import Stored, Table
 from totalorder.service.rows.violations import is_violation, refused
 from totalorder.service.rows.workspace import Workspace
-from totalorder.service.worker.chore import LOG as LOG
 from totalorder.service.worker.chores import Chores
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.outputs import OutboxFull

@@ -1,14 +1,13 @@
 """`Chore`: work that the active process repeats in a thread of its own."""
 
-import logging
 import threading
 import time
 from abc import ABC, abstractmethod
 
 from totalorder.errors import Error
+from totalorder.service.log import LOG
 from totalorder.subscriber.handlers.policy import Retry
 
-LOG = logging.getLogger("totalorder.service")
 _BACKOFF = Retry(first_s=0.1, most_s=5.0)
 _CLOSE_S = 2.0
 

@@ -18,10 +18,11 @@ from sqlalchemy.exc import SQLAlchemyError
 from totalorder.errors import Error, StateError
 from totalorder.kafka.producing.state import State, StateWriter
 from totalorder.kafka.producing.writer import TransactionLost
+from totalorder.service.log import LOG
 from totalorder.service.outbox import CHECKSUM_MASK, outputs_in
 from totalorder.service.progress import Progress
 from totalorder.service.settings import Settings
-from totalorder.service.worker.chore import LOG, Chore
+from totalorder.service.worker.chore import Chore
 from totalorder.service.worker.database import Database
 from totalorder.subscriber.in_memory import memory_broker
 from totalorder.subscriber.positions.sqlalchemy_pools import Connections

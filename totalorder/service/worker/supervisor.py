@@ -25,9 +25,10 @@ from totalorder.errors import (
     SyncTimeout,
 )
 from totalorder.service.comparison.replica import Comparer
+from totalorder.service.log import LOG
 from totalorder.service.program import Program
 from totalorder.service.rows.catalog import SchemaBehind
-from totalorder.service.worker.applier import LOG, Applier, CommitUnknown, Hold
+from totalorder.service.worker.applier import Applier, CommitUnknown, Hold
 from totalorder.service.worker.callers import Callers
 from totalorder.service.worker.chores import Chores
 from totalorder.service.worker.database import Database
