@@ -24,6 +24,7 @@ from totalorder.kafka.kafka_python import clients
 from totalorder.kafka.producing.state import StateWriter
 from totalorder.monitoring.jobs import LineageMetrics
 from totalorder.service.comparison.commands import compare
+from totalorder.sinks.local_reader import read_small
 from totalorder.sinks.runner import Lineage
 from totalorder.sinks.settings import LineageSettings
 from totalorder.streaming.runner import Sequencer
@@ -170,6 +171,13 @@ def audit_of_replicas(spark, where, folder):
     return {sample.name: sample.value for sample in samples if sample.labels.get("service") == "stock"}
 
 
+def events_with_two_digests(folder):
+    """How many there are depends on how soon after its start each process was killed."""
+    rows = read_small(str(folder), "deliveries").select(["g", "subscriber", "digest"]).to_pylist()
+    reported = {(row["g"], row["subscriber"]) for row in rows if row["digest"] is not None}
+    return sum(replicas > 1 for replicas in Counter(g for g, _ in reported).values())
+
+
 @pytest.mark.parametrize("kills", [(1, 1, 1), pytest.param((17, 17, 16), marks=pytest.mark.long)], ids=sum)
 @pytest.mark.timeout(1_800)
 def test_tables_and_shipments_equal_a_replay_through_kills(warehouse, database, spark, tmp_path, kills):
@@ -225,4 +233,4 @@ def test_tables_and_shipments_equal_a_replay_through_kills(warehouse, database, 
     # The kills have lost receipts, which must raise no alarm.
     audited = audit_of_replicas(spark, where, tmp_path / "tables")
     assert audited["totalorder_audit_differing_events"] == 0
-    assert audited["totalorder_audit_compared_events"] > len(shipments)
+    assert audited["totalorder_audit_compared_events"] == events_with_two_digests(tmp_path / "tables") > 0
