@@ -114,6 +114,23 @@ KNOWN = [
         )
         for number, (tables, stops) in enumerate([((), ()), (("t",), ()), (("t",), ("has no table .*high",))])
     ),
+    *(
+        Case(
+            f"moved_{number}",
+            f"{_PARTS}; {_HIGH}; CREATE TABLE child ({child}); ALTER TABLE child REPLICA IDENTITY FULL",
+            ("INSERT INTO t VALUES (8), (7); INSERT INTO child VALUES (1, 8)",),
+            after=("UPDATE t SET id = id + 1",),
+            again=("INSERT INTO t VALUES (1)", "UPDATE t SET id = 20 WHERE id = 9"),
+            stops=stops,
+        )
+        for number, (child, stops) in enumerate(
+            [
+                ("id int, up int REFERENCES t ON UPDATE CASCADE ON DELETE SET NULL", ("may have moved",)),
+                ("id int PRIMARY KEY, up int REFERENCES t ON UPDATE CASCADE ON DELETE SET NULL", ()),
+                ("id int PRIMARY KEY, up int REFERENCES t ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED", ("moved",)),
+            ]
+        )
+    ),
     Case(
         "inherited",
         "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE cats (PRIMARY KEY (id)) INHERITS (t)",

@@ -96,6 +96,7 @@ class Operator:
             execute(self._connection, case, found[1].replace("…", found[2]))
             return False
         elif remedy == "Give --no-foreign-keys":
+            assert "PARTITION" in case.schema or "may have moved" not in error.what, "a real delete was refused"
             self._foreign_keys = False
         elif self._foreign_keys and "--no-foreign-keys" in remedy and "PARTITION" in case.schema:
             self._foreign_keys = False  # A row that moves to another partition arrives as a delete and an insert.

@@ -56,7 +56,9 @@ FROM pg_index WHERE indisunique AND indrelid = ANY (%s::oid[]) ORDER BY indexrel
 # Changes arrive under the name of a partition or of its parent, so each has the other's references.
 _FOREIGN_KEYS = """
 SELECT DISTINCT coalesce(child.relid::oid, conrelid), coalesce(parent.relid::oid, confrelid), confupdtype, confdeltype,
-    array(SELECT attname::text FROM pg_attribute WHERE attrelid = confrelid AND attnum = ANY (confkey))
+    array(SELECT ARRAY[own.attname::text, other.attname::text] FROM unnest(conkey, confkey) AS pair (own, other)
+        JOIN pg_attribute AS own ON own.attrelid = conrelid AND own.attnum = pair.own
+        JOIN pg_attribute AS other ON other.attrelid = confrelid AND other.attnum = pair.other ORDER BY 1)
 FROM pg_constraint LEFT JOIN LATERAL pg_partition_ancestors(conrelid) AS child ON true
     LEFT JOIN LATERAL (SELECT relid FROM pg_partition_tree(confrelid)
         UNION SELECT relid FROM pg_partition_ancestors(confrelid)) AS parent ON true
@@ -76,11 +78,11 @@ def read_tables(connection: Connection, *, with_triggers: bool) -> list[Table]:
         columns[row.attrelid].append(_column(row))
     for row in execute(_UNIQUE, (list(names),)):
         indexes[row.indrelid].append(row)
-    for oid, parent, on_update, on_delete, referred in execute(_FOREIGN_KEYS):
+    for oid, parent, on_update, on_delete, pairs in execute(_FOREIGN_KEYS):
         if parent in names:
             link = ForeignKey(
                 parent=names[parent],
-                parent_columns=frozenset(referred),
+                columns=tuple(map(tuple, pairs)),
                 follows=on_update in _ACTIONS,
                 on_delete=_ACTIONS.get(on_delete, ""),
             )

@@ -20,6 +20,8 @@ Entry = tuple[str, Change, int, Sequence[str]]
 """The id of a transaction, one of its changes, flags, and the columns whose null may stand for an unchanged value."""
 CASCADED, REKEYED, SHARED = 1, 2, 4
 """Flags: the target's cascade may have made the change; its key is not the table's; other rows may have its key."""
+MOVED = 8
+"""The flag of a delete that may be the first half of a move to another partition."""
 Row = tuple[Change, Mapping[str, Any]]
 """The last change of a row, and the values to write or, for a delete, the key."""
 
@@ -107,6 +109,30 @@ class Merged:
             yield table, "delete", deleted
 
 
+def with_moves_flagged(entries: Iterable[Entry], dependencies: Dependencies) -> Iterator[Entry]:
+    """Flags each delete that could harm referring rows and that is followed by an insert with another key."""
+    delete: Entry | None = None
+    for entry in entries:
+        if delete is not None:
+            transaction, change, flags, doubtful = delete
+            is_move = entry[0] == transaction and _may_be_move(change, entry[1], dependencies)
+            yield transaction, change, flags | MOVED if is_move else flags, doubtful
+            delete = None
+        if entry[1].op == "delete" and entry[1].table in dependencies.harmed_by_move:
+            delete = entry
+        else:
+            yield entry
+    if delete is not None:
+        yield delete
+
+
+def _may_be_move(delete: Change, following: Change, dependencies: Dependencies) -> bool:
+    """The target need not be partitioned like the source, so two changes of one plain table may be a move too."""
+    if following.op != "insert" or dependencies.root[following.table] != dependencies.root[delete.table]:
+        return False
+    return not delete.key or delete.key != following.key or delete.table != following.table
+
+
 def steps_of(entries: Iterable[Entry], dependencies: Dependencies) -> Iterator[Merged | Alone | Truncation]:
     """Divides changes into steps. Carrying out the steps in order has the effect of the changes."""
     merged, truncates = Merged(dependencies), list[Entry]()
@@ -115,7 +141,7 @@ def steps_of(entries: Iterable[Entry], dependencies: Dependencies) -> Iterator[M
         if truncates and change.op != "truncate":
             yield Truncation(truncates)
             truncates = []
-        can_merge = not entry[2] & REKEYED and _can_merge(change, dependencies)
+        can_merge = not entry[2] & (REKEYED | MOVED) and _can_merge(change, dependencies)
         if can_merge and merged.add(entry):
             continue
         if merged.entries:

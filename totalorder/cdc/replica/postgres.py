@@ -83,10 +83,10 @@ class PostgresTarget(Target):
         matched: Columns,
         rows: Rows,
         *,
-        large: Column | None = None,
+        condition: str = "1 = 1",
         one_of: Collection[str] | None = None,
     ) -> int:
-        where = f"{self._where(table, matched, 0, one_of)} AND {self._is_large(large)}"
+        where = f"{self._where(table, matched, 0, one_of)} AND {condition}"
         query = f"SELECT count(*) FROM {self._own_rows(table)} AS t, {_ROWS} WHERE {where}"
         return int(self.connection.exec_driver_sql(query, (_encode(rows),)).scalar_one())
 

@@ -12,7 +12,9 @@ from totalorder.cdc.replica.target import Columns, Rows, Target
 
 _TABLES = r"SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\'"
 _COLUMNS = "SELECT name, type, pk, hidden, dflt_value FROM pragma_table_xinfo(?)"
-_FOREIGN_KEYS = 'SELECT id, "table", on_update, on_delete, "to" FROM pragma_foreign_key_list(?) ORDER BY id'
+_FOREIGN_KEYS = (
+    'SELECT id, "table", on_update, on_delete, "from", "to" FROM pragma_foreign_key_list(?) ORDER BY id, seq'
+)
 _UNIQUE = """
 SELECT i.name, i.partial, c.name FROM pragma_index_list(?) AS i, pragma_index_info(i.name) AS c
 WHERE i."unique" ORDER BY 1
@@ -63,7 +65,7 @@ class SqliteTarget(Target):
                     links.append(
                         ForeignKey(
                             parent=qualified(parent),
-                            parent_columns=frozenset(part.to for part in parts if part.to) or keys[parent],
+                            columns=_pairs(list(parts), found[parent]),
                             follows=on_update in _ACTIONS,
                             on_delete=_ACTIONS.get(on_delete, ""),
                         )
@@ -127,10 +129,10 @@ class SqliteTarget(Target):
         matched: Columns,
         rows: Rows,
         *,
-        large: Column | None = None,
+        condition: str = "1 = 1",
         one_of: Collection[str] | None = None,
     ) -> int:
-        where = f"{self._where(table, matched, keyless=one_of is not None)} AND {self._is_large(large)}"
+        where = f"{self._where(table, matched, keyless=one_of is not None)} AND {condition}"
         query = f"SELECT count(*) FROM {self._name(table)} AS t WHERE {where}"
         return sum(self.connection.exec_driver_sql(query, tuple(row)).scalar_one() for row in rows)
 
@@ -159,6 +161,12 @@ class SqliteTarget(Target):
 
     def _run_with(self, statement: str, rows: Rows) -> int:
         return self.connection.exec_driver_sql(statement, list(map(tuple, rows))).rowcount
+
+
+def _pairs(parts: Sequence[Any], parent_columns: Sequence[Any]) -> tuple[tuple[str, str], ...]:
+    """Pairs the columns of a foreign key. One that names none of the parent's columns refers to its primary key."""
+    key = {column.pk: column.name for column in parent_columns}
+    return tuple((own, referred or key.get(at, "")) for at, (*_, own, referred) in enumerate(parts, 1))
 
 
 def _column(row: Any) -> Column:

@@ -11,7 +11,7 @@ from totalorder.cdc.replica.encoding import Encoder, Mismatch, Schema
 from totalorder.cdc.replica.exactness import full_identity, is_unknown, leave_out, may_be_omitted
 from totalorder.cdc.replica.keys import doubtful_null, doubtful_nulls, fragile_columns
 from totalorder.cdc.replica.merging import Row, changes_key, new_key
-from totalorder.cdc.replica.tables import Table
+from totalorder.cdc.replica.tables import Referrer, Table
 from totalorder.cdc.replica.target import Columns, Target
 
 _LOG = logging.getLogger("totalorder.cdc")
@@ -89,8 +89,24 @@ class TableWriter:
     def check_nulls(self, column: str, keys: Sequence[Values], schema: Schema) -> None:
         """Checks that none of these rows has a value in `column` that the source may store out of line."""
         matched, values = self._encoded(list(keys[0]), schema, keys)
-        if self._target.count(self.table, matched, values, large=self.table.columns[column]):
+        if self._target.count(self.table, matched, values, condition=self._target.is_large(self.table.columns[column])):
             raise doubtful_null(self.table, column)
+
+    def check_move(self, delete: Change, referrers: Iterable[Referrer]) -> None:
+        """Refuses a delete that may be half of a move, if it would cascade.
+
+        The source's cascade after a real delete would have come before the insert.
+        """
+        old = delete.key or {name: v for name, v in (delete.before or {}).items() if name not in self._unwritten}
+        matched, rows = self._encoded(list(old), delete.schema, [old])
+        for referrer in referrers if old else ():
+            condition = self._target.is_referred_to(referrer)
+            if self._target.count(self.table, matched, rows, condition=condition, one_of=None if delete.key else ()):
+                raise Mismatch(
+                    "a row may have moved to another partition, which arrives as a delete and an insert, "
+                    f"and the delete would change the rows of {referrer.table.name} that refer to it",
+                    remedy="Give --no-foreign-keys",
+                )
 
     def write_one(self, change: Change, *, may_be_cascaded: bool) -> bool:
         """Writes an update or a delete, and returns whether it found the row.

@@ -4,6 +4,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from totalorder.errors import SettingsError
 
@@ -48,14 +49,19 @@ class ForeignKey:
     """A reference to the table `parent`.
 
     Attributes:
+        columns: Each referring column, with the parent's column that it refers to.
         follows: Whether updating the parent's columns changes this table.
         on_delete: What deleting the parent does to its rows here: "delete", "update", or "" for nothing.
     """
 
     parent: str
-    parent_columns: frozenset[str]
+    columns: tuple[tuple[str, str], ...]
     follows: bool
     on_delete: str = ""
+
+    @property
+    def parent_columns(self) -> frozenset[str]:
+        return frozenset(referred for _, referred in self.columns)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -98,6 +104,14 @@ class Table:
         """The source's name for it, quoted where PostgreSQL needs that."""
         parts = self.name.split(".", 1)
         return ".".join(part if _PLAIN_NAME.fullmatch(part) else '"' + part.replace('"', '""') + '"' for part in parts)
+
+
+class Referrer(NamedTuple):
+    """A table and one of its foreign keys. `is_recursive` says whether it has the same root as the parent."""
+
+    table: Table
+    link: ForeignKey
+    is_recursive: bool
 
 
 def qualified(name: str) -> str:
@@ -144,6 +158,8 @@ class Dependencies:
         recursive: The tables that refer to themselves.
         leading: The tables in which an update can change other rows, even if it keeps the primary key.
         cascades: For a table and an operation, the tables and operations that the target's cascades may add.
+        root: The outermost table of which each table is a partition, or the table itself.
+        harmed_by_move: For a table, the referrers that would end wrong if a move of its row were applied as a delete.
     """
 
     def __init__(self, tables: Mapping[str, Table]) -> None:
@@ -156,6 +172,15 @@ class Dependencies:
             for _, link in links
             if link.follows and link.parent_columns != (tables[link.parent].identity_key or tables[link.parent].key)
         }
+        self.root = {name: _root_of(name, tables) for name in tables}
+        self.harmed_by_move: dict[str, list[Referrer]] = {}
+        for name, link in links:
+            # The source's update overwrites what the target's delete has set, if a key finds the row.
+            is_corrected = link.follows and link.on_delete == "update" and tables[name].key and name not in self.leading
+            if link.on_delete and not is_corrected:
+                referrer = Referrer(tables[name], link, self.root[name] == self.root[link.parent])
+                self.harmed_by_move.setdefault(link.parent, []).append(referrer)
+
         waiting: dict[str, set[str]] = {name: set() for name in sorted(tables)}
         for name, link in links:
             waiting[name] |= {link.parent} - {name}
@@ -170,6 +195,12 @@ class Dependencies:
             done = set(ready)
             waiting = {name: parents - done for name, parents in waiting.items() if name not in done}
         self.rank = {name: index for index, name in enumerate(self.order)}
+
+
+def _root_of(name: str, tables: Mapping[str, Table]) -> str:
+    while name in tables and (parent := tables[name].partition_of):
+        name = parent
+    return name
 
 
 def _cascades(links: Iterable[tuple[str, ForeignKey]]) -> dict[tuple[str, str], set[tuple[str, str]]]:

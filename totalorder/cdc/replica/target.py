@@ -8,7 +8,7 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from totalorder.cdc.replica.exactness import INLINE_DIGITS
-from totalorder.cdc.replica.tables import Column, Table
+from totalorder.cdc.replica.tables import Column, Referrer, Table
 
 Columns = Sequence[Column]
 Rows = Sequence[Sequence[Any]]
@@ -76,10 +76,10 @@ class Target(ABC):
         matched: Columns,
         rows: Rows,
         *,
-        large: Column | None = None,
+        condition: str = "1 = 1",
         one_of: Collection[str] | None = None,
     ) -> int:
-        """Counts matching rows, or those in which `large` has a value that PostgreSQL may store out of line."""
+        """Counts the matching rows that meet a `condition` from `is_large` or `is_referred_to`."""
 
     @abstractmethod
     def versions(self, tables: Sequence[Table]) -> list[str]:
@@ -93,12 +93,22 @@ class Target(ABC):
     def violation(self) -> str | None:
         """Describes a deferred constraint that is violated now, if any. The transaction must then be rolled back."""
 
-    def _is_large(self, column: Column | None) -> str:
-        """Returns the condition for an array with elements, or a long number, in the row `t`."""
-        if column is None:
-            return "1 = 1"
+    def is_large(self, column: Column) -> str:
+        """Returns the condition that the row `t` has a value that PostgreSQL may store out of line.
+
+        That is an array with elements, or a long number.
+        """
         text = f"CAST(t.{self._quote(column.name)} AS text)"
         return f"length({text}) > CASE WHEN substr({text}, 1, 1) IN ('{{', '[') THEN 2 ELSE {INLINE_DIGITS} END"
+
+    def is_referred_to(self, referrer: Referrer) -> str:
+        """Returns the condition that another row refers to the row `t`."""
+        pairs = [(self._quote(own), self._quote(referred)) for own, referred in referrer.link.columns]
+        where = " AND ".join(f"t.{referred} = child.{own}" for own, referred in pairs)
+        if referrer.is_recursive:
+            is_itself = " AND ".join(f"t.{referred} = child.{referred}" for _, referred in pairs)
+            where += f" AND ({is_itself}) IS NOT TRUE"
+        return f"EXISTS (SELECT 1 FROM {self._own_rows(referrer.table)} AS child WHERE {where})"
 
     def commit(self) -> str | None:
         """Commits. Returns a description of the deferred constraint that prevents it, or None."""

@@ -16,6 +16,7 @@ from totalorder.cdc.replica.exactness import SAME_IDENTITY, own_rows_only
 from totalorder.cdc.replica.keys import Image, Seen, SnapshotKeys, Values, doubtful_nulls, key_of, undeclared_key
 from totalorder.cdc.replica.merging import (
     CASCADED,
+    MOVED,
     REKEYED,
     SHARED,
     Alone,
@@ -26,6 +27,7 @@ from totalorder.cdc.replica.merging import (
     identity,
     new_key,
     steps_of,
+    with_moves_flagged,
 )
 from totalorder.cdc.replica.statements import REBUILD, TableWriter
 from totalorder.cdc.replica.tables import Dependencies, Table, excluded_columns, with_partitions
@@ -128,7 +130,10 @@ class Writer:
                     for snapshot in group:
                         self._load(snapshot)
                 else:
-                    self._write(self._entries((each.id, each.changes) for each in group))
+                    entries = self._entries((each.id, each.changes) for each in group)
+                    if self._target.foreign_keys and self._dependencies.harmed_by_move:
+                        entries = with_moves_flagged(entries, self._dependencies)
+                    self._write(entries)
                 for entry in self._unfound.values():
                     raise self._no_row(entry)
             yield
@@ -219,6 +224,8 @@ class Writer:
         try:
             if not flags & REKEYED:
                 writer.check_key(change.key or ())
+            if flags & MOVED:
+                writer.check_move(change, self._dependencies.harmed_by_move[change.table])
             if change.op == "insert":
                 is_found = bool(writer.write("insert", [(change, change.after or {})]))
             else:

@@ -26,7 +26,7 @@ def check(postgres, database, case, runs):
 
 
 @pytest.mark.parametrize(
-    ("seed", "count"), [(1, ENOUGH), *(pytest.param(seed, 5 * ENOUGH, marks=pytest.mark.long) for seed in range(2, 6))]
+    ("seed", "count"), [(0, ENOUGH), *(pytest.param(seed, 5 * ENOUGH, marks=pytest.mark.long) for seed in range(2, 6))]
 )
 def test_each_table_ends_equal_or_is_refused(broker, postgres, seed, count):
     cases, replica, failures = [*KNOWN, *generate(seed, count)], f"generated_replica_{seed}", []

@@ -162,14 +162,67 @@ def test_a_change_without_a_row_stops_until_the_row_is_restored(new_target, chan
 
 
 def test_a_row_that_only_the_target_cascades_is_kept_without_foreign_keys(new_target):
-    moved = [delete("parent", 1), insert("parent", id=1), update("child", 1, parent=1)]
+    replaced = [delete("parent", 1), insert("parent", id=1), update("child", 1, parent=1)]
     with replica_at(url := new_target(FAMILY)) as replica:
         replica.commit(BOTH)
         with pytest.raises(CannotApply, match=r"no row.*--no-foreign-keys"):
-            replica.commit(moved)
+            replica.commit(replaced)
     with replica_at(url, foreign_keys=False) as replica:
-        replica.commit(moved)
+        replica.commit(replaced)
         assert replica.rows("child") == [(1, 1)]
+
+
+def moved(old, new):
+    """A row that moves to another partition, if the connector publishes under the parent's name."""
+    return [delete("parent", old), insert("parent", id=new)]
+
+
+def relinked(old, new, *, has_key):
+    return Change("public.child", "update", {"id": 5} if has_key else None, {"id": 5, "up": old}, {"id": 5, "up": new})
+
+
+def family_with(actions, *, has_key):
+    child = f"id int {'PRIMARY KEY' * has_key}, up int REFERENCES parent {actions}"
+    return f"CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE child ({child})"
+
+
+@pytest.mark.parametrize("has_key", [True, False])
+@pytest.mark.parametrize("on_delete", ["CASCADE", "SET NULL"])
+@pytest.mark.parametrize(("on_update", "link"), [("CASCADE", 8), ("SET NULL", None), ("NO ACTION", 7)])
+def test_a_moved_row_does_not_cascade_like_a_deleted_one(new_target, on_update, link, on_delete, has_key):
+    url = new_target(family_with(f"ON UPDATE {on_update} ON DELETE {on_delete}", has_key=has_key))
+    shift = [*moved(7, 8), *moved(6, 7)] + [relinked(7, link, has_key=has_key)] * (on_update != "NO ACTION")
+    is_corrected = has_key and on_delete == "SET NULL" and on_update != "NO ACTION"
+    with replica_at(url) as replica:
+        child = Change("public.child", "insert", {"id": 5} if has_key else None, None, {"id": 5, "up": 7})
+        replica.commit([insert("parent", id=6), insert("parent", id=7), child])
+        if not is_corrected:
+            with pytest.raises(CannotApply, match=r"public\.parent: .*public\.child .*--no-foreign-keys"):
+                replica.commit(shift)
+    with replica_at(url, foreign_keys=is_corrected) as replica:
+        replica.commit(shift)
+        assert replica.rows("child") == [(5, link)]
+
+
+def test_a_delete_before_an_insert_is_applied_unless_another_row_refers_to_it(new_target):
+    schema = f"{FAMILY} CREATE TABLE tree (id int PRIMARY KEY, up int REFERENCES tree ON DELETE CASCADE)"
+    with replica_at(new_target(schema)) as replica:
+        replica.commit([*BOTH, insert("parent", id=2), insert("tree", id=1, up=1)])
+        replica.commit(moved(2, 3), [delete("child", 1), *moved(1, 4)], [delete("tree", 1), insert("tree", id=2, up=2)])
+        assert (replica.rows("parent"), replica.rows("tree")) == ([(3,), (4,)], [(2, 2)])
+
+
+def test_the_columns_of_a_foreign_key_are_paired_in_its_order(new_target):
+    url = new_target("""CREATE TABLE t (a int, b int, PRIMARY KEY (b, a));
+    CREATE TABLE child (x int, y int, FOREIGN KEY (y, x) REFERENCES t ON DELETE CASCADE)""")
+
+    def replaced(**row):
+        return [Change("public.t", "delete", row, row, None), insert("t", a=9, b=row["b"])]
+
+    with replica_at(url) as replica:
+        replica.commit([insert("t", a=1, b=2), insert("t", a=2, b=1), insert("child", x=1, y=2)], replaced(a=2, b=1))
+        with pytest.raises(CannotApply, match="--no-foreign-keys"):
+            replica.commit(replaced(a=1, b=2))
 
 
 def test_keys_that_shift_need_a_deferrable_key_or_a_plain_index(new_target, kind):
