@@ -45,6 +45,8 @@ class Merged:
         self.entries: list[Entry] = []
         self.doubtful: dict[tuple[str, str, int], list[Change]] = defaultdict(list)
         """The updates with a doubtful null that would replace a stored value, by table, column and schema."""
+        self.moved: dict[str, list[Change]] = defaultdict(list)
+        """The deletes that may be halves of moves, by table."""
         self._dependencies = dependencies
         self._chars = 0
         self._rows: dict[str, tuple[dict[Hashable, Row], ...]] = defaultdict(lambda: ({}, {}, {}))
@@ -65,6 +67,8 @@ class Merged:
             if inserted.pop(key, None) is None:
                 updated.pop(key, None)
                 deleted[key] = change, change.key or {}
+                if entry[2] & MOVED:
+                    self.moved[change.table].append(change)
         elif change.op == "update":
             rows = inserted if key in inserted else updated
             if (rows is updated and key in deleted) or (entry[3] and not self._note_doubts(entry, rows.get(key))):
@@ -141,7 +145,7 @@ def steps_of(entries: Iterable[Entry], dependencies: Dependencies) -> Iterator[M
         if truncates and change.op != "truncate":
             yield Truncation(truncates)
             truncates = []
-        can_merge = not entry[2] & (REKEYED | MOVED) and _can_merge(change, dependencies)
+        can_merge = not entry[2] & REKEYED and _can_merge(change, dependencies)
         if can_merge and merged.add(entry):
             continue
         if merged.entries:

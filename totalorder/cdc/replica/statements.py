@@ -43,11 +43,8 @@ class TableWriter:
 
     def write(self, op: Op, rows: Iterable[Row], into: Callable[[Table, Columns], Table] | None = None) -> int:
         """Writes rows with one statement for each set of columns, and returns how many were inserted or found."""
-        shapes: dict[Hashable, list[Row]] = defaultdict(list)
-        for row in rows:
-            shapes[id(row[0].schema), *row[1]].append(row)
         count = 0
-        for group in shapes.values():
+        for group in _by_shape(rows):
             change, names = group[0][0], list(group[0][1])
             key, values, schema = list(change.key or ()), [values for _, values in group], change.schema
             self.check_key(key)
@@ -92,21 +89,25 @@ class TableWriter:
         if self._target.count(self.table, matched, values, condition=self._target.is_large(self.table.columns[column])):
             raise doubtful_null(self.table, column)
 
-    def check_move(self, delete: Change, referrers: Iterable[Referrer]) -> None:
-        """Refuses a delete that may be half of a move, if it would cascade.
+    def check_moves(self, deletes: Iterable[Change], referrers: Sequence[Referrer]) -> None:
+        """Refuses deletes that may be halves of moves, if they would cascade. One without a key must come alone.
 
         The source's cascade after a real delete would have come before the insert.
         """
-        old = delete.key or {name: v for name, v in (delete.before or {}).items() if name not in self._unwritten}
-        matched, rows = self._encoded(list(old), delete.schema, [old])
-        for referrer in referrers if old else ():
-            condition = self._target.is_referred_to(referrer)
-            if self._target.count(self.table, matched, rows, condition=condition, one_of=None if delete.key else ()):
-                raise Mismatch(
-                    "a row may have moved to another partition, which arrives as a delete and an insert, "
-                    f"and the delete would change the rows of {referrer.table.name} that refer to it",
-                    remedy="Give --no-foreign-keys",
-                )
+        for group in _by_shape((delete, delete.key or self._old_row(delete)) for delete in deletes):
+            first, names = group[0]
+            matched, rows = self._encoded(list(names), first.schema, [values for _, values in group])
+            for referrer in referrers if matched else ():
+                condition = self._target.is_referred_to(referrer)
+                if self._target.count(self.table, matched, rows, condition=condition, one_of=None if first.key else ()):
+                    raise Mismatch(
+                        "a row may have moved to another partition, which arrives as a delete and an insert, "
+                        f"and the delete would change the rows of {referrer.table.name} that refer to it",
+                        remedy="Give --no-foreign-keys",
+                    )
+
+    def _old_row(self, change: Change) -> dict[str, Any]:
+        return {name: value for name, value in (change.before or {}).items() if name not in self._unwritten}
 
     def write_one(self, change: Change, *, may_be_cascaded: bool) -> bool:
         """Writes an update or a delete, and returns whether it found the row.
@@ -118,7 +119,7 @@ class TableWriter:
             raise Mismatch(
                 f"the {change.op} has neither a key nor the old row", remedy=f"{full_identity(self.table)}. {RESYNC}"
             )
-        old = {name: value for name, value in before.items() if name not in self._unwritten}
+        old = self._old_row(change)
         if not key:
             if may_be_cascaded and change.after and change.after != before:
                 self._check_not_cascaded(change)
@@ -204,6 +205,14 @@ class TableWriter:
                 self._encoders.clear()
             self._encoders[key] = Encoder(self.table, names, schema, as_text=self._target.takes_text)
         return self._encoders[key]
+
+
+def _by_shape(rows: Iterable[Row]) -> Iterable[list[Row]]:
+    """Groups the rows that have the same schema and columns."""
+    shapes: dict[Hashable, list[Row]] = defaultdict(list)
+    for row in rows:
+        shapes[id(row[0].schema), *row[1]].append(row)
+    return shapes.values()
 
 
 def _within_limit(limit: int, found: int, key: Iterable[str]) -> int:

@@ -200,6 +200,8 @@ class Writer:
             for (name, column, _), changes in step.doubtful.items():
                 self._writer(name).check_nulls(column, [change.key or {} for change in changes], changes[0].schema)
             for name, op, rows in step.statements():
+                if op == "delete" and name in step.moved:
+                    self._writer(name).check_moves(step.moved[name], self._dependencies.harmed_by_move[name])
                 if self._writer(name).write(op, rows.values()) < len(rows):
                     flags = (entry[2] for entry in step.entries if entry[1][:2] == (name, op))
                     if op == "update" or not all(each & CASCADED for each in flags):
@@ -225,7 +227,7 @@ class Writer:
             if not flags & REKEYED:
                 writer.check_key(change.key or ())
             if flags & MOVED:
-                writer.check_move(change, self._dependencies.harmed_by_move[change.table])
+                writer.check_moves([change], self._dependencies.harmed_by_move[change.table])
             if change.op == "insert":
                 is_found = bool(writer.write("insert", [(change, change.after or {})]))
             else:

@@ -212,6 +212,17 @@ def test_a_delete_before_an_insert_is_applied_unless_another_row_refers_to_it(ne
         assert (replica.rows("parent"), replica.rows("tree")) == ([(3,), (4,)], [(2, 2)])
 
 
+def test_deletes_before_inserts_are_checked_together(new_target):
+    with replica_at(new_target(FAMILY)) as replica:
+        replica.commit([insert("parent", id=n) for n in range(100)])
+        moves, statements = [moved(n, n + 100) for n in range(100)], []
+        with pytest.raises(CannotApply, match=r"shop:53 .*may have moved"):
+            replica.commit([insert("child", id=1, parent=50)], *moves)
+        event.listen(replica.target.connection, "before_cursor_execute", lambda *given: statements.append(given[2]))
+        replica.commit(*moves)
+        assert sum(statement.startswith("DELETE") for statement in statements) == 1
+
+
 def test_the_columns_of_a_foreign_key_are_paired_in_its_order(new_target):
     url = new_target("""CREATE TABLE t (a int, b int, PRIMARY KEY (b, a));
     CREATE TABLE child (x int, y int, FOREIGN KEY (y, x) REFERENCES t ON DELETE CASCADE)""")
