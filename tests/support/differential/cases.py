@@ -131,6 +131,23 @@ KNOWN = [
             ]
         )
     ),
+    *(
+        Case(
+            f"keyless_name_{number}",
+            f"CREATE TABLE t (n int, v name); {_FULL}",
+            ("INSERT INTO t VALUES (1, 'a'), (1, 'b'), (2, 'a'), (3, 'a')",),
+            during=(statement,),
+            stops=("sends null for some values of the column 'v'",),
+        )
+        for number, statement in enumerate([_SHIFT, "DELETE FROM t WHERE v = 'b'"])
+    ),
+    Case(
+        "blank_row_with_a_new_key",
+        _VECTORS,
+        (_VECTOR,),
+        again=("UPDATE t SET id = 3 WHERE id = 2", _SEEN[0]),
+        stops=("the source's REPLICA IDENTITY",),
+    ),
     Case(
         "inherited",
         "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE cats (PRIMARY KEY (id)) INHERITS (t)",

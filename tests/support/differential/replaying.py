@@ -86,6 +86,8 @@ class Operator:
         assert f"{case.name}." in error.what, "an error must name its table"
         if self._late and re.match(r"Add it|Create it|Give the .* the source's type", remedy):
             self._catch_up()
+        elif run.identities and (found := re.search(r"IDENTITY is FULL, give .* run (ALTER TABLE .*? FULL)", remedy)):
+            execute(self._connection, case, found[1])
         elif found := re.search(r"--exclude-column (\S+)", remedy):
             is_predicted = any(f"Column {found[1]} " in text for text in run.findings)
             assert is_predicted or case.stops, f"the rules accept what the writer refuses: {error}"

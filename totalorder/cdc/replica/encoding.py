@@ -5,7 +5,7 @@ from typing import Any
 
 from totalorder.cdc.errors import RESYNC
 from totalorder.cdc.replica.exactness import arrives_as_null, leave_out
-from totalorder.cdc.replica.tables import Table
+from totalorder.cdc.replica.tables import Column, Table
 from totalorder.cdc.replica.values import FAILURES, Altered, UnknownEncoding, converter
 from totalorder.errors import Error
 
@@ -14,6 +14,14 @@ Schema = Mapping[str, Mapping[str, Any]] | None
 
 class Mismatch(Error):
     """A change does not fit the target. The writer adds the table and the transaction to the message."""
+
+
+def lossy_null(table: Table, column: Column) -> Mismatch:
+    """Returns the error for a null that may stand for any value of the column."""
+    return Mismatch(
+        f"the connector sends null for some values of the column {column.name!r}, whose type is {column.declared}",
+        remedy=f"Give it another type on both sides. {RESYNC}. {leave_out(table, column.name)}",
+    )
 
 
 class Encoder:
@@ -42,11 +50,7 @@ class Encoder:
         encoded = [[row[name] for name in names] for row in rows]
         for at in self._lossy:
             if any(values[at] is None for values in encoded):
-                raise Mismatch(
-                    f"the connector sends null for some values of the column {names[at]!r}, whose type is "
-                    f"{self.columns[at].declared}",
-                    remedy=f"Give it another type on both sides. {RESYNC}. {leave_out(self._table, names[at])}",
-                )
+                raise lossy_null(self._table, self.columns[at])
         for at, convert in self._converters:
             try:
                 for values in encoded:

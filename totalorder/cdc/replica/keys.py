@@ -11,12 +11,13 @@ from typing import Any
 
 from totalorder.cdc.assembly.rows import unique
 from totalorder.cdc.errors import RESYNC
-from totalorder.cdc.replica.encoding import Mismatch, Schema
+from totalorder.cdc.replica.encoding import Mismatch, Schema, lossy_null
 from totalorder.cdc.replica.exactness import (
     INLINE_DIGITS,
     INTEGERS,
     SAME_IDENTITY,
     TEXTS,
+    arrives_as_null,
     full_identity,
     lacks_placeholder,
     leave_out,
@@ -101,11 +102,12 @@ def may_be_large(value: Any) -> bool:
     return bool(value) and (isinstance(value, list) or len(str(value)) > INLINE_DIGITS // 2)
 
 
-def doubtful_null(table: Table, column: str) -> Mismatch:
+def doubtful_null(table: Table, column: str, *, may_be_full: bool = False) -> Mismatch:
     """Returns the error for a null that would replace a value which may be large."""
+    if_full = "If the source's REPLICA IDENTITY is FULL, give a PostgreSQL target's table the same, and start again. "
     return Mismatch(
         f"the update has null for the column {column!r}, which the connector also sends for an unchanged large value",
-        remedy=f"{full_identity(table)}. {RESYNC}. {leave_out(table, column)}",
+        remedy=f"{if_full if may_be_full else ''}{full_identity(table)}. {RESYNC}. {leave_out(table, column)}",
     )
 
 
@@ -126,7 +128,8 @@ class SnapshotKeys:
     def __init__(self, table: Table, excluded: Collection[str], seen: Seen) -> None:
         self._table, self._fragile = table, fragile_columns(table, excluded)
         self._computed = {name for name, column in table.columns.items() if column.is_computed}
-        self._seen = seen
+        self._excluded, self._seen = set(excluded), seen
+        self._lossy = [column for column in table.columns.values() if arrives_as_null(column)]
 
     def __call__(self, op: str, key: Values | None, before: Values | None, after: Values | None) -> Image:
         """Returns the row with the key that identifies it. `op` is "read" for a scanned row. Raises Mismatch."""
@@ -141,16 +144,25 @@ class SnapshotKeys:
             self._seen.large.update(name for name in self._fragile if may_be_large(after.get(name)))
             if op == "update" and key and not self._is_whole(key, before, after):
                 for name in doubtful_nulls(self._seen.large, before, after):
-                    raise doubtful_null(table, name)
-        if self._computed:  # Only a snapshot has them, and rows without a key are compared whole.
-            before, after = (
-                row and {n: v for n, v in row.items() if n not in self._computed} for row in (before, after)
-            )
+                    raise doubtful_null(table, name, may_be_full=bool(before))
+
+        # Rows without a key are compared whole. Only a snapshot has computed columns, and excluded ones may differ.
+        if self._computed or self._excluded:
+            ignored = self._computed | self._excluded.difference(key or ())
+            before, after = (row and {n: v for n, v in row.items() if n not in ignored} for row in (before, after))
         if op == "read":
             self._seen.columns = (after or {}).keys()
-        elif before and not unique(key) and self._seen.columns and before.keys() != self._seen.columns:
-            raise Mismatch("it has rows without a key, and its columns changed during the snapshot", remedy=RESYNC)
+        elif before and not unique(key):
+            self._check_comparable(before)
         return key, before, after
+
+    def _check_comparable(self, before: Values) -> None:
+        """Refuses an old row without a key that might not equal the scanned row that it stands for."""
+        if self._seen.columns and before.keys() != self._seen.columns:
+            raise Mismatch("it has rows without a key, and its columns changed during the snapshot", remedy=RESYNC)
+        for column in self._lossy:
+            if before.get(column.name, True) is None:
+                raise lossy_null(self._table, column)
 
     def _is_whole(self, key: Values, before: Values | None, after: Values) -> bool:
         """Returns whether the old row comes from REPLICA IDENTITY FULL. Without it, only a new key has an old row."""
