@@ -1,7 +1,7 @@
 """Decides from the target's catalog which of the connector's tables a replica takes, ignores or stops at."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from shlex import quote
 
 from sqlalchemy.exc import DBAPIError
@@ -10,7 +10,7 @@ from totalorder.cdc.assembly.choice import Choice, Columns, matches
 from totalorder.cdc.errors import RESYNC
 from totalorder.cdc.replica.database import choose_tables
 from totalorder.cdc.replica.keys import Seen
-from totalorder.cdc.replica.tables import Table, qualified, with_partitions
+from totalorder.cdc.replica.tables import Table, ancestors, qualified, with_partitions
 from totalorder.cdc.replica.target import Target, message_of
 from totalorder.cdc.replica.writer import CannotApply, Writer
 from totalorder.errors import SettingsError, StoreUnavailable
@@ -67,7 +67,7 @@ class Coverage(Choice):
             raise SettingsError(f"{both[0]} is both chosen and excluded", remedy="Correct --table or --exclude-table")
         excluded = with_partitions((name for name in catalog if matches(name, self.excluded)), catalog) - set(named)
         # The rows of a parent include those of its excluded partitions.
-        partial = {parent for name in excluded for parent in self._ancestors(name)}
+        partial = {parent for name in excluded for parent in ancestors(name, self._catalog)}
         names = with_partitions(named or catalog, catalog) - excluded - partial
         tables, problems = choose_tables(self._target, sorted(names))
         if tables and not names:
@@ -75,10 +75,6 @@ class Coverage(Choice):
         if problems:
             raise SettingsError("The target is not ready:\n" + "\n".join(f"- {problem}" for problem in problems))
         return tables
-
-    def _ancestors(self, name: str) -> Iterator[str]:
-        while name in self._catalog and (name := self._catalog[name].partition_of or ""):
-            yield name
 
     def wants(self, table: str) -> bool:
         """See Choice. It is also true for the tables that `admit` will refuse."""

@@ -2,7 +2,7 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -119,6 +119,12 @@ def qualified(name: str) -> str:
     return name if "." in name else f"public.{name}"
 
 
+def ancestors(name: str, tables: Mapping[str, Table]) -> Iterator[str]:
+    """Yields the tables of which a table is a partition, from its parent outwards."""
+    while name in tables and (name := tables[name].partition_of or ""):
+        yield name
+
+
 def with_partitions(names: Iterable[str], tables: Mapping[str, Table]) -> set[str]:
     """Returns the named tables and their partitions at every level."""
     found = set(names)
@@ -172,7 +178,7 @@ class Dependencies:
             for _, link in links
             if link.follows and link.parent_columns != (tables[link.parent].identity_key or tables[link.parent].key)
         }
-        self.root = {name: _root_of(name, tables) for name in tables}
+        self.root = {name: [name, *ancestors(name, tables)][-1] for name in tables}
         self.harmed_by_move: dict[str, list[Referrer]] = {}
         for name, link in links:
             # The source's update overwrites what the target's delete has set, if a key finds the row.
@@ -195,12 +201,6 @@ class Dependencies:
             done = set(ready)
             waiting = {name: parents - done for name, parents in waiting.items() if name not in done}
         self.rank = {name: index for index, name in enumerate(self.order)}
-
-
-def _root_of(name: str, tables: Mapping[str, Table]) -> str:
-    while name in tables and (parent := tables[name].partition_of):
-        name = parent
-    return name
 
 
 def _cascades(links: Iterable[tuple[str, ForeignKey]]) -> dict[tuple[str, str], set[tuple[str, str]]]:
