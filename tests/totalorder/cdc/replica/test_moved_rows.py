@@ -1,12 +1,10 @@
 """Rows move between the partitions of a real source. The target ends equal to it, or stops and advises a flag."""
 
 import random
-from contextlib import suppress
 from itertools import product
 
-import psycopg
 import pytest
-from debezium import judge
+from debezium.histories import old_and_new, random_history
 from debezium.replica import replica_at
 
 from totalorder.cdc import Change
@@ -14,6 +12,7 @@ from totalorder.cdc.replica.writer import CannotApply
 
 pytestmark = pytest.mark.slow
 ACTIONS = ("CASCADE", "SET NULL", "NO ACTION")
+TABLES = ("parent", "child")
 PARTITIONS = """PARTITION BY RANGE (id);
 CREATE TABLE low PARTITION OF parent FOR VALUES FROM (0) TO (4); CREATE TABLE high PARTITION OF parent DEFAULT"""
 
@@ -40,7 +39,7 @@ def random_statement(rng):
 
 
 def change_of(written, has_key, *, is_partitioned):
-    old, new = ({name: None if v == "null" else int(v) for name, v in row.items()} or None for row in written[2:])
+    old, new = old_and_new(written)
     is_child = written.table == "public.child"
     if is_child and old:
         old = {"up": None} | old  # test_decoding omits the nulls of an old row
@@ -51,21 +50,10 @@ def change_of(written, has_key, *, is_partitioned):
 @pytest.fixture(scope="module", params=list(product(ACTIONS, ACTIONS[:2], (True, False))), ids=str)
 def history(request, postgres):
     """The foreign key's properties, and random transactions with the tables' rows after each."""
-    rng, name, after = random.Random(str(request.param)), f"moves_{request.param_index}", []
-    more = "ALTER TABLE child REPLICA IDENTITY FULL; CREATE TABLE tick (id serial PRIMARY KEY)"
-    postgres.create(name, schema_of(*request.param, is_partitioned=True) + more)
-    judge.start_recording(postgres, name)
-    with postgres.connect(name) as source:
-        for _ in range(300):
-            with suppress(psycopg.IntegrityError):
-                with source.transaction():
-                    source.execute("INSERT INTO tick DEFAULT VALUES")
-                    for _ in range(rng.choice([1, 4])):
-                        with suppress(psycopg.IntegrityError), source.transaction():
-                            source.execute(random_statement(rng))
-                after.append([sorted(source.execute(f"TABLE {table}"), key=repr) for table in ("parent", "child")])
-    commits = [[each for each in commit if each.table != "public.tick"] for commit in judge.commits(postgres, name)]
-    return request.param, list(zip(commits, after, strict=True))
+    rng = random.Random(str(request.param))
+    schema = schema_of(*request.param, is_partitioned=True) + "ALTER TABLE child REPLICA IDENTITY FULL"
+    transactions = [[random_statement(rng) for _ in range(rng.choice([1, 4]))] for _ in range(300)]
+    return request.param, random_history(postgres, f"moves_{request.param_index}", schema, TABLES, transactions)
 
 
 def test_each_state_equals_that_of_the_source(history, new_target, kind):
@@ -81,7 +69,7 @@ def test_each_state_equals_that_of_the_source(history, new_target, kind):
             except CannotApply as error:
                 stops.append(error)
                 unchecked.commit(*transactions)
-            assert [replica.rows("parent"), replica.rows("child")] == batch[-1][1]
+            assert {table: replica.rows(table) for table in TABLES} == batch[-1][1]
             at += len(batch)
 
     assert all("--no-foreign-keys" in error.remedy for error in stops)

@@ -2,11 +2,9 @@
 
 import logging
 import random
-from contextlib import suppress
 
-import psycopg
 import pytest
-from debezium import judge
+from debezium.histories import old_and_new, random_history
 from debezium.replica import delete, insert, only_postgresql, replica_at, truncate, update
 from sqlalchemy import event
 
@@ -55,7 +53,7 @@ def random_statement(rng):
 
 
 def change_of(written):
-    old, new = ({name: None if v == "null" else int(v) for name, v in row.items()} or None for row in written[2:])
+    old, new = old_and_new(written)
     if written.table == "public.log" and written.op in ("update", "delete"):
         old = dict.fromkeys(COLUMNS["log"]) | (old or {})  # test_decoding omits the nulls of an old row
     names = KEYS[written.table.removeprefix("public.")]
@@ -66,21 +64,10 @@ def change_of(written):
 @pytest.fixture(scope="module", params=[1, 2, *(pytest.param(n, marks=pytest.mark.long) for n in range(3, 20))])
 def history(request, postgres):
     """Random transactions that PostgreSQL accepted, with the tables' rows after each."""
-    rng, name, after = random.Random(request.param), f"tangled_{request.param}", []
-    postgres.create(name, TANGLED + "ALTER TABLE log REPLICA IDENTITY FULL; CREATE TABLE tick (id serial PRIMARY KEY)")
-    judge.start_recording(postgres, name)
-    with postgres.connect(name) as source:
-        for _ in range(200):
-            with suppress(psycopg.IntegrityError):
-                with source.transaction():
-                    source.execute("INSERT INTO tick DEFAULT VALUES")
-                    for _ in range(rng.choice([1, 3, 20])):
-                        with suppress(psycopg.IntegrityError, psycopg.errors.ObjectInUse), source.transaction():
-                            source.execute(random_statement(rng))
-                after.append({table: sorted(source.execute(f"TABLE {table}"), key=repr) for table in COLUMNS})
-    commits = judge.commits(postgres, name)
-    changes = [[change_of(each) for each in commit if each.table != "public.tick"] for commit in commits]
-    return list(zip(changes, after, strict=True))
+    rng, schema = random.Random(request.param), TANGLED + "ALTER TABLE log REPLICA IDENTITY FULL"
+    transactions = [[random_statement(rng) for _ in range(rng.choice([1, 3, 20]))] for _ in range(200)]
+    commits = random_history(postgres, f"tangled_{request.param}", schema, COLUMNS, transactions)
+    return [(list(map(change_of, commit)), after) for commit, after in commits]
 
 
 @pytest.mark.slow
