@@ -178,9 +178,14 @@ def events_with_two_digests(folder):
     return sum(replicas > 1 for replicas in Counter(g for g, _ in reported).values())
 
 
-@pytest.mark.parametrize("kills", [(1, 1, 1), pytest.param((17, 17, 16), marks=pytest.mark.long)], ids=sum)
+@pytest.mark.parametrize(
+    ("kills", "keeps_most_receipts"),
+    [pytest.param((1, 1, 1), True, id="3"), pytest.param((17, 17, 16), False, id="50", marks=pytest.mark.long)],
+)
 @pytest.mark.timeout(1_800)
-def test_tables_and_shipments_equal_a_replay_through_kills(warehouse, database, spark, tmp_path, kills):
+def test_tables_and_shipments_equal_a_replay_through_kills(
+    warehouse, database, spark, tmp_path, kills, keeps_most_receipts
+):
     where, names, program = warehouse
     environment = {"DOMAIN": where["domain"], "KAFKA_SERVERS": where["bootstrap_servers"]}
     urls = {name: f"sqlite:///{tmp_path}/{name}.db" for name in ("a", "b")}
@@ -233,4 +238,5 @@ def test_tables_and_shipments_equal_a_replay_through_kills(warehouse, database, 
     # The kills have lost receipts, which must raise no alarm.
     audited = audit_of_replicas(spark, where, tmp_path / "tables")
     assert audited["totalorder_audit_differing_events"] == 0
-    assert audited["totalorder_audit_compared_events"] == events_with_two_digests(tmp_path / "tables") > 0
+    assert audited["totalorder_audit_compared_events"] == events_with_two_digests(tmp_path / "tables")
+    assert audited["totalorder_audit_compared_events"] > (len(shipments) if keeps_most_receipts else 0)

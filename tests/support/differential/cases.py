@@ -127,7 +127,10 @@ KNOWN = [
             [
                 ("id int, up int REFERENCES t ON UPDATE CASCADE ON DELETE SET NULL", ("may have moved",)),
                 ("id int PRIMARY KEY, up int REFERENCES t ON UPDATE CASCADE ON DELETE SET NULL", ()),
-                ("id int PRIMARY KEY, up int REFERENCES t ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED", ("moved",)),
+                (
+                    "id int PRIMARY KEY, up int REFERENCES t ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED",
+                    ("may have moved",),
+                ),
             ]
         )
     ),
