@@ -71,7 +71,7 @@ COMMANDS = [
     ("spark", "reshard --check --shards 2 --stamps-partitions 4 {job}", "totalorder: "),
     ("ed25519", "control-key billing --new-pair pair", "billing:ed25519"),
     ("filter", "read {topic} --where id>1 {kafka}", "read through"),
-    ("spark", "broker --port 0", "starting Kafka"),
+    ("spark", "broker --port 0", "Kafka listens on"),
     ("spark", "sequence {job}", "New checkpoint"),
     ("spark", "lineage --tables tables {kafka}", "starting spark"),
     ("spark", "upgrade --check --checkpoint-dir state {kafka}", "Checkpoint file is missing"),
