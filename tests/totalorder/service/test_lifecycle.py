@@ -118,7 +118,7 @@ def test_a_narrower_column_than_the_models_holds_the_replica(domain, url, caplog
 
 
 @pytest.mark.parametrize("is_committed", [False, True])
-def test_a_caller_gets_its_result_although_the_commit_is_not_confirmed(is_committed, domain, url, monkeypatch):
+def test_a_caller_gets_its_result_although_the_commit_is_not_confirmed(is_committed, domain, url, monkeypatch, caplog):
     is_armed = []
 
     def handle(payment: dict, state):
@@ -147,6 +147,8 @@ def test_a_caller_gets_its_result_although_the_commit_is_not_confirmed(is_commit
 
     asyncio.run(main())
     assert len(is_armed) == (2 if is_committed else 3)
+    assert "has not confirmed a commit" in caplog.text
+    assert "Traceback" not in caplog.text
 
 
 @on("postgresql")

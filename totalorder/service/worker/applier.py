@@ -135,7 +135,7 @@ class Applier:
                 with self._comparing(self._current):
                     count = self._transact(events, rejection)
             except Exception as error:
-                if isinstance(error, CommitUnknown | Error) and not isinstance(error, _HOLDING):
+                if isinstance(error, Error) and not isinstance(error, _HOLDING):
                     raise
                 if not is_violation(error):
                     self._rules_due_at = 0.0
@@ -284,5 +284,5 @@ def _numbers_of(events: EventBatch[Event]) -> Sequence[int]:
     return numbers if len(numbers) == len(events) else list(sequences_of(events))
 
 
-class CommitUnknown(Exception):
+class CommitUnknown(Error):
     """A commit may or may not have taken effect."""
