@@ -1,5 +1,6 @@
 """`check_handler` passes a correct bank, and finds the handlers and keys with which replicas would differ."""
 
+import gc
 import json
 import random
 import sqlite3
@@ -7,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+import warnings
 from contextlib import closing
 from datetime import UTC, date, datetime
 from itertools import combinations
@@ -188,6 +190,9 @@ def test_a_write_that_depends_on_the_hash_seed_is_found(value_of):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 def test_a_correct_bank_passes_in_other_processes():
+    with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+        gc.collect()  # Sockets that earlier tests have left open would otherwise warn during the check.
+
     check(keys=rows, seeds=[0], hash_seeds=range(1, 5))
 
 
