@@ -26,7 +26,7 @@ from totalorder.cli.options import (
 )
 from totalorder.cli.subscribe import ENDS, Bookmarks, KafkaTopics, Live, print_events, printing_warnings
 from totalorder.errors import SettingsError
-from totalorder.user_input import split_mark, user_path
+from totalorder.user_input import read_text
 
 if TYPE_CHECKING:
     from totalorder.kafka.factory import Client
@@ -163,11 +163,4 @@ def _token_of(file: Path | None) -> Callable[[], str] | None:
     if file is None:
         return None
 
-    def token() -> str:
-        try:
-            encoding, content = split_mark(user_path(file).read_bytes())
-            return content.decode(encoding, "replace").strip()
-        except OSError as error:
-            raise SettingsError(f"Cannot read the token file: {file}: {error.strerror}") from None
-
-    return token
+    return lambda: read_text(file, "the token file").strip()
