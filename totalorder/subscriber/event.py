@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self
 from totalorder.errors import Error, PayloadError
 from totalorder.subscriber.delivery.effects import Deliveries, DeliverLost, PassedOver, Tag
 from totalorder.subscriber.position import Position
+from totalorder.subscriber.redaction import message_of
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
@@ -271,8 +272,10 @@ def with_payload(found: Event | Lost | None, deserializer: Callable[[Event], obj
 
 
 def describe_error(error: BaseException) -> str:
-    """Format an error's type and message, truncated to fit a log line or a record."""
-    what = error.what if isinstance(error, Error) else error  # the remedy is meant only for the caller
+    """Format an error's type and message for a log line or a record. See `redaction` for what it omits."""
+    what = message_of(error)
+    if isinstance(error, Error) and error.remedy:
+        what = what.removesuffix(f". {error.remedy}")  # the remedy is meant only for the caller
     words = f"{type(error).__name__}: {what}"[:_MAX_ERROR_CHARS]
     return words.encode("utf-8", "replace").decode()  # lone surrogates cannot be written as UTF-8
 

@@ -33,8 +33,9 @@ class StandbySource(SubscriptionSource):
         return SyncCall(self, self._guard, self._check_failure, math.inf, wake, needs_acks=True)
 
     def _check_failure(self) -> None:
+        """The error goes to the callers of other processes, so it has only the failure's class."""
         if (failure := self._guard.failure) is not None:
-            raise Error(failure.what, remedy=failure.remedy)  # raising it again would extend its traceback each time
+            raise Error(f"it has stopped with {type(failure).__name__}", remedy="Its log has the cause")
 
     def _end_turn(self) -> None:
         turn = self._turn

@@ -6,7 +6,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import Any
 
 from totalorder.errors import Error
-from totalorder.subscriber.event import Event, Lost
+from totalorder.subscriber.event import Event, Lost, describe_error
+from totalorder.subscriber.redaction import redacted
 
 TRACING_MODULE = "opentelemetry.trace"
 """An application that traces has imported this module to set up its provider. Others pay for one lookup."""
@@ -63,7 +64,18 @@ def _within(parent: Any, tracer: Any, name: str, attributes: dict[str, str | int
 
     token = context.attach(parent)
     try:
-        with tracer.start_as_current_span(name, kind=trace.SpanKind.CONSUMER, attributes=attributes) as span:
-            yield span
+        with tracer.start_as_current_span(
+            name,
+            kind=trace.SpanKind.CONSUMER,
+            attributes=attributes,
+            record_exception=False,  # it would record a database's rows and parameters
+            set_status_on_exception=False,
+        ) as span:
+            try:
+                yield span
+            except Exception as error:
+                span.record_exception(redacted(error))
+                span.set_status(trace.StatusCode.ERROR, describe_error(error))
+                raise
     finally:
         context.detach(token)

@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from totalorder.errors import EnvironmentProblem, SettingsError
+from totalorder.subscriber.event import describe_error
 from totalorder.subscriber.positions.failures import is_transaction_active
 from totalorder.subscriber.positions.sql_version import check_version
 from totalorder.subscriber.positions.store import PLACE_CHARS, Execute, PositionStore, Transaction
@@ -297,7 +298,7 @@ def _configured(connection: Connection, *, waits: bool, commits_first: bool) -> 
     except Exception as error:
         connection.invalidate()
         connection.close()
-        raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
+        raise ConnectionFailed(describe_error(error)) from error
     return connection
 
 

@@ -16,6 +16,8 @@ from sqlalchemy import Connection, Engine, Pool, PoolProxiedConnection, QueuePoo
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.util import greenlet_spawn
 
+from totalorder.subscriber.event import describe_error
+
 T = TypeVar("T")
 
 
@@ -87,7 +89,7 @@ class Connections:
             while (pooled := pool.connect()).info.setdefault(self, self.epoch) < self.epoch:
                 pooled.invalidate()
         except Exception as error:
-            raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
+            raise ConnectionFailed(describe_error(error)) from error
         finally:
             self._checking_out.pop()
         return pooled

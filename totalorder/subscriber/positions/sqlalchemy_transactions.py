@@ -17,6 +17,7 @@ from typing import Any, NoReturn, Protocol
 from sqlalchemy import Connection, Dialect, PoolProxiedConnection, RootTransaction, event, text
 
 from totalorder.errors import SettingsError
+from totalorder.subscriber.event import describe_error
 from totalorder.subscriber.positions.continuity import (
     Continuity,
     PostgresqlContinuity,
@@ -137,7 +138,7 @@ class HandlerConnection(Connection):
         except Exception as error:
             if isinstance(error, OSError) or self.dialect.is_disconnect(error, pooled, None):  # type: ignore[arg-type]
                 self.invalidate()
-            raise ConnectionFailed(f"{type(error).__name__}: {error}") from error
+            raise ConnectionFailed(describe_error(error)) from error
 
     def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *arguments: Any, **named: Any) -> Any:
         """Every statement passes here. Only one that was given as text can control the transaction."""

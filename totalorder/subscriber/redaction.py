@@ -1,0 +1,132 @@
+"""Keeps rows, parameters and payloads out of the errors that are logged, stored or passed on.
+
+A database quotes the failing row, SQLAlchemy adds the statement's parameters, and pydantic adds its input. Their errors
+are reduced to codes, and to those messages that only name parts of the schema or describe an outage. The message of any
+other error is kept, because the application has chosen it. This module imports none of those libraries.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+_POSTGRESQL = frozenset(("psycopg", "psycopg2", "pg8000", "asyncpg"))
+_MYSQL = frozenset(("pymysql", "MySQLdb", "mysql", "mariadb", "asyncmy", "aiomysql"))
+_PLAIN_STATES = (
+    *("08", "0A", "25", "26", "28", "3B", "3D", "3F", "40", "53", "54", "55", "57", "58"),  # sessions and resources
+    *("21", "22001", "22003", "22012", "23"),  # constraints and limits. Only the detail has the row
+    *("425", "427", "428", "42P"),  # the schema. A syntax error may quote a value
+)
+"""Prefixes of PostgreSQL's codes whose primary message has no value."""
+_QUOTING_ROUTINES = ("exec_stmt_raise", "pg_strtoint", "float4in", "float8in", "scanint8")
+"""A trigger may use any code, and the parsers of numbers quote one that is out of range."""
+_PLAIN_NUMBERS = frozenset((
+    *(0, 1021, 1030, 1037, 1040, 1041, 1044, 1045, 1047, 1049, 1053, 1114, 1153, 1203, 1226, 1290, 1792, 1836, 1927),
+    *(2002, 2003, 2005, 2006, 2013, 2055, 4031),  # connections
+    *(1020, 1205, 1213, 1317, 1969, 3024),  # locks and timeouts
+    *(1054, 1142, 1143, 1146, 1305, 1356, 1370, 1412, 1932),  # the schema
+    *(1048, 1264, 1364, 1406, 1451, 1452, 3819, 4025),  # constraints
+))  # fmt: skip
+"""The same for MariaDB and MySQL."""
+_CLIENT_CLASSES = ("OperationalError", "InterfaceError", "InternalClientError", "ProgrammingError")
+"""A driver's own errors about its connection or its use. The others may quote a parameter."""
+
+
+def message_of(error: BaseException) -> str:
+    """Return an error's message without values, also if it has copied that of its cause."""
+    if (own := _reduced(error)) is not None:
+        return own
+    message = str(error)
+    for cause in _causes(error):
+        if (reduced := _reduced(cause)) is not None and str(cause):
+            message = message.replace(repr(cause), reduced).replace(str(cause), reduced)
+    return message
+
+
+def is_database_error(error: BaseException) -> bool:
+    """Return whether a driver or SQLAlchemy has defined an error's class."""
+    return bool(_packages(error) & {*_POSTGRESQL, *_MYSQL, "sqlite3", "sqlalchemy"})
+
+
+def redacted(error: BaseException, message: Callable[[BaseException], str] = message_of) -> BaseException:
+    """Return an error for `exc_info`. It has the same names, causes and tracebacks, but the results of `message`."""
+    chain = [error, *_causes(error)]
+    if all(message(each) == str(each) and not isinstance(each, BaseExceptionGroup) for each in chain):
+        return error
+    return _stand_in(error, message, set())
+
+
+def _stand_in(error: BaseException, message: Callable[[BaseException], str], seen: set[int]) -> Exception:
+    seen.add(id(error))
+    kind = type(error)
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    made: Exception
+    if isinstance(error, BaseExceptionGroup):
+        members = [_stand_in(member, message, seen) for member in error.exceptions]
+        made = type(kind.__name__, (ExceptionGroup,), names)(message(error), members)
+    else:
+        made = type(kind.__name__, (Exception,), names)(message(error))
+
+    if error.__cause__ is not None and id(error.__cause__) not in seen:
+        made.__cause__ = _stand_in(error.__cause__, message, seen)
+    elif error.__context__ is not None and not error.__suppress_context__ and id(error.__context__) not in seen:
+        made.__context__ = _stand_in(error.__context__, message, seen)
+    return made.with_traceback(error.__traceback__)
+
+
+def _causes(error: BaseException) -> Iterator[BaseException]:
+    seen = {id(error)}
+    while (cause := error.__cause__ or error.__context__) is not None and id(cause) not in seen:
+        seen.add(id(cause))
+        yield cause
+        error = cause
+
+
+def _packages(error: BaseException) -> set[str]:
+    return {str(each.__module__).partition(".")[0] for each in type(error).__mro__}
+
+
+def _reduced(error: Any) -> str | None:
+    """Return the message for an error of a library that quotes values, or None for any other."""
+    packages = _packages(error)
+    name = type(error).__name__
+    if packages & _POSTGRESQL:
+        return _of_postgresql(error)
+    if packages & _MYSQL:
+        return _of_mysql(error)
+    if "pydantic_core" in packages and name == "ValidationError":
+        problems = (f"{'.'.join(map(str, each['loc'])) or 'value'}: {each['type']}" for each in error.errors())
+        return f"validation error for {error.title} ({', '.join(problems)})"
+    if "sqlalchemy" not in packages:
+        return None
+
+    if name == "PendingRollbackError":  # it quotes an earlier error
+        return "the transaction has failed earlier, and must be rolled back"
+    if (inner := getattr(error, "orig", None)) is not None:
+        return message_of(inner) if is_database_error(inner) else f"a parameter has caused {type(inner).__name__}"
+    is_adapted = error.__cause__ is not None and "asyncpg" in type(error).__module__
+    return message_of(error.__cause__) if is_adapted else None
+
+
+def _of_postgresql(error: Any) -> str:
+    if error.args and isinstance(fields := error.args[0], dict):  # pg8000
+        state, primary, routine = map(fields.get, "CMR")
+    elif (diagnosis := getattr(error, "diag", None)) is not None:  # psycopg and psycopg2
+        state = diagnosis.sqlstate or getattr(error, "sqlstate", None)
+        primary = diagnosis.message_primary
+        routine = diagnosis.source_function
+    else:
+        state, primary, routine = (getattr(error, it, None) for it in ("sqlstate", "message", "server_source_function"))
+
+    if not state:
+        is_plain = any(each.__name__ in _CLIENT_CLASSES for each in type(error).__mro__)
+        return str(error) if is_plain and not isinstance(error, ValueError) else "the driver has refused the statement"
+    if state.startswith(_PLAIN_STATES) and not str(routine).startswith(_QUOTING_ROUTINES):
+        first_line = str(error).partition("\n")[0]
+        return f"{primary or first_line} (SQLSTATE {state})"
+    return f"SQLSTATE {state}"
+
+
+def _of_mysql(error: Any) -> str:
+    number = getattr(error, "errno", None) or next(iter(error.args), None)
+    if not isinstance(number, int):
+        return str(error) if type(error).__name__ in _CLIENT_CLASSES else "the driver has refused the statement"
+    return str(error) if number in _PLAIN_NUMBERS else f"error {number}"
