@@ -2,8 +2,8 @@
 
     python scripts/keep_release.py 0.2.0 COMMIT
 
-It saves a stopped domain (`domain.tar.xz`), the examples of the README (`examples.json`) and the public surface
-(`surface.json`). These files represent what users have, so existing ones are never replaced.
+It saves a stopped domain (`domain.tar.xz`) and the examples of the README (`examples.json`). These files represent
+what users have, so existing ones are never replaced.
 """
 
 import argparse
@@ -91,14 +91,8 @@ def keep_examples(target: Path, folder: Path, _: Mapping[str, str]) -> None:
     target.write_text(json.dumps(examples, indent=1) + "\n", encoding="utf-8")
 
 
-def keep_surface(target: Path, folder: Path, environment: Mapping[str, str]) -> None:
-    """Save the release's public surface."""
-    command = [sys.executable, str(ROOT / "scripts" / "surface.py"), "--print"]
-    target.write_bytes(subprocess.check_output(command, cwd=folder, env=environment))
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Save a release's domain, examples and public surface as fixtures.")
+    parser = argparse.ArgumentParser(description="Save a release's domain and examples as fixtures.")
     parser.add_argument("version", help="the release's package version")
     parser.add_argument("commit", help="the release's commit")
     parser.add_argument("--state", action="store_true", help="also save the state, for tests of its conversion")
@@ -107,7 +101,7 @@ def main() -> None:
     fixture.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="totalorder-release-") as name:
         environment = export(arguments.commit, Path(name))
-        files = {"domain.tar.xz": keep_domain, "examples.json": keep_examples, "surface.json": keep_surface}
+        files = {"domain.tar.xz": keep_domain, "examples.json": keep_examples}
         if arguments.state:
             files["state.json.xz"] = keep_state
         for file, keep in files.items():

@@ -1,12 +1,12 @@
-"""Record the public surface in tests/surface.json, or compare the code with that record.
+"""Record in tests/surface.json the names that the manual shows, or compare the code with that record.
 
-    python scripts/surface.py            # add what is new; never removes or changes an entry
+    python scripts/surface.py            # rewrite the record
     python scripts/surface.py --check    # exit with 1 if an entry is gone, has changed or is not recorded
-    python scripts/surface.py --print    # print the surface of whichever release is installed (see keep_release.py)
 
 The record maps each fact that a user's program can rely on to its meaning: a parameter to its position and default, a
-flag to its range and default, a column to its type. Programs written against a release must keep working, so a
-difference is a bug in the code. Edit the file by hand only for an entry that was never released.
+flag to its range and default, a column to its type. A program that follows the released manual keeps working, unless
+users gain from a break. So an entry can change or disappear only once the changelog's first section names it.
+Everything that the manual does not show changes freely.
 """
 
 import ast
@@ -15,17 +15,18 @@ import json
 import pkgutil
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import cached_property
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import typer
 
-RECORD = Path(__file__).resolve().parents[1] / "tests" / "surface.json"
+ROOT = Path(__file__).resolve().parents[1]
+RECORD = ROOT / "tests" / "surface.json"
+NOT_FOR_USERS = ("adr", "internals", "performance")
+"""Folders of docs/ whose names no program may rely on."""
 Facts = Iterator[tuple[str, str]]
 
 PACKAGES = (
@@ -38,9 +39,9 @@ PACKAGES = (
     "totalorder.testing",
     "totalorder.broker",
 )
-"""Everything that these export is public."""
+"""The manual may show anything that these export."""
 MODULES = ("totalorder.errors", "totalorder.config", "totalorder.subscriber.payloads")
-"""Every class and function that these define is public."""
+"""It may also show each class and function that these define."""
 NAMES = (
     "totalorder.streaming.recover:recover",
     "totalorder.streaming.runner:Sequencer",
@@ -87,20 +88,7 @@ JSON_SOURCES = {
     "trim": ["cli.admin.trim"],
     "upgrade": ["upgrade.procedure:Report"],
 }
-"""The code that builds each command's `--json` output. A benchmark's is its module `command`."""
-NEVER_PRINTED = {"json: topics num_partitions", "json: bench latency num_partitions"} | {
-    f"json: bench lineage {name}" for name in ("id", "client", "small", "large", "domain", "bootstrap_servers")
-}
-"""Keys in the records of earlier releases that were arguments of a Kafka request, and never part of any output."""
-FORMER_SOURCES = {
-    "cli.jobs.audit:_Lines": "cli.audit:_Lines",
-    "cli.admin.broker": "cli.broker",
-    "cli.admin.inspect": "cli.inspect",
-    "cli.admin.topics": "cli.topics",
-    "cli.admin.retire": "cli.retire",
-    "subscriber.api.dead_letter:DeadLetterHeader": "subscriber.parked:About",
-}
-"""Where earlier releases have that code."""
+"""The code that builds each command's `--json` output."""
 _PROTOCOL_METHODS = {
     f"__{name}__" for name in ("iter", "next", "aiter", "anext", "enter", "aenter", "len", "getitem", "lt")
 }
@@ -111,40 +99,17 @@ def _resolve(name: str) -> Any:
     return getattr(import_module(module), attribute) if attribute else import_module(module)
 
 
-def _offered(names: Iterable[str]) -> list[str]:
-    """Return the names that exist. An earlier release lacks some, and `breaks` reports any that this one lacks."""
-    found = []
-    for name in names:
-        module, _, attribute = name.partition(":")
-        if _has_module(module) and (not attribute or hasattr(import_module(module), attribute)):
-            found.append(name)
-    return found
-
-
-def _has_module(name: str) -> bool:
-    """Return whether the module is in the imported package. An editable install would also supply its own modules."""
-    package = import_module("totalorder")
-    folder = Path(package.__path__[0])
-    if (folder / "sequencer").is_dir():
-        path = folder.joinpath(*name.split(".")[1:])
-        return path.is_dir() or path.with_suffix(".py").is_file()
-    try:
-        return find_spec(name) is not None
-    except ModuleNotFoundError:
-        return False
-
-
 def _value(value: object) -> str:
     return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
 
 
 def python_facts() -> Facts:
     """Public names, with their parameters, members and base classes."""
-    found = {name.replace(":", "."): _resolve(name) for name in _offered(NAMES)}
-    for package in map(import_module, _offered(PACKAGES)):
+    found = {name.replace(":", "."): _resolve(name) for name in NAMES}
+    for package in map(import_module, PACKAGES):
         exported = dir(package) if package.__name__ == "totalorder" else getattr(package, "__all__", ())
         found |= {f"{package.__name__}.{name}": getattr(package, name) for name in exported}
-    for module in map(import_module, _offered(MODULES)):
+    for module in map(import_module, MODULES):
         for name, value in vars(module).items():
             if not name.startswith("_") and getattr(value, "__module__", None) == module.__name__:
                 found[f"{module.__name__}.{name}"] = value
@@ -248,15 +213,11 @@ def table_facts() -> Facts:
 
 def json_facts() -> Facts:
     """The keys of `--json` output, read from the source: most commands need Kafka or Spark to run."""
-    bench: ModuleType = import_module("totalorder.bench")
-    benchmarks = [path.parent.name for path in Path(bench.__path__[0]).glob("*/command.py")]
-    for command, sources in (
-        JSON_SOURCES | {f"bench {name}": [f"bench.{name}.command"] for name in benchmarks}
-    ).items():
+    for command, sources in JSON_SOURCES.items():
         for source in sources:
-            for name in _offered([f"totalorder.{source}", f"totalorder.{FORMER_SOURCES.get(source, source)}"])[:1]:
-                for key in _json_keys(ast.parse(inspect.getsource(_resolve(name)))):
-                    yield f"{command} {key}", "key"
+            tree = ast.parse(inspect.getsource(_resolve(f"totalorder.{source}")))
+            for key in _json_keys(tree):
+                yield f"{command} {key}", "key"
 
 
 def _json_keys(tree: ast.AST) -> Iterator[str]:
@@ -288,6 +249,50 @@ def current() -> dict[str, str]:
     return {f"{kind}: {name}": meaning for kind, facts in kinds.items() for name, meaning in facts()}
 
 
+def _code_words(markdown: str) -> set[str]:
+    """Return the names and flags in a text's code blocks, code spans and headings."""
+    code = re.findall(r"```.*?```|`[^`]+`|^#+ [^\n]+", markdown, re.DOTALL | re.MULTILINE)
+    return _words(" ".join(code))
+
+
+def _words(text: str) -> set[str]:
+    return {*re.findall(r"[\w-]+", text), *re.findall(r"\w+", text)}
+
+
+def manual_words() -> set[str]:
+    """Return the names that the README, the pages for users and the cookbook's programs show."""
+    pages = [path for path in (ROOT / "docs").rglob("*.md") if path.parent.name not in NOT_FOR_USERS]
+    words = set[str]()
+    for page in (ROOT / "README.md", *pages):
+        words |= _code_words(page.read_text(encoding="utf-8"))
+    for program in (ROOT / "docs" / "cookbook").rglob("*.py"):
+        words |= _words(program.read_text(encoding="utf-8"))
+    return words
+
+
+def _names_in(entry: str) -> list[str]:
+    """Return the names that a program spells out to rely on an entry, with the most specific one last."""
+    kind, _, name = entry.partition(": ")
+    name = re.sub(r" (is a \w+|requires|argument \d+)$|\.__\w+__.*", "", name)
+    if kind == "setting":
+        name = name.rpartition(".")[2]
+    return re.findall(r"[\w-]+", name)
+
+
+def shown(found: Mapping[str, str], words: set[str]) -> dict[str, str]:
+    """Return the entries of which the manual has every name."""
+    return {entry: meaning for entry, meaning in found.items() if words.issuperset(_names_in(entry))}
+
+
+def unannounced(lines: list[str], changelog: str) -> list[str]:
+    """Return the breaks whose name is not in the changelog's first section. A removed class includes its members."""
+    words = _code_words(changelog.split("\n## ")[1])
+    entries = {line: re.split(" was | is new", line)[0] for line in lines}
+    announced = [entry for entry in entries.values() if _names_in(entry)[-1] in words]
+    prefixes = tuple(entry + separator for entry in announced for separator in ".( ")
+    return [line for line, entry in entries.items() if entry not in announced and not entry.startswith(prefixes)]
+
+
 def _has_more_types(before: str, now: str | None) -> bool:
     """Return whether a setting's former schema is one of its present alternatives."""
     shared = json.loads(now or "{}")
@@ -309,7 +314,6 @@ def _is_relaxed(name: str, before: str, now: str | None) -> bool:
 
 def breaks(recorded: Mapping[str, str], found: Mapping[str, str]) -> list[str]:
     """Describe each recorded entry that is gone or has changed, and each new requirement of an existing call."""
-    recorded = {name: meaning for name, meaning in recorded.items() if name not in NEVER_PRINTED}
     lines = [
         f"{name} was {meaning!r} and is {repr(found[name]) if name in found else 'gone'}"
         for name, meaning in recorded.items()
@@ -323,16 +327,22 @@ def breaks(recorded: Mapping[str, str], found: Mapping[str, str]) -> list[str]:
 
 
 def main() -> None:
-    if sys.argv[1:] == ["--print"]:
-        print(json.dumps(current(), indent=0, sort_keys=True))
-        return
-    recorded, found = json.loads(RECORD.read_text(encoding="utf-8")), current()
-    if lines := breaks(recorded, found):
-        sys.exit("\n".join(["The public surface has changed, which breaks existing programs:", *lines]))
-    if sys.argv[1:] != ["--check"]:
-        RECORD.write_text(json.dumps(found, indent=0, sort_keys=True) + "\n", encoding="utf-8")
-    elif added := sorted(found.keys() - recorded.keys()):
-        sys.exit("\n".join(["The public surface has additions. Run `make surface` to record them:", *added]))
+    recorded = json.loads(RECORD.read_text(encoding="utf-8"))
+    found = current()
+    is_check = sys.argv[1:] == ["--check"]
+
+    lines = breaks(recorded, found)
+    if not is_check:
+        lines = unannounced(lines, (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))
+    if lines:
+        remedy = "If users gain from that, put the upgrade step into the changelog, and run `make surface`."
+        sys.exit("\n".join(["These changes break programs that follow the manual:", *lines, remedy]))
+
+    protected = shown(found, manual_words()) | {entry: found[entry] for entry in recorded.keys() & found.keys()}
+    if not is_check:
+        RECORD.write_text(json.dumps(protected, indent=0, sort_keys=True) + "\n", encoding="utf-8")
+    elif added := sorted(protected.keys() - recorded.keys()):
+        sys.exit("\n".join(["The manual shows new names. Run `make surface` to record them:", *added]))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The public surface is what tests/surface.json records, and the guard notices each kind of break."""
+"""The names that the manual shows are what tests/surface.json records, and the guard notices each kind of break."""
 
 import json
 import runpy
@@ -23,7 +23,22 @@ def test_no_recorded_interface_is_removed_or_changed():
 
 
 def test_every_addition_is_recorded():
-    assert sorted(SCRIPT["current"]().keys() - RECORDED.keys()) == [], "run `make surface`"
+    shown = SCRIPT["shown"](SCRIPT["current"](), SCRIPT["manual_words"]())
+    assert sorted(shown.keys() - RECORDED.keys()) == [], "run `make surface`"
+
+
+def test_only_what_the_manual_shows_is_protected():
+    entries = ["python: to.Reader.poll(timeout_s)", "command: to read --no-wait", "setting: read Settings.domain"]
+    hidden = ["python: to.Reader.pump", "python: to.Pump.poll", "command: to read --wait", "json: read pumped"]
+    words = SCRIPT["_code_words"]("## domain\nIt must pump: `to.Reader.poll(timeout_s)`\n```\nto read --no-wait\n```")
+    assert list(SCRIPT["shown"](dict.fromkeys(entries + hidden, ""), words)) == entries
+
+
+def test_a_break_needs_its_name_in_the_newest_section_of_the_changelog():
+    recorded = dict.fromkeys(["python: to.Old", "python: to.Old.poll", "python: to.Older", "python: to.f(size)"], "")
+    changelog = "# Changelog\n## 2\nReplace `Old`. Its size is the same.\n## 1\nAdded `Older`."
+    left = SCRIPT["unannounced"](SCRIPT["breaks"](recorded, {}), changelog)
+    assert [line.split()[1] for line in left] == ["to.Older", "to.f(size)"]
 
 
 @pytest.mark.slow
@@ -44,10 +59,16 @@ def test_the_guard_reports_a_break(monkeypatch, target, name, value, report):
     assert any(report in line for line in breaks())
 
 
-def test_the_audit_package_exports_the_names_of_the_former_module():
-    from totalorder.sinks import audit
-
-    names = "Audit Auditor FEW_ROWS KNOWN NOT_JUDGED Result SQL_CONF Said Verdict audits check_is_query check_root "
-    names += "check_values choose parameters_of parse_audit read_audit violated words_of"
-    assert [name for name in names.split() if not hasattr(audit, name)] == []
-    assert "gaps" in {each.name for each in audit.audits()}
+@pytest.mark.parametrize(
+    ("name", "required", "optional"),
+    [
+        ("python: f(a)", "keyword-only", "keyword-only, default ''"),
+        ("python: f()", "requires a, b", "requires a"),
+        ("command: c --a", "value, required", "value, default None"),
+        ("command: c requires", "--a, --b", "--a"),
+        ("setting: s", '{"enum": ["a", "b"], "type": "string"}', '{"type": "string"}'),
+    ],
+)
+def test_a_requirement_may_be_dropped_but_not_added(name, required, optional):
+    assert SCRIPT["breaks"]({name: required}, {name: optional}) == []
+    assert SCRIPT["breaks"]({name: optional}, {name: required}) != []

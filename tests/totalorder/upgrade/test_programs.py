@@ -5,19 +5,17 @@ import operator
 import os
 import pickle
 import re
-import runpy
 import signal
 import socket
 import sqlite3
 import subprocess
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import sqlalchemy
 import typer
-from releases.stored import EARLY, FIRST, NAMES, RELEASES, fixture
+from releases.stored import EARLY, NAMES, RELEASES, fixture
 from sim.small_domain import Simulation, take
 from typer.testing import CliRunner
 from waiting import wait_until
@@ -27,50 +25,14 @@ from totalorder import subscriber as library
 from totalorder.cli.app import build_app
 from totalorder.kafka.transport import Record
 
-SURFACE = runpy.run_path(str(Path(__file__).parents[3] / "scripts" / "surface.py"))
 OLD_FIELDS = (
     *("topic", "kafka_topic", "partition", "offset", "key", "value", "headers", "timestamp_ms"),
     *("n", "g", "entries", "tag", "sequence"),
 )
-STILL_ACCEPTED = {"command: totalorder inspect --max", "command: totalorder inspect -n", "python: totalorder.Event()"}
-"""The code now applies these defaults itself, so the same calls have the same effect."""
-NEW_DEFAULTS = {"setting: sequence TopicSettings.replication_factor"}
-"""These affect only topics that do not exist yet, and docs/operations/upgrading.md lists them."""
-SUPERSEDED = {
-    # The second release contradicts the first, and docs/operations/upgrading.md says so.
-    *(f"python: totalorder.Event({name})" for name in OLD_FIELDS[2:]),
-    *("column: batches.next_offsets", "column: subscriptions.generation"),
-    "setting: sequence Settings.max_events_per_batch",
-}
 
 
 def test_every_stored_release_is_tested():
     assert sorted(path.name for path in RELEASES.iterdir()) == sorted(NAMES)
-
-
-def test_the_surface_of_every_release_is_still_there():
-    current = SURFACE["current"]()
-    for name in NAMES:
-        changed = {
-            re.split(" was | is new", line)[0] for line in SURFACE["breaks"](fixture(name, "surface.json"), current)
-        }
-        assert changed - NEW_DEFAULTS == (STILL_ACCEPTED | SUPERSEDED if name == FIRST else set()), name
-    assert current.keys() >= STILL_ACCEPTED | SUPERSEDED
-
-
-@pytest.mark.parametrize(
-    ("name", "required", "optional"),
-    [
-        ("python: f(a)", "keyword-only", "keyword-only, default ''"),
-        ("python: f()", "requires a, b", "requires a"),
-        ("command: c --a", "value, required", "value, default None"),
-        ("command: c requires", "--a, --b", "--a"),
-        ("setting: s", '{"enum": ["a", "b"], "type": "string"}', '{"type": "string"}'),
-    ],
-)
-def test_a_requirement_may_be_dropped_but_not_added(name, required, optional):
-    assert SURFACE["breaks"]({name: required}, {name: optional}) == []
-    assert SURFACE["breaks"]({name: optional}, {name: required}) != []
 
 
 def test_start_new_skips_pending_events():
