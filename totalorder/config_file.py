@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from totalorder.errors import SettingsError
-from totalorder.user_input import decode_text, user_path
+from totalorder.user_input import read_text
 
 MAX_BYTES = 4_000_000
 MAX_DEPTH = 100
@@ -25,21 +25,15 @@ def read_tables(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     Raises:
         SettingsError: The file cannot be read, is not TOML or exceeds a limit.
     """
+    text = read_text(path, "the settings file", MAX_BYTES).replace("\r\n", "\n").replace("\r", "\n")
     try:
-        with user_path(path).open("rb") as file:
-            content = file.read(MAX_BYTES + 1)
-        if len(content) > MAX_BYTES:
-            raise SettingsError(f"Settings file too large: {path} has more than {MAX_BYTES:,} bytes")
-        text = decode_text(content).replace("\r\n", "\n").replace("\r", "\n")
         if _DEEP_KEY.search(text):
             raise too_deep(str(path))
         return _parse(text, float, path), _parse(text, str, path)
-    except OSError as error:
-        raise SettingsError(f"the settings file {path} cannot be read: {error.strerror}") from None
     except RecursionError:
         raise too_deep(str(path)) from None
     except ValueError as error:
-        remedy = _likely_cause(error, content)
+        remedy = _likely_cause(error, text)
         raise SettingsError(f"the settings file {path} is not TOML: {error}", remedy=remedy) from None
 
 
@@ -48,13 +42,11 @@ def too_deep(source: str) -> SettingsError:
     return SettingsError(f"Settings nested too deeply: {source} has more than {MAX_DEPTH} levels")
 
 
-def _likely_cause(error: ValueError, content: bytes) -> str:
-    """Returns a remedy if a syntax error comes from the encoding or from text pasted from a page, or else ""."""
-    if isinstance(error, UnicodeDecodeError) or b"\0" in content[:2]:
-        return "Save it as UTF-8"
+def _likely_cause(error: ValueError, text: str) -> str:
+    """Returns a remedy if a syntax error comes from text pasted from a page, or else ""."""
     if not (place := re.search(r"at line (\d+), column (\d+)", str(error))):
         return ""
-    rest = re.split(r"\r\n?|\n", decode_text(content))[int(place[1]) - 1][int(place[2]) - 1 :]
+    rest = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :]
     if rest.startswith("```"):
         return "Remove the Markdown code fence"
     if not rest[:1].isascii():

@@ -7,9 +7,7 @@ from functools import partial
 from totalorder.errors import SettingsError
 from totalorder.sequencer.wire.key_pairs import KEY_BYTES, PublicKey, SecretKey
 from totalorder.sequencer.wire.signing import Signatures
-from totalorder.user_input import decode_text, user_path
-
-_MAX_BYTES = 1_000_000
+from totalorder.user_input import read_text, user_path
 
 
 def keys_in(text: str) -> tuple[str, ...]:
@@ -21,16 +19,7 @@ def keys_in(text: str) -> tuple[str, ...]:
 
 def read_keys(path: str, setting: str = "control_key_file") -> tuple[str, ...]:
     """Reads the keys in a file. Raises SettingsError, which names `setting` and never shows a key."""
-    try:
-        with user_path(path).open("rb") as file:
-            content = file.read(_MAX_BYTES + 1)
-        if len(content) > _MAX_BYTES:
-            raise SettingsError(f"{setting} {path} has more than {_MAX_BYTES} bytes")
-        text = decode_text(content)
-    except OSError as error:
-        raise SettingsError(f"{setting} {path} cannot be read: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise SettingsError(f"{setting} {path} is not text", remedy="Save it as UTF-8") from None
+    text = read_text(path, setting)
     for number, line in enumerate(text.split("\n"), start=1):
         if not all(key.isascii() and "\0" not in key for key in keys_in(line)):
             remedy = f"Line {number} must be a key of ASCII characters or start with #. Save the file as UTF-8"

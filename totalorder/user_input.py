@@ -1,11 +1,13 @@
 """Interprets text files as editors save them, and paths and addresses as people type them."""
 
 import codecs
+import json
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 from urllib.parse import urlsplit
 
 from totalorder.errors import SettingsError
@@ -38,6 +40,37 @@ def decode_text(content: bytes) -> str:
         return rest.decode(encoding)
     lines = rest.split(b"\n")
     return "\n".join(line.decode(errors="replace" if line.lstrip().startswith(b"#") else "strict") for line in lines)
+
+
+MAX_FILE_BYTES = 1_000_000
+
+
+def read_text(path: str | os.PathLike[str], what: str, max_bytes: int = MAX_FILE_BYTES) -> str:
+    """Returns the text of a user's file. `what` names its kind in errors, such as "the key file".
+
+    Raises:
+        SettingsError: The file cannot be read, is too large or is not text. The message never quotes the content.
+    """
+    where = f"{what} {os.fspath(path)}"
+    try:
+        with user_path(os.fspath(path)).open("rb") as file:
+            return text_of(file, where, max_bytes)
+    except OSError as error:
+        raise SettingsError(f"Cannot read {where}: {error.strerror}") from error
+
+
+def text_of(file: BinaryIO, where: str, max_bytes: int = MAX_FILE_BYTES) -> str:
+    """Like `read_text`, for an open file such as standard input. It may be in UTF-8, UTF-16 or UTF-32."""
+    content = file.read(max_bytes + 1)
+    if len(content) > max_bytes:
+        raise SettingsError(f"Cannot read {where}: it has more than {max_bytes:,} bytes")
+
+    try:
+        return content.decode(json.detect_encoding(content))
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        what = f"Cannot read {where}: line {line} is not {error.encoding.upper()} text"
+        raise SettingsError(what, remedy="Save it as UTF-8") from None
 
 
 def with_line_feeds(chunks: Iterable[bytes], max_bytes: int) -> Iterator[bytes]:

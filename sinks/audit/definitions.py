@@ -18,13 +18,14 @@ from totalorder.errors import SettingsError
 from totalorder.sinks.audit.query.sql_text import (
     MAX_SQL_BYTES,
     check_is_query,
-    decode_sql,
     parameters_of,
+    plain_sql,
     single_statement,
     tokens_of,
     words_of,
 )
 from totalorder.sinks.schema import PROOFS_NAME, TABLES
+from totalorder.user_input import read_text
 
 _HEADER_LINE = re.compile(r"(\s*)(\w+)\s*:\s*(.*)")
 _TEXT_KEYS = ("title", "proves", "how", "limits")
@@ -82,13 +83,7 @@ def audits() -> tuple[Audit, ...]:
 
 def read_audit(path: Path) -> Audit:
     """Reads a user's audit file, in which the header is optional. Raises SettingsError."""
-    try:
-        with path.open("rb") as file:
-            content = file.read(MAX_SQL_BYTES + 1)
-    except OSError as error:
-        raise SettingsError(f"Cannot read the audit {path}: {error.strerror}") from None
-
-    audit = parse_audit(path.stem, decode_sql(content, f"the audit {path}"))
+    audit = parse_audit(path.stem, plain_sql(read_text(path, "the audit", MAX_SQL_BYTES)))
     check_is_query(audit.sql, f"the audit {path}")
     return audit
 

@@ -85,7 +85,7 @@ def test_settings_may_have_any_case_and_spacing() -> None:
         (b"-- judge: never\nSELECT 1", "judge is not a key"),
         (b"SELECT 1\n-- judges: never", "comes after the start of the query"),
         (b"SELECT 1; SELECT 2", "Only one statement"),
-        ("SELECT 1".encode("utf-16-le"), "not UTF-8 text"),
+        ("SELECT 'é'".encode("cp1252"), "not UTF-8 text"),
         pytest.param(b"SELECT 1" + b" " * 4_000_000, "more than 4,000,000 bytes", id="large"),
     ],
 )

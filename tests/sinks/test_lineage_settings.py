@@ -62,5 +62,5 @@ def test_the_page_names_the_jars_of_the_lock() -> None:
 
 
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match="cannot be read"):
+    with pytest.raises(SettingsError, match="Cannot read the settings file"):
         load_lineage_settings(tmp_path / "none.toml", {})

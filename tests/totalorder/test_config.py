@@ -142,16 +142,16 @@ def test_settings_error_quotes_the_value_in_a_plain_message(
     assert str(caught.value).startswith(says.replace("FILE", str(path)))
 
 
-@pytest.mark.parametrize("text", ["domain = ", "\ud800"])
-def test_a_file_that_is_no_toml(tmp_path: Path, text: str) -> None:
+@pytest.mark.parametrize(("text", "cause"), [("domain = ", "not TOML"), ("\ud800", "not UTF-8")])
+def test_a_file_that_is_no_toml(tmp_path: Path, text: str, cause: str) -> None:
     path = tmp_path / "bad.toml"
     path.write_bytes(text.encode(errors="surrogatepass"))
-    with pytest.raises(SettingsError, match="not TOML"):
+    with pytest.raises(SettingsError, match=cause):
         load_settings(path)
 
 
 def test_a_missing_settings_file_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match="cannot be read"):
+    with pytest.raises(SettingsError, match="Cannot read the settings file"):
         load_settings(tmp_path / "none.toml")
 
 

@@ -40,7 +40,7 @@ def test_a_file_has_a_key_a_line(tmp_path: Path) -> None:
         (b"short-secret\n", "32 to 512"),
         (b"k" * 40 + b" secret\n", "32 to 512"),
         ("schlüsselsecret".encode(), "is not text"),
-        pytest.param(b"k" * 1_000_001, "more than 1000000 bytes", id="large"),
+        pytest.param(b"k" * 1_000_001, "more than 1,000,000 bytes", id="large"),
         pytest.param((b"k" * 32 + b"\n") * 1_001, "Too many keys: there are 1001, and the limit is 1000", id="many"),
         (b"billing:ed25519-public-" + b"0f" * 32, "there are only public keys"),
     ],

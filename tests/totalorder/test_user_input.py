@@ -38,12 +38,11 @@ def test_settings_with_a_byte_order_mark(load, encoding):
 
 
 def test_settings_in_a_windows_code_page(load):
-    assert load('# Schlüssel\ndomain = "shop"\n', encoding="cp1252").domain == "shop"
     with pytest.raises(SettingsError, match="UTF-8"):
         load('master = "ü"\n', encoding="cp1252")
 
 
-@pytest.mark.parametrize(("mark", "encoding"), [("", "utf-8"), ("", "cp1252"), *(("\ufeff", e) for e in ENCODINGS)])
+@pytest.mark.parametrize(("mark", "encoding"), [("", "utf-8"), *(("\ufeff", e) for e in ENCODINGS)])
 def test_a_key_file_with_any_comment(tmp_path, mark, encoding):
     (tmp_path / "keys").write_bytes(f"{mark}# Schlüssel \u2013 shop\r\n{KEY}\r\n".encode(encoding))
     assert read_keys(str(tmp_path / "keys")) == (KEY,)

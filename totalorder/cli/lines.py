@@ -7,11 +7,19 @@ from io import BufferedIOBase
 from itertools import chain
 
 from totalorder.errors import Error
-from totalorder.user_input import BYTE_ORDER_MARKS, split_mark, with_line_feeds
+from totalorder.user_input import with_line_feeds
 
 _CHUNK_BYTES = 1 << 16
 _UNMARKED_UTF16 = re.compile(rb"(?:[ -~\t\r]\0){2,}+|(?:\0[ -~\t\r]){2,}+\0?")
 _PUBLISHED = "Every line before it was published."
+# The mark of UTF-32-LE starts with that of UTF-16-LE, so it must be tried first.
+_BYTE_ORDER_MARKS = {
+    codecs.BOM_UTF32_LE: "UTF-32-LE",
+    codecs.BOM_UTF32_BE: "UTF-32-BE",
+    codecs.BOM_UTF16_LE: "UTF-16-LE",
+    codecs.BOM_UTF16_BE: "UTF-16-BE",
+    codecs.BOM_UTF8: "UTF-8",
+}
 
 
 def read_lines(stream: BufferedIOBase, *, max_bytes: int, raw: bool) -> Iterator[bytes]:
@@ -28,7 +36,8 @@ def read_lines(stream: BufferedIOBase, *, max_bytes: int, raw: bool) -> Iterator
         yield from _split(chunks, max_bytes)
         return
     number = 0
-    encoding, head = split_mark(_head(chunks))
+    head = _head(chunks)
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), "UTF-8")
     rest = chain([head], chunks)
     text = with_line_feeds(rest if encoding == "UTF-8" else _utf8(rest, encoding), max_bytes)
     try:
@@ -51,7 +60,7 @@ def _head(chunks: Iterator[bytes]) -> bytes:
     head = b""
     for chunk in chunks:
         head += chunk
-        if not any(mark.startswith(head) for mark in BYTE_ORDER_MARKS):
+        if not any(mark.startswith(head) for mark in _BYTE_ORDER_MARKS):
             break
     return head
 

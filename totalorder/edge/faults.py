@@ -1,5 +1,6 @@
 """Datagram loss and splits on purpose, for tests, demos and drills."""
 
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,7 +10,7 @@ import msgspec
 from totalorder.edge.core.messages import Address
 from totalorder.edge.settings import check_range
 from totalorder.errors import SettingsError
-from totalorder.user_input import parse_address
+from totalorder.user_input import parse_address, read_text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,12 +40,11 @@ def read_faults(path: Path) -> Faults:
     Raises:
         SettingsError: The file cannot be read or is invalid.
     """
-    try:
-        with path.open("rb") as file:
-            return Faults(**msgspec.json.decode(file.read(1 << 16)))
-    except FileNotFoundError:
+    if not os.path.exists(path):
         return Faults()
-    except (OSError, ValueError, TypeError, RecursionError, msgspec.DecodeError) as error:
+    try:
+        return Faults(**msgspec.json.decode(read_text(path, "the faults file", 1 << 16)))
+    except (ValueError, TypeError, RecursionError, msgspec.DecodeError) as error:
         raise SettingsError(
             f"Invalid faults file: {path}: {error}", remedy='Write JSON like {"loss": 0.1, "block": ["10.0.0.5:7470"]}.'
         ) from error

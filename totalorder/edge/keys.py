@@ -1,11 +1,12 @@
 """Group keys and key files."""
 
+import io
 import os
 import re
 import secrets
-from pathlib import Path
 
 from totalorder.errors import SettingsError
+from totalorder.user_input import read_text, text_of
 
 _KEY = re.compile(r"edge1-([0-9a-f]{64})")
 _MAX_FILE_BYTES = 4096
@@ -23,8 +24,8 @@ def parse_keys(text: str | bytes, origin: str = "key") -> list[bytes]:
     Raises:
         SettingsError: The text is not a key file. The message never quotes it.
     """
-    if isinstance(text, bytes):  # PowerShell redirects output as UTF-16.
-        text = text.decode("utf-16" if text[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig", errors="replace")
+    if isinstance(text, bytes):
+        text = text_of(io.BytesIO(text), "the key")
     if not isinstance(text, str):
         raise SettingsError(f"Invalid key: expected text or a Path, got {type(text).__name__}", remedy=_REMEDY)
     keys = []
@@ -49,7 +50,7 @@ def read_keys(path: os.PathLike[str]) -> list[bytes]:
         SettingsError: The file cannot be read or is not a key file.
     """
     try:
-        with Path(path).open("rb") as file:
-            return parse_keys(file.read(_MAX_FILE_BYTES), os.fspath(path))
-    except OSError as error:
-        raise SettingsError(f"Cannot read the key file: {os.fspath(path)}: {error.strerror}", remedy=_REMEDY) from error
+        text = read_text(path, "the key file", _MAX_FILE_BYTES)
+    except SettingsError as error:
+        raise SettingsError(error.what, remedy=error.remedy or _REMEDY) from error
+    return parse_keys(text, os.fspath(path))

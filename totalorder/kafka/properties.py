@@ -7,9 +7,8 @@ from typing import NamedTuple
 
 from totalorder.errors import SettingsError
 from totalorder.kafka.config import DECIDED, plain_names
-from totalorder.user_input import decode_text, expand_locations, user_path
+from totalorder.user_input import expand_locations, read_text
 
-MAX_BYTES = 1_000_000
 _PAIR = re.compile(r"((?:\\.|[^\\=:\s])*+)\s*+[=:]?\s*+(.*)", re.DOTALL)
 _ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|.)", re.DOTALL)
 _ESCAPES = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
@@ -30,16 +29,7 @@ class ClientProperties(NamedTuple):
 
 def read_properties(path: str | Path) -> ClientProperties:
     """Reads a file in Java's properties format. Raises SettingsError, which never quotes a value."""
-    try:
-        with user_path(path).open("rb") as file:
-            content = file.read(MAX_BYTES + 1)
-        if len(content) > MAX_BYTES:
-            raise SettingsError(f"Kafka properties file is too large: {path} has more than {MAX_BYTES:,} bytes")
-        text = decode_text(content)
-    except OSError as error:
-        raise SettingsError(f"Cannot read the Kafka properties file {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise SettingsError(f"Cannot decode the Kafka properties file {path}", remedy="Save it as UTF-8") from None
+    text = read_text(path, "the Kafka properties file")
     found = {}
     for number, line in _logical_lines(text):
         name, value = _pair(line)

@@ -18,6 +18,7 @@ from jwt.algorithms import ECAlgorithm
 
 from totalorder.errors import SettingsError
 from totalorder.relay.core.errors import Refusal
+from totalorder.user_input import read_text
 
 MAX_TOKEN_BYTES = 8_000
 
@@ -72,13 +73,14 @@ class TokenVerifier:
         return stat.st_mtime_ns, stat.st_size
 
     def reload(self) -> None:
-        """Load the file again if it has changed. If it is invalid, the previous keys stay in use."""
+        """Load the file again if it has changed. An invalid one has no keys, since the edit may have revoked one."""
         if (version := self._file_version()) != self._version:
             self._version = version
             try:
                 self._keys = _load_key_set(self._path)
             except SettingsError as error:
-                _LOG.warning("Keeping the previous keys: %s", error)
+                self._keys = []
+                _LOG.warning("Accepting no token until the key set is corrected: %s", error)
 
     def verify(self, token: str | None) -> Permissions:
         """Return the permissions of a token, or raise Refusal."""
@@ -88,6 +90,8 @@ class TokenVerifier:
                 "A token is required",
                 remedy="Send it in the Authorization header, the totalorder_token cookie or the WebSocket request",
             )
+        if not self._keys:
+            raise Refusal("unavailable", "The relay's key set is invalid", remedy="Try again later")
         try:
             if len(token) > MAX_TOKEN_BYTES or not token.isascii():
                 raise jwt.InvalidTokenError(f"it is not ASCII, or longer than {MAX_TOKEN_BYTES} bytes")
@@ -140,14 +144,17 @@ def _permissions_of(claims: dict[str, Any], clock_skew_s: float) -> Permissions:
 
 def _load_key_set(path: Path) -> list[jwt.PyJWK]:
     remedy = "Use a JWKS file with public keys; `totalorder relay keygen` creates one"
+    text = read_text(path, "the key set")
     try:
-        entries = json.loads(path.read_bytes())["keys"]
+        entries = json.loads(text)["keys"]
         if any("d" in entry or entry.get("kty") == "oct" for entry in entries):
             raise SettingsError(f"The key set contains a private or shared key: {path}", remedy=remedy)
         keys = [key for entry in entries if entry.get("use", "sig") == "sig" for key in _for_each_algorithm(entry)]
         return list(jwt.PyJWKSet(keys).keys)
-    except OSError as error:
-        raise SettingsError(f"Cannot read the key set: {path}: {error.strerror}", remedy=remedy) from None
+    except SettingsError:
+        raise
+    except (json.JSONDecodeError, RecursionError) as error:
+        raise SettingsError(f"Invalid key set: {path} is not JSON: {error}", remedy=remedy) from None
     except (ValueError, KeyError, TypeError, AttributeError, jwt.PyJWTError):
         raise SettingsError(f"Invalid key set: {path} has no usable key", remedy=remedy) from None
 
@@ -161,10 +168,9 @@ def _for_each_algorithm(entry: dict[str, Any]) -> list[dict[str, Any]]:
 def sign_token(key_file: Path, claims: dict[str, Any], *, ttl_s: float, key_id: str | None = None) -> str:
     """Return a token with these claims that expires after `ttl_s`, signed with a private key in PEM format."""
     remedy = "Use an unencrypted Ed25519, EC or RSA private key in PEM format; `totalorder relay keygen` creates one"
+    pem = read_text(key_file, "the key").encode()
     try:
-        key = serialization.load_pem_private_key(key_file.read_bytes(), password=None)
-    except OSError as error:
-        raise SettingsError(f"Cannot read the key: {key_file}: {error.strerror}", remedy=remedy) from None
+        key = serialization.load_pem_private_key(pem, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
         raise SettingsError(f"Invalid private key: {key_file}", remedy=remedy) from None
     if isinstance(key, ed25519.Ed25519PrivateKey):

@@ -6,7 +6,6 @@ from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from totalorder.errors import SettingsError
-from totalorder.user_input import decode_text
 
 Value = str | bytes | int | datetime | None
 """The value of a parameter. A time without a zone is in UTC."""
@@ -71,16 +70,8 @@ def words_of(sql: str) -> set[str]:
     return {token.text.strip("`").lower() for token in tokens_of(sql) if token.kind in ("word", "quoted")}
 
 
-def decode_sql(content: bytes, where: str) -> str:
-    """Returns the text of a file as editors save it, with line feeds as line ends. Raises SettingsError."""
-    if len(content) > MAX_SQL_BYTES:
-        raise SettingsError(f"Cannot read {where}: it has more than {MAX_SQL_BYTES:,} bytes")
-    try:
-        text = decode_text(content)
-    except UnicodeDecodeError:
-        text = "\0"
-    if "\0" in text:  # UTF-16 without a byte order mark can pass for UTF-8.
-        raise SettingsError(f"Cannot read {where}: it is not UTF-8 text", remedy="Save it as UTF-8")
+def plain_sql(text: str) -> str:
+    """Returns the text of a file without its editor's marks, and with line feeds as line ends."""
     return re.sub(r"\r+\n?", "\n", text.lstrip("\ufeff").removesuffix("\x1a"))
 
 

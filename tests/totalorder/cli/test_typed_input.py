@@ -151,7 +151,7 @@ def test_sql_escapes_control_characters(monkeypatch, capsys, as_json, padding):
 @pytest.mark.parametrize("option", [["--domain", "shop"], ["--bootstrap-servers", "127.0.0.1:1"]])
 def test_an_option_that_a_federation_overrides_gets_a_warning(command, option, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("signal.signal", lambda *_: None)
-    with pytest.raises(SettingsError, match="cannot be read"):
+    with pytest.raises(SettingsError, match="Cannot read the settings file"):
         APP([*command, "eu/orders", "--federation", str(tmp_path / "missing"), *option], standalone_mode=False)
     assert f"{option[0]} {option[1]} has no effect with --federation" in capsys.readouterr().err
 

@@ -114,7 +114,8 @@ def run(
 
 def _text_of(query: str | None, file: Path | None) -> str:
     """Returns the SQL from the argument, the file or standard input."""
-    from totalorder.sinks.audit.query.sql_text import MAX_SQL_BYTES, decode_sql
+    from totalorder.sinks.audit.query.sql_text import MAX_SQL_BYTES, plain_sql
+    from totalorder.user_input import read_text, text_of
 
     if query is not None and file is not None:
         raise SettingsError("A query and --file cannot be combined", remedy="Give only one of them")
@@ -127,12 +128,8 @@ def _text_of(query: str | None, file: Path | None) -> str:
     if file is None or str(file) == "-":
         if sys.stdin is None or (query is None and file is None and sys.stdin.isatty()):
             raise SettingsError("Missing query", remedy="Give it as an argument, with --file, or on standard input")
-        return decode_sql(sys.stdin.buffer.read(MAX_SQL_BYTES + 1), "the query on standard input")
-    try:
-        with file.open("rb") as source:
-            return decode_sql(source.read(MAX_SQL_BYTES + 1), f"the query {file}")
-    except OSError as error:
-        raise SettingsError(f"Cannot read the query {file}: {error.strerror}") from None
+        return plain_sql(text_of(sys.stdin.buffer, "the query on standard input", MAX_SQL_BYTES))
+    return plain_sql(read_text(file, "the query", MAX_SQL_BYTES))
 
 
 @contextmanager

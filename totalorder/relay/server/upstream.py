@@ -20,6 +20,7 @@ from totalorder.subscriber.filters import Filter
 from totalorder.subscriber.live_position import AnyPosition, confirmed_of, witness_of
 from totalorder.subscriber.position import witnessed
 from totalorder.subscriber.witness import Witnesses
+from totalorder.user_input import read_text
 
 _LOG = logging.getLogger("totalorder.relay")
 _IDLE_S = 0.5
@@ -60,9 +61,9 @@ class UpstreamFeed:
 
     async def _token(self) -> str | None:
         try:
-            return None if self._token_file is None else self._token_file.read_text(errors="replace").strip()
-        except OSError as error:
-            raise AccessDenied(f"Cannot read the token file: {self._token_file}: {error.strerror}") from None
+            return None if self._token_file is None else read_text(self._token_file, "the token file").strip()
+        except SettingsError as error:
+            raise AccessDenied(error.what, remedy=error.remedy) from None
 
     async def open(self) -> Position:
         """See Feed."""

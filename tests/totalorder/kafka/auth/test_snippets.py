@@ -212,7 +212,7 @@ def test_a_job_takes_a_callback_only_beside_a_java_handler():
     [
         (f"sasl.jaas.config={PLAIN}\n  username='u'\n  password='hidden';", "line 2 does not start with the name"),
         ("sasl.password={{ CLUSTER_API_SECRET }}hidden", "Placeholder in .*sasl.password on line 1"),
-        ("#" * 1_000_001, "too large"),
+        ("#" * 1_000_001, "more than 1,000,000 bytes"),
     ],
     ids=["no backslash", "placeholder", "large"],
 )

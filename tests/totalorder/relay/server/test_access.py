@@ -126,11 +126,11 @@ def test_claims_that_the_relay_does_not_use_may_have_any_type(keys):
     assert TokenVerifier(keys.jwks).verify(keys.token(read=["a"], sub=42, jti=7)).read == ("a",)
 
 
-def test_a_changed_key_set_is_reloaded_unless_it_is_invalid(keys, tmp_path, start_relay, caplog):
+def test_a_changed_key_set_is_reloaded_and_an_invalid_one_accepts_no_token(keys, tmp_path, start_relay, caplog):
     relay, other = start_relay(jwks=keys.jwks, heartbeat_s=0.1), Keys(tmp_path, "other")
     keys.jwks.write_text("{")
-    wait_until(lambda: "Keeping the previous keys" in caplog.text, "the invalid file is reported")
-    assert relay.json("/v1/info", headers=keys.header())[0] == 200
+    wait_until(lambda: "Accepting no token" in caplog.text, "the invalid file is reported")
+    assert relay.json("/v1/info", headers=keys.header())[0] == 503
     keys.jwks.write_text(other.jwks.read_text())
     wait_until(lambda: relay.json("/v1/info", headers=other.header())[0] == 200, "the new key is accepted")
     assert relay.json("/v1/info", headers=keys.header())[0] == 401
