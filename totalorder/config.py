@@ -164,8 +164,9 @@ class Settings(BaseSettings):
     `2026-03-01T09:00Z`, or an offset for every partition such as `{"orders": {"0": 42, "1": -2}}`. As in Spark, -2 is
     the earliest offset and -1 the latest. `groups:billing,shipping` starts each partition at the lowest offset that
     these consumer groups still need. After a restart, the job resumes from its checkpoint."""
-    unroutable: Literal["skip", "fail"] = "skip"
-    """What to do with an event that has no valid pub/sub topic. "skip" logs and counts it, and "fail" stops the job."""
+    unroutable: Literal["skip", "fail"] = "fail"
+    """What to do with an event that has no valid pub/sub topic. "fail" stops the job. "skip" logs and counts it, but no
+    subscriber learns of it."""
     on_topic_deleted: Literal["retire", "stop"] = "retire"
     """What to do when an event topic is deleted. "retire" continues without it, and treats a recreated topic as a new
     one. "stop" stops the job. In both cases, events that were not yet stamped are lost, and the loss is reported."""

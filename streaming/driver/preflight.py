@@ -17,6 +17,7 @@ from totalorder.jobs.topics.own_topics import (
     own_problems,
     own_topics as own_topics,
     replaceable,
+    unsupported_type,
 )
 from totalorder.sequencer.wire.damage import RESTORED, repair_command
 from totalorder.sequencer.wire.stamps import Source
@@ -123,6 +124,7 @@ def compaction_risk(topic: TopicFacts) -> str | None:
 
 def validate_new(name: str, topic: TopicFacts) -> Iterator[str]:
     """Yields the problems of a topic that is added to an existing domain. Such a topic is read from offset 0."""
+    yield from unsupported_type(name, topic.configs)
     for partition, offset in sorted(topic.earliest.items()):
         if offset > 0:
             yield (
@@ -141,6 +143,8 @@ def _event_topics(settings: Settings, facts: Facts) -> Iterator[str]:
 
 
 def _first_start(settings: Settings, facts: Facts) -> Iterator[str]:
+    for name in selected(settings, facts):
+        yield from unsupported_type(name, facts.topics[name].configs)
     if facts.checkpoint.planned >= 0:
         yield (
             f"Checkpoint has no domain.json: {settings.checkpoint_dir} contains a Spark checkpoint that is damaged or "

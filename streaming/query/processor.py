@@ -167,7 +167,8 @@ class ShardStep:
             raise Error(
                 f"Unroutable events: {len(effects.unroutable)} have no pub/sub topic "
                 f"(topic_by = {self._plan.config.topic_by!r}): {_coordinates(effects)}",
-                remedy='Set unroutable = "skip" to skip such events, or fix their producer',
+                remedy="Fix their producer, and publish them again. To leave these records out, start the job once "
+                "with --unroutable skip",
             )
         self._save(after, parts, cold_changed=effects.cold_changed or state.hot.batch == 0)
 

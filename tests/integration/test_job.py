@@ -130,7 +130,7 @@ def test_topics_by_key_on_two_shards_with_events_that_name_none(
 ) -> None:
     topic = new_topic("all", partitions=3)
     more = {"topics": (topic,), "topic_by": "key", "shards": 2, "stamps_partitions": 4, "min_subscriptions": 2}
-    settings = settings_for(domain, broker.bootstrap_servers, tmp_path, **more)
+    settings = settings_for(domain, broker.bootstrap_servers, tmp_path, unroutable="skip", **more)
     with Sequencer(settings, spark=spark) as sequencer:
         for id_ in ("s", "t"):
             request = subscribe(id_, ["k0", "k1", "größe"])
@@ -171,13 +171,11 @@ def test_the_job_continues_after_a_broker_restart(spark: SparkSession, domain: s
 
 
 @pytest.mark.long
-def test_an_event_without_a_topic_can_stop_the_job(
+def test_an_event_without_a_topic_stops_the_job_by_default(
     broker: LocalBroker, producer: KafkaProducer, spark: SparkSession, new_topic: NewTopic, domain: str, tmp_path: Path
 ) -> None:
     topic = new_topic("all")
-    settings = settings_for(
-        domain, broker.bootstrap_servers, tmp_path, topics=(topic,), topic_by="header:kind", unroutable="fail"
-    )
+    settings = settings_for(domain, broker.bootstrap_servers, tmp_path, topics=(topic,), topic_by="header:kind")
     producer.send(topic, value=b"v", headers=[("kind", b"k")])
     producer.send(topic, value=b"v").get(30)
     message = f"Unroutable events: 1 have no pub/sub topic .*{topic}.0.@1"

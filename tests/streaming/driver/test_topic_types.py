@@ -5,38 +5,51 @@ from structlog.testing import capture_logs
 
 from totalorder.cli.app import main
 from totalorder.config import make_settings
+from totalorder.errors import Error
 from totalorder.jobs.topics.topic_admin import TopicAdmin
 from totalorder.streaming.runner import Sequencer
 
 pytestmark = pytest.mark.broker
 
 
-@pytest.mark.parametrize(
-    ("key", "value", "warnings"),
-    [("warpstream.topic.type", "lightning", 1), ("diskless.enable", "true", 1), ("diskless.enable", "false", 0)],
-)
-def test_the_job_and_its_check_warn(
-    broker, new_topic, unique_name, tmp_path, monkeypatch, capsys, key, value, warnings
+@pytest.mark.parametrize(("key", "value"), [("warpstream.topic.type", "lightning"), ("diskless.enable", "true")])
+def test_a_new_domain_refuses_the_topic_and_an_existing_one_warns(
+    broker, new_topic, unique_name, tmp_path, monkeypatch, capsys, key, value
 ):
     topic, domain, servers = new_topic("orders"), unique_name("shop"), broker.bootstrap_servers
     real = TopicAdmin._configs
+    config = {key: value}
 
     def imitated(*arguments):
         found = real(*arguments)
-        return {name: configs | {key: value} if name == topic else configs for name, configs in found.items()}
+        return {name: configs if name.startswith(domain) else configs | config for name, configs in found.items()}
+
+    def check():
+        with pytest.raises(SystemExit) as end:
+            main(["check", "-d", domain, "-b", servers, "--topics", topic, "--checkpoint-dir", str(tmp_path), "--json"])
+        return end.value.code, capsys.readouterr().out.count(problem)
+
+    def start(*topics):
+        settings = make_settings(domain=domain, bootstrap_servers=servers, topics=topics, checkpoint_dir=str(tmp_path))
+        sequencer = Sequencer(settings)
+        with capture_logs() as logs:
+            try:
+                sequencer._prepare()
+            finally:
+                sequencer._release()
+        return str(logs)
 
     monkeypatch.setattr(TopicAdmin, "_configs", imitated)
-    warning = f"Unsupported topic type: {topic} has {key}={value}"
+    problem = f"Unsupported topic type: {topic} has {key}={value}"
+    assert check() == (1, 1)
+    with pytest.raises(Error, match=problem):
+        start(topic)
 
-    with pytest.raises(SystemExit) as end:
-        main(["check", "-d", domain, "-b", servers, "--topics", topic, "--checkpoint-dir", str(tmp_path), "--json"])
-    assert (end.value.code, capsys.readouterr().out.count(warning)) == (0, warnings)
+    config[key] = "false"
+    assert problem not in start(topic)
 
-    settings = make_settings(domain=domain, bootstrap_servers=servers, topics=(topic,), checkpoint_dir=str(tmp_path))
-    with capture_logs() as logs:
-        sequencer = Sequencer(settings)
-        try:
-            sequencer._prepare()
-        finally:
-            sequencer._release()
-    assert sum(warning in log.get("problem", "") for log in logs) == warnings
+    config[key] = value
+    later = new_topic("later")
+    assert check() == (0, 1)
+    assert problem in start(topic, later)
+    assert later not in (tmp_path / "domain.json").read_text()
