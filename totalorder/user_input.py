@@ -1,6 +1,5 @@
 """Interprets text files as editors save them, and paths and addresses as people type them."""
 
-import codecs
 import json
 import os
 import re
@@ -11,36 +10,6 @@ from typing import BinaryIO
 from urllib.parse import urlsplit
 
 from totalorder.errors import SettingsError
-
-# The mark of UTF-32-LE starts with that of UTF-16-LE, so it must be tried first.
-BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF32_LE: "UTF-32-LE",
-    codecs.BOM_UTF32_BE: "UTF-32-BE",
-    codecs.BOM_UTF16_LE: "UTF-16-LE",
-    codecs.BOM_UTF16_BE: "UTF-16-BE",
-    codecs.BOM_UTF8: "UTF-8",
-}
-
-
-def split_mark(content: bytes) -> tuple[str, bytes]:
-    """Returns the encoding that a byte order mark declares, or else "UTF-8", and the content without the mark."""
-    for mark, encoding in BYTE_ORDER_MARKS.items():
-        if content.startswith(mark):
-            return encoding, content[len(mark) :]
-    return "UTF-8", content
-
-
-def decode_text(content: bytes) -> str:
-    """Decodes UTF-8, or UTF-16 or UTF-32 with a byte order mark. Raises UnicodeDecodeError.
-
-    A line that starts with # is a comment, so it may be in a legacy encoding such as Windows-1252.
-    """
-    encoding, rest = split_mark(content)
-    if encoding != "UTF-8":
-        return rest.decode(encoding)
-    lines = rest.split(b"\n")
-    return "\n".join(line.decode(errors="replace" if line.lstrip().startswith(b"#") else "strict") for line in lines)
-
 
 MAX_FILE_BYTES = 1_000_000
 

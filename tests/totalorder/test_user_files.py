@@ -52,7 +52,7 @@ def test_a_file_from_windows_gives_the_clean_result(tmp_path, kind, mark, encodi
 @pytest.mark.parametrize("kind", READERS)
 def test_a_file_in_a_code_page_is_refused_with_its_line(tmp_path, kind):
     read, _, _ = READERS[kind]
-    with pytest.raises(Error, match="file: line 2 is not UTF-8 text.*Save it as UTF-8"):
+    with pytest.raises(Error, match=r"file: line 2 is not UTF-8 text.*Save it as UTF-8"):
         read(save(tmp_path / "file", "\nSchlüssel\n", "", "cp1252"))
 
 
