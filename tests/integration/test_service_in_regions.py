@@ -125,7 +125,9 @@ def book(guest: str, state: to.State) -> int:
 def test_a_service_reads_a_federation_and_publishes_to_its_home(federation, tmp_path):
     def replica_in(region):
         where = {"federation": federation, "home": region, "database": f"sqlite:///{tmp_path}/{region}.db"}
-        service = to.Service("seats", models=Base, create_tables=True, replica=region, **where)
+        with pytest.raises(to.SettingsError, match=r"A seal could undo.*wait_for_peer=False"):
+            to.Service("seats", models=Base, replica=region, **where)
+        service = to.Service("seats", models=Base, create_tables=True, replica=region, wait_for_peer=False, **where)
         service.on("bookings")(book)
         return service
 
@@ -193,7 +195,7 @@ def test_regions_share_timers_and_outputs_and_are_compared_and_switched(federati
 
     with ExitStack() as stack:
         services = [start_region(site) for site in sites]
-        services.append(start("direct", federation=federation, home="us"))
+        services.append(start("direct", federation=federation, home="us", wait_for_peer=False))
         wait_until(lambda: all(service.ready for service in services), "the replicas run", bound_s=BOUND_S)
         for service in services:
             asyncio.run(service.submit("events", {"to": "ann", "amount": 1}, timeout_s=BOUND_S))

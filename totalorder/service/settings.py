@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from totalorder.errors import SettingsError
+from totalorder.kafka.config import server_list
 from totalorder.kafka.topic_names import check_topic_name
 from totalorder.monitoring.subscribers import SubscriberCollector
 from totalorder.sequencer.wire.names import FEDERATION_PREFIX
@@ -45,6 +46,7 @@ class Settings:
     output_site: Site | None = None
     rules: int = 1
     digests: bool = True
+    wait_for_peer: bool = True
     code_version: str = "unknown"
 
     def __post_init__(self) -> None:
@@ -95,6 +97,23 @@ class Settings:
             )
         check_name(self.id, self.options.get("domain") or "federation")
         self.brokers()
+        self._check_peers()
+
+    def _check_peers(self) -> None:
+        """Only an export keeps a copy of another region's events. Sites that share a cluster are one region."""
+        if not isinstance(self.wait_for_peer, bool):
+            raise SettingsError(f"Invalid wait_for_peer: {self.wait_for_peer!r:.100}", remedy="Pass True or False")
+        if not self.wait_for_peer or (federation := self.options.get("federation")) is None:
+            return
+
+        clusters = [set(server_list(site.bootstrap_servers)) for site in Federation.load(federation).sites]
+        if not set.intersection(*clusters):
+            raise SettingsError(
+                "A seal could undo this Service's results and outputs: with federation=, no other region keeps a copy "
+                "of its events",
+                remedy="Run an export in each region, and pass export= and topics= (docs/guides/sites.md). To accept "
+                "the risk, pass wait_for_peer=False",
+            )
 
     @property
     def id(self) -> str:

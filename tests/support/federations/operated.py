@@ -18,6 +18,8 @@ class Service:
     def __init__(self, consumer, links):
         self.consumer, self.links, self.got, self.error = consumer, links, [], None
         self.is_running, self.is_busy = True, False
+        self.positions = []
+        """The position after each event."""
         self.redelivered = set()
         """The indexes into `got` of the events with that flag."""
 
@@ -29,6 +31,7 @@ class Service:
             while (event := self.consumer.poll()) is not None:
                 self.redelivered |= {len(self.got)} if event.redelivered else set()
                 self.got.append((event.site, None if isinstance(event, to.Lost) else int(event.value)))
+                self.positions += [] if isinstance(event, to.Lost) else [event.position]
                 if isinstance(self.consumer, to.Subscriber):
                     self.acknowledge(event)
         except to.Error as error:

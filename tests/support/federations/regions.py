@@ -5,7 +5,8 @@
 Every site publishes all the time, also before it joins. The replicas are exports or direct subscribers. They add
 a site up to a minute apart, and are killed
 while the federation grows or shrinks. The checker compares each replica with the true order, and the replicas that
-stopped must be those that the seal's check named.
+stopped must be those that the seal's check named. No seal of a lost region may postpone an event that a Service there
+would have applied.
 """
 
 import logging
@@ -19,6 +20,7 @@ if __name__ == "__main__":
 from federations import checker
 from federations.operated import Operated
 from totalorder.errors import Contradiction, EventsLost, StateError
+from totalorder.sites.core.replicated import is_replicated
 
 
 def _refusal(command, *arguments, **settings):
@@ -153,14 +155,31 @@ class Run:
         network = self.network
         self.rates[lost.name] = 0
         lost.sample()
+        applied_ms = self._applied_ms(lost.name)
         self._destroy(lost)
         network.rest(self.rng.choice((0, 3, 20)))
 
         admin = network.admin()
         plan = admin.plan_seal(lost.name)
         admin.write_seal(lost.name, plan)
+        assert plan.time_ms >= applied_ms, "the seal undoes a confirmed event"
         self.seen["lost"] += 1
         return {effect.id for effect in plan.effects if effect.kind != "unseen"}
+
+    def _applied_ms(self, home):
+        """Return the slice time of the newest event of a site that a Service in its region may have applied."""
+        exports = [one for one in self.replicas if one.is_fixed]
+        peers = [one.process.consumer.position for one in exports if one.home != home]
+        applied_ms = 0
+        for export in (one for one in exports if one.home == home):
+            membership = export.process.consumer._source.stream.directory.membership
+            for position in export.process.positions:
+                if is_replicated(position, home, peers, membership):
+                    applied_ms = max(applied_ms, *(one.last_ms for one in position.cursors if one.site == home))
+                    self.seen["replicated"] += 1
+                else:
+                    self.seen["held back"] += 1
+        return applied_ms
 
     def _destroy(self, site):
         self.network.destroy(site)

@@ -42,7 +42,8 @@ def test_no_replica_reaches_a_seal_whose_slice_was_read_only_in_part():
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
 def test_runs_of_replicas_meet_every_situation():
-    assert sum(map(regions.simulate, range(200)), Counter()).keys() >= {"short of a seal", "beyond a seal"}
+    situations = {"short of a seal", "beyond a seal", "replicated", "held back"}
+    assert sum(map(regions.simulate, range(200)), Counter()).keys() >= situations
 
 
 def test_a_process_that_missed_successive_seals_of_its_sites_stops():

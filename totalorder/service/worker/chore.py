@@ -7,9 +7,14 @@ from abc import ABC, abstractmethod
 from totalorder.errors import Error
 from totalorder.service.log import LOG
 from totalorder.subscriber.handlers.policy import Retry
+from totalorder.subscriber.redaction import message_of, redacted
 
 _BACKOFF = Retry(first_s=0.1, most_s=5.0)
 _CLOSE_S = 2.0
+
+
+class MustWait(Error):
+    """The replica may not apply its next event yet, although nothing is wrong with the event or the database."""
 
 
 class Chore(ABC):
@@ -64,10 +69,16 @@ class Chore(ABC):
 
     def _note_failure(self, error: Exception) -> None:
         cause = getattr(error, "orig", error)
-        self.problem = f"{type(cause).__name__}: {cause!s:.1000}"
+        self.problem = f"{type(cause).__name__}: {message_of(cause):.1000}"
         self._failing_since = self._failing_since or time.monotonic()
         is_expected = isinstance(error, Error | OSError) or cause is not error
-        LOG.warning("replica %r cannot %s: %s", self._replica, self._doing, self.problem, exc_info=not is_expected)
+        LOG.warning(
+            "replica %r cannot %s: %s",
+            self._replica,
+            self._doing,
+            self.problem,
+            exc_info=None if is_expected else redacted(error),
+        )
 
     def _run(self) -> None:
         failures = 0

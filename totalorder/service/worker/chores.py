@@ -1,6 +1,6 @@
-"""What the active process does beside its transactions: it publishes ticks and outputs."""
+"""What the active process does beside its transactions: it publishes ticks and outputs, and waits for peers."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 from sqlalchemy import func, select
 
@@ -11,7 +11,10 @@ from totalorder.service.timers import next_due_ms
 from totalorder.service.worker.database import Database
 from totalorder.service.worker.outputs import OutputPublisher
 from totalorder.service.worker.publisher import Publisher
+from totalorder.service.worker.replicated import PeerGate
 from totalorder.service.worker.ticker import Ticker
+from totalorder.subscriber.batch import EventBatch
+from totalorder.subscriber.event import Event
 from totalorder.subscriber.in_memory import memory_broker
 
 
@@ -26,6 +29,10 @@ class Chores:
         self._all = [chore for chore in (self._ticker, self._outputs) if chore is not None]
         self._started = ExitStack()
         self.close = self._started.close
+
+        self._gate: PeerGate | None = None
+        if settings.wait_for_peer and settings.options.get("export") is not None and self._memory is None:
+            self._gate = self._started.enter_context(closing(PeerGate(settings)))
 
     def start(self) -> None:
         """Continue from the database's state, once this process is the active one."""
@@ -61,6 +68,11 @@ class Chores:
         """Raise OutboxFull if no further event may be applied now."""
         if self._outputs is not None:
             self._outputs.check_room()
+
+    def admit(self, events: EventBatch[Event]) -> EventBatch[Event]:
+        """Return the first events that may be applied now, and at least one. Raises MustWait."""
+        self.check_room()
+        return events if self._gate is None else self._gate.admit(events)
 
     def trim(self) -> None:
         """See OutputPublisher. Call it between transactions."""

@@ -15,14 +15,14 @@ from typing import Any
 from sqlalchemy import Connection, func, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from totalorder.errors import Error, StateError
+from totalorder.errors import StateError
 from totalorder.kafka.producing.state import State, StateWriter
 from totalorder.kafka.producing.writer import TransactionLost
 from totalorder.service.log import LOG
 from totalorder.service.outbox import CHECKSUM_MASK, outputs_in
 from totalorder.service.progress import Progress
 from totalorder.service.settings import Settings
-from totalorder.service.worker.chore import Chore
+from totalorder.service.worker.chore import Chore, MustWait
 from totalorder.service.worker.database import Database
 from totalorder.subscriber.in_memory import memory_broker
 from totalorder.subscriber.positions.sqlalchemy_pools import Connections
@@ -40,7 +40,7 @@ _TRANSACTION_MS = 15_000
 _CAUSE_MS = itemgetter(0)
 
 
-class OutboxFull(Error):
+class OutboxFull(MustWait):
     """The replica waits until outputs are published."""
 
 

@@ -28,6 +28,9 @@ from totalorder.subscriber.validation import check_name
 if TYPE_CHECKING:
     from totalorder.kafka.log.ends import DomainEnds
 
+REPLICATED_DIGEST = "replicated"
+"""The `digest` of a request for the end of the records that another region has too (docs/adr/0096)."""
+
 
 def export_options(options: Options) -> Options:
     """Return a subscriber's options with the id and the domain of its export. Raises SettingsError."""
@@ -46,8 +49,10 @@ def export_options(options: Options) -> Options:
     return export
 
 
-class _ExportRequester(Requester):
-    def __init__(self, export: Options) -> None:
+class ExportRequester(Requester):
+    """Writes requests with this digest to an export. `export` is the result of `export_options`."""
+
+    def __init__(self, export: Options, digest: str) -> None:
         name = f"export {export.id!r}"
         silence = Reason(
             f"a response from {name} in domain {export.domain!r}",
@@ -57,10 +62,12 @@ class _ExportRequester(Requester):
         )
         super().__init__(name, silence)
         self._export = export
+        self._kind = digest
 
     def open(self, wake: Callable[[], object]) -> Waiter:
+        """See Requester. The first call starts the threads."""
         if not self._digest:
-            self._start(partial(connect, self._export), EXPORT_DIGEST)
+            self._start(partial(connect, self._export), self._kind)
         return super().open(wake)
 
     def _accepts(self, response: Message) -> bool:
@@ -80,7 +87,7 @@ class ExportTracker(SubscriptionTracker):
     ) -> None:
         super().__init__(session, live, options, returned)
         self._export_id = export.id
-        self._requester = _ExportRequester(export)
+        self._requester = ExportRequester(export, EXPORT_DIGEST)
         self._waiters: dict[Request, Waiter] = {}
         """The requests that have no target yet."""
 
