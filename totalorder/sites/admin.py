@@ -117,14 +117,12 @@ class FederationAdmin:
         return member.log == response.log and member not in response.entries
 
     def _check_unsealed_join(self, site: str, running: list[str]) -> None:
-        ids = self._readable_ids(running) or {}
-        error = StateError(
-            f"Subscribers would add {site!r} at different times: the ids {few(list(ids), _NAMED)} each get its "
-            "events only from their own restart on",
-            remedy="Use `totalorder sites join --sealed`, add the site to all subscribers, and then rejoin it",
-        )
-        if ids:
-            _refuse(error, only_warns=not any(one.is_fixed for one in ids.values()))
+        if ids := self._ids(running):
+            raise StateError(
+                f"Subscribers would add {site!r} at different times: the ids {few(list(ids), _NAMED)} each get its "
+                "events only from their own restart on",
+                remedy="Use `totalorder sites join --sealed`, add the site to all subscribers, and then rejoin it",
+            )
 
     # --- seal ---------------------------------------------------------------------------------------------------------
 
@@ -156,7 +154,7 @@ class FederationAdmin:
         ids_decide = time_ms is None and not is_usable
         ids = self._ids(sites) if ids_decide else self._readable_ids(sites)
         if not is_sealed and not force:
-            self._check_majority(site, sites, ids)
+            self._check_majority(site, sites)
 
         started_ms = survey.newest_ms(others)
         if ids is not None and not is_usable:
@@ -178,7 +176,7 @@ class FederationAdmin:
         is_readable = is_usable and time_ms <= survey.responses[site].pulse.newest_ms
         found = seals.effects(site, time_ms, ids, now_ms, is_reachable=is_readable)
         if ids_decide:
-            _check_one_continues(site, time_ms, ids, found)
+            _check_recorded(site, time_ms, ids, found)
         return SealPlan(time_ms=time_ms, sites=sites, effects=tuple(found))
 
     def write_seal(self, site: str, plan: SealPlan) -> None:
@@ -216,22 +214,16 @@ class FederationAdmin:
                 remedy="Stop its job and its samplers first. Subscribers would deliver events beyond the seal",
             )
 
-    def _check_majority(self, site: str, sites: tuple[str, ...], ids: dict[str, IdState] | None) -> None:
-        """Earlier releases allowed any seal, so this only warns unless an id is fixed or a site joined sealed.
-
-        A site that joined later has no claims of the fixed ids, so their records alone would not do.
-        """
+    def _check_majority(self, site: str, sites: tuple[str, ...]) -> None:
         if seals.is_majority(self.membership, sites):
             return
         members = seals.electorate(self.membership)
-        error = StateError(
+        raise StateError(
             f"No majority: this side has {', '.join(one for one in members if one in sites)} of the members "
             f"{', '.join(members)}, so the other side may seal it too, and the orders would differ",
             remedy=f"Seal from the side with more than half of the members, or half with {members[0]!r}. If you know "
             f"that {site!r} and its subscribers have stopped, use --force",
         )
-        has_grown = any(Seal(member, 1, 0) in self.membership.entries for member in self.membership.members)
-        _refuse(error, only_warns=not (has_grown or ids is None or any(one.is_fixed for one in ids.values())))
 
     def _settled_ids(self, site: str, sites: tuple[str, ...], started_ms: int) -> dict[str, IdState]:
         """Return the ids once the running ones have saved what they read of an unreachable site."""
@@ -267,7 +259,7 @@ class FederationAdmin:
     def rejoin(self, site: str, delay_ms: int = REJOIN_DELAY_MS, *, force: bool = False) -> int:
         """End a site's seal, and return the time at which its postponed events enter the order.
 
-        With `force`, it does so although a fixed id lacks the site.
+        With `force`, it does so although an id lacks the site.
         """
         survey = self._survey
         others, absences = survey.others(site), self.membership.absences(site)
@@ -330,7 +322,7 @@ class FederationAdmin:
                 "would miss its events",
                 remedy="Restart them with a file and topics that include it. If they do not need it, use --force",
             )
-            _refuse(missing, only_warns=force or not any(ids[name].is_fixed for name in lacking))
+            _refuse(missing, only_warns=force)
 
     def _copy_positions(self, site: str, others: list[str]) -> None:
         name = self._federation.name
@@ -421,11 +413,10 @@ def _check_unread(site: str, ids: dict[str, IdState], started_ms: int) -> None:
             )
 
 
-def _check_one_continues(site: str, time_ms: int, ids: dict[str, IdState], effects: list[Effect]) -> None:
-    """Refuse a guessed time that could stop every region, because none could then be repaired from a peer."""
+def _check_recorded(site: str, time_ms: int, ids: dict[str, IdState], effects: list[Effect]) -> None:
+    """Refuse a guessed time. The dead export may have the only copy of events that the site has confirmed."""
     unsure = [effect.id for effect in effects if effect.kind == "unsure" and ids[effect.id].is_fixed]
-    merging = {name for name, state in ids.items() if state.merges(site)}
-    if unsure and merging <= {effect.id for effect in effects}:
+    if unsure:
         raise StateError(
             f"Time of the seal unknown: id {unsure[0]!r} stopped while it read {site!r}, and its stored position may "
             "be later than its last record",

@@ -277,7 +277,7 @@ class Run:
         while not self._would_seal_both_sides(site):
             try:
                 admin = self._admin()
-                admin.rejoin(site.name, 6_000) if was_sealed else admin.seal(site.name)
+                admin.rejoin(site.name, 6_000) if was_sealed else admin.seal(site.name, force=True)
                 self.seen["rejoin" if was_sealed else "seal"] += 1
                 break
             except (BrokerUnavailable, SettingsError, StateError) as error:

@@ -2,12 +2,14 @@
 
 import sqlite3
 from contextlib import closing
+from unittest import mock
 
 import pytest
 from federations.operated import Operated
 
 import totalorder as to
 from totalorder.errors import BatchesMissing
+from totalorder.sites.admin import FederationAdmin
 from totalorder.sites.core.saved import decode_saved
 from totalorder.sites.session.store import max_chars
 
@@ -109,7 +111,8 @@ def test_a_replica_with_the_old_file_stops_before_the_rejoin_and_then_misses_not
 def test_a_busy_site_that_joined_unsealed_is_refused_with_remedies_that_work(remedy):
     sites = Operated(("eu", "us"))
     sites.service("bank-eu", home="eu").stop()
-    sites.admin(sites.federation).join(lambda site: None)
+    with mock.patch.object(FederationAdmin, "_check_unsealed_join"):  # as an earlier release did
+        sites.admin(sites.federation).join(lambda site: None)
     sites.publish(sites.ap)
     with pytest.raises(to.SettingsError, match=r'Site added too late.*sites seal ap --at 0.*add "ap/a"'):
         replica(sites, "eu", sites.federation)

@@ -131,6 +131,21 @@ def test_no_time_is_chosen_while_the_only_export_may_have_stored_more_than_its_r
     assert [effect[:2] for effect in plan.effects] == [("bank-eu", "unsure")]
 
 
+def test_no_time_is_chosen_while_one_of_two_exports_may_have_stored_more(region):
+    """It may have the only copy of a payment that the lost region has confirmed."""
+    other = region.network.service("other", home="eu", fixed=True)
+    run_busily(region.network, 8)
+    other.links.cut = {"us"}
+    run_busily(region.network, 0.5)
+    region.cut_and_kill()
+    with pytest.raises(to.StateError, match="Time of the seal unknown: id 'bank-eu' stopped"):
+        region.network.admin().plan_seal("us")
+
+    region.restart_in_vain()
+    region.network.admin().seal("us")
+    region.check_serves_and_misses_nothing()
+
+
 def test_an_id_whose_home_moves_is_named_and_logs_the_time_for_the_seal(tmp_path, caplog):
     region = Region(tmp_path, fixed=False)
     with closing(region.database):

@@ -71,7 +71,7 @@ def test_a_site_that_is_added_after_its_rejoin_was_announced_is_complete(two):
     two.service("s").stop()
     two.admin(two.federation).join(no_topic, sealed=True)
     two.publish(two.ap, two.ap)
-    two.admin(two.federation).rejoin("ap")
+    two.admin(two.federation).rejoin("ap", force=True)
     service = two.service("s", two.federation)
     two.rest(20)
     assert service.got == [("ap", 1), ("ap", 2)]
@@ -91,10 +91,12 @@ def test_a_rejoin_is_refused_while_a_fixed_id_lacks_the_site(two):
     assert two.admin(grown).status()[2].state == "member"
 
 
-def test_a_rejoin_only_warns_about_other_ids(two, caplog):
+def test_a_rejoin_is_also_refused_for_an_id_whose_home_moves(two, caplog):
     two.service("screen")
     two.admin(two.federation).join(no_topic, sealed=True)
-    two.admin(two.federation).rejoin("ap")
+    with pytest.raises(to.StateError, match="the ids screen are not known to read 'ap'"):
+        two.admin(two.federation).rejoin("ap")
+    two.admin(two.federation).rejoin("ap", force=True)
     assert "the ids screen are not known to read 'ap'" in caplog.text
 
 
@@ -121,18 +123,14 @@ def test_in_a_new_federation_the_lowest_rank_joins_unsealed(command):
     assert [site.state for site in network.admin().status()] == ["member", "sealed", "sealed"]
 
 
-def test_an_unsealed_join_warns_about_ids_and_is_refused_with_a_fixed_one(two, caplog):
-    two.service("s")
+@pytest.mark.parametrize("fixed", [False, True])
+def test_an_unsealed_join_is_refused_once_an_id_exists(two, fixed):
+    two.service("s", home="us", fixed=fixed)
     records = two.records()
-    two.service("bank-us", home="us", fixed=True)
-    with pytest.raises(to.StateError, match="would add 'ap' at different times: the ids bank-us, s"):
+    with pytest.raises(to.StateError, match=r"would add 'ap' at different times: the ids s .*--sealed"):
         two.admin(two.federation).join(no_topic)
     assert two.records() == records
-
-    other = Operated(("eu", "us"))
-    other.service("s")
-    assert other.admin(other.federation).join(no_topic) == ["ap"]
-    assert "would add 'ap' at different times" in caplog.text
+    assert two.admin(two.federation).join(no_topic, sealed=True) == ["ap"]
 
 
 # --- who may seal -----------------------------------------------------------------------------------------------------
@@ -148,9 +146,10 @@ def test_any_two_majorities_share_a_site(count):
         assert is_majority(membership, side) != is_majority(membership, set(names) - side)
 
 
-def test_only_one_side_of_a_cut_link_can_seal_the_other(two):
-    for site in ("eu", "us"):
-        two.service(f"bank-{site}", home=site, fixed=True).stop()
+@pytest.mark.parametrize("ids", ["fixed", "moving", None])
+def test_only_one_side_of_a_cut_link_can_seal_the_other(two, ids):
+    for site in ("eu", "us") if ids else ():
+        two.service(f"bank-{site}", home=site, fixed=ids == "fixed").stop()
     records = two.records()
     with pytest.raises(to.StateError, match="No majority: this side has us of the members eu, us"):
         two.admin(cut=["eu"]).seal("eu", two.eu.time_ms)
@@ -189,16 +188,14 @@ def test_two_seals_at_once_through_a_common_site_do_not_both_succeed(three):
         east.write_seal("eu", plans[1])
 
 
-def test_seals_from_both_sides_warn_and_the_advised_repair_works(two, caplog):
+def test_forced_seals_from_both_sides_are_reported_and_the_advised_repair_works(two):
     winner, loser = two.service("winner"), two.service("loser", home="us")
     two.publish(two.eu, two.us)
     two.rest(2)
     winner.links.cut, loser.links.cut = {"us"}, {"eu"}
     two.rest(10)
     two.admin(cut=["us"]).seal("us", winner.consumer.metrics().frontiers_ms["us"])
-    assert "No majority" not in caplog.text
-    two.admin(cut=["eu"]).seal("eu", loser.consumer.metrics().frontiers_ms["eu"])
-    assert "No majority" in caplog.text
+    two.admin(cut=["eu"]).seal("eu", loser.consumer.metrics().frontiers_ms["eu"], force=True)
 
     two.publish(two.us, two.eu)
     two.rest(5)
@@ -307,7 +304,8 @@ def lose_us_after_one_read_more(network, behind):
 
 
 def test_the_help_says_what_a_seal_can_cost(three, command):
-    assert "A seal can undo confirmed writes, such as payments" in command(three, "seal", "--help")[1]
+    words = command(three, "seal", "--help")[1].split()
+    assert "A seal can undo what other subscribers have confirmed, such as payments" in " ".join(words)
 
 
 def test_a_check_names_the_ids_that_would_stop_and_changes_nothing(three, command):

@@ -20,9 +20,9 @@ Name = Annotated[str, typer.Argument(help="The name of the site.")]
 Timeout = Annotated[float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Wait this long for a site.")]
 _SEAL_HELP = """Postpone a dead site's later events, so that subscribers stop waiting for it.
 
-A seal can undo confirmed writes, such as payments. Those that the site confirmed and no survivor has read are applied
-at its rejoin, where their outcome can change. They are lost if the site's data is lost. A seal cannot be changed, and
-waiting loses nothing. Run it with --check first.
+The site's events that no survivor has read are applied at its rejoin, or lost with the site's data. By default, a
+Service has confirmed none of them. A seal can undo what other subscribers have confirmed, such as payments. It cannot
+be changed, and waiting loses nothing. Run it with --check first.
 """
 _EFFECTS = {
     "beyond": "stops with Contradiction: it has read an event at slice time {time_ms}, beyond the seal",
@@ -160,9 +160,7 @@ def rejoin(
     ] = 15.0,
     federation: FederationFile = "sites.toml",
     timeout_s: Timeout = 20.0,
-    force: Annotated[
-        bool, typer.Option("--force", help="Rejoin although an id with a fixed home does not read the site.")
-    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Rejoin although an id does not read the site.")] = False,
 ) -> None:
     """Write the rejoin at all sites."""
     with _admin(federation, timeout_s) as admin:
