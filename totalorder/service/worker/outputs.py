@@ -7,6 +7,7 @@ takes over if it has further outputs and the progress has not advanced for a whi
 
 import random
 import time
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from itertools import accumulate
 from operator import itemgetter
@@ -24,17 +25,16 @@ from totalorder.service.progress import Progress
 from totalorder.service.settings import Settings
 from totalorder.service.worker.chore import Chore, MustWait
 from totalorder.service.worker.database import Database
+from totalorder.service.worker.output_pace import Fields, Pace
 from totalorder.subscriber.in_memory import memory_broker
 from totalorder.subscriber.positions.sqlalchemy_pools import Connections
 
 MAX_UNPUBLISHED = 1_000_000
 """A replica is held while it has more outputs than this."""
 _FOLLOW_S = 0.5
-_TAKEOVER_S = 2.0
-"""Up to half as much is added at random, so that followers rarely take over together."""
 _TRIM_S = 1.0
-_MAX_ROWS, _MAX_BYTES = 1_000, 2 << 20
-"""A Kafka transaction takes no further row beyond these."""
+_MAX_ROWS = 1_000
+"""A Kafka transaction takes no further row beyond this."""
 _TRANSACTION_MS = 15_000
 """If all replicas die, an open transaction blocks the outputs' consumers for this long."""
 _CAUSE_MS = itemgetter(0)
@@ -74,6 +74,7 @@ class OutputPublisher(Chore):
         self._trim_at = self._read_at = 0.0
         self._takeover_at: float | None = None
         self._has_taken_over = False
+        self._pace = Pace()
 
     def start(self) -> None:
         """See Chore."""
@@ -116,11 +117,13 @@ class OutputPublisher(Chore):
 
     def _step(self) -> float | None:
         if self._last <= self._published and self._writer.is_active:
+            self._pace.note_drained()
             self._note_success()
             return None
         try:
             return self._publish() if self._writer.is_active else self._follow()
         except TransactionLost:
+            self._pace.note_lost()
             self._takeover_at = None
             return 0.0
         except BaseException:
@@ -132,6 +135,7 @@ class OutputPublisher(Chore):
         last = self._last
         if last <= self._published:
             self._takeover_at = None
+            self._pace.note_drained()
             self._note_success()
             return None
 
@@ -142,7 +146,8 @@ class OutputPublisher(Chore):
         if has_moved:
             self._note_success()
         if has_moved or self._takeover_at is None:
-            self._takeover_at = time.monotonic() + _TAKEOVER_S * random.uniform(1, 1.5)
+            # The random part keeps followers from taking over together.
+            self._takeover_at = time.monotonic() + self._pace.takeover_s * random.uniform(1, 1.5)
         if last <= self._published:
             return _FOLLOW_S
 
@@ -167,11 +172,14 @@ class OutputPublisher(Chore):
         return has_moved
 
     def _publish(self) -> float:
+        last = self._last
         outputs, progress = self._next_outputs()
+        began = time.monotonic()
         produce = self._writer.produce
         for _, topic, key, value, headers in outputs:
             produce(topic, value, key, headers=headers)
         self._writer.commit(progress._asdict())
+        self._pace.note_committed(time.monotonic() - began, is_full=progress.number < last)
 
         self._progress = progress
         self._published = progress.number
@@ -179,7 +187,7 @@ class OutputPublisher(Chore):
         self._note_success()
         return 0.0
 
-    def _next_outputs(self) -> tuple[list[Any], Progress]:
+    def _next_outputs(self) -> tuple[Sequence[Fields], Progress]:
         """Return some outputs after the progress, and the progress after them. Raises StateError."""
         saved = self._progress
         with closing(self._connections.connect()) as connection:
@@ -196,8 +204,9 @@ class OutputPublisher(Chore):
             raise self._cannot_continue(saved, "those outputs came from other events than this replica's")
 
         outputs = outputs[skipped:]
-        checksum = (checksum + sum(map(_CAUSE_MS, outputs))) & CHECKSUM_MASK
-        return outputs, Progress(numbers[-1], checksum, self._first_ms, self._settings.id)
+        taken = self._pace.first_of(outputs)
+        checksum = (checksum + sum(map(_CAUSE_MS, taken))) & CHECKSUM_MASK
+        return taken, Progress(saved.number + len(taken), checksum, self._first_ms, self._settings.id)
 
     def _rows_after(self, connection: Connection, number: int) -> list[Any]:
         """Return many small rows, or a few large ones."""
@@ -205,7 +214,7 @@ class OutputPublisher(Chore):
         later = select(self._table).where(columns.last_number > number).order_by(columns.last_number)
         sizes = later.with_only_columns(func.length(columns.records)).limit(_MAX_ROWS)
         totals = accumulate(connection.scalars(sizes).all())
-        return list(connection.execute(later.limit(1 + sum(total < _MAX_BYTES for total in totals))))
+        return list(connection.execute(later.limit(1 + sum(total < self._pace.max_bytes for total in totals))))
 
     def _cannot_continue(self, progress: Progress, why: str) -> StateError:
         return StateError(
